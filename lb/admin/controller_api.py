@@ -203,6 +203,8 @@ class ControllerApi(Protocol):
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         """
         Report endpoints that are unused because the API may not direct traffic to them.
+
+        A backend that is not added yet has revision 0. Only the event loop's thread may ask about one.
         """
         ...
 

@@ -163,9 +163,8 @@ class DeployHandlers:
                     f"{address} is outside this token's allowed networks",
                     "add the address to the token's `networks`",
                 )
-            denial = instance.barred_endpoints(
-                name, BackendEntry(address, ChangeStamp(command.by, 0, command.at))
-            )
+            stamp = ChangeStamp(command.by, 0, command.at)
+            denial = instance.barred_endpoints(name, BackendEntry(address, stamp, networks=command.networks))
             if denial.all:
                 raise ApiProblem("conflict", f"the backend would be {denial.reason}", "use another address")
 

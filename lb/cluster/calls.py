@@ -79,6 +79,7 @@ class InstanceReport:
     alarms: dict[str, str] = field(default_factory=dict)
     admin_addresses: tuple[str, ...] = ()
     relay_addresses: tuple[str, ...] = ()
+    listener_addresses: tuple[str, ...] = ()
     can_reach_backends: bool = False
 
 

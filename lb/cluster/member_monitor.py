@@ -86,6 +86,7 @@ class MemberMonitor:
         self.reports: dict[str, StatusReport] = {}  # From the members that responded, by name.
         self.admin_addresses: dict[str, tuple[str, ...]] = {}  # From `reports`, and replaced with it.
         self.relay_addresses: dict[str, tuple[str, ...]] = {}  # Likewise.
+        self.listener_addresses: dict[str, tuple[str, ...]] = {}  # Replaced only when it changes.
         self.divergence = DivergenceCheck()
         self.mismatch = ""  # Describes a divergence in which no registry has a majority.
         self.clock_skew = ""  # Describes any wall-clock skew between members.
@@ -132,6 +133,12 @@ class MemberMonitor:
         self.reports = (await self._cluster.call_all_members(GetStatus(), POLL_INTERVAL_S)).received
         self.admin_addresses = {name: each.instance.admin_addresses for name, each in self.reports.items()}
         self.relay_addresses = {name: each.instance.relay_addresses for name, each in self.reports.items()}
+        # A member that does not respond may still serve clients, so its last report is kept.
+        names = {each.name for each in self._cluster.active.registry.members.values()}
+        listeners = {name: each for name, each in self.listener_addresses.items() if name in names}
+        listeners |= {name: each.instance.listener_addresses for name, each in self.reports.items()}
+        if listeners != self.listener_addresses:
+            self.listener_addresses = listeners
 
     def _has_learner_without_report(self) -> bool:
         """

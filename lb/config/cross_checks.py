@@ -106,6 +106,7 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
         *_routing_warnings(config),
         *islice(tcp_warnings(config), LISTED_MAX),
         *_undefined_token_scope_warnings(config),
+        *_unrestricted_token_warnings(config),
         *islice(_primary_token_warnings(config), LISTED_MAX),
         *_cluster_warnings(config),
         *config.kubernetes.warnings(),
@@ -503,6 +504,18 @@ def _undefined_token_scope_warnings(config: Config) -> Iterator[str]:
         for name in token.sites:
             if name not in config.route or config.route[name].runtime_hosts is None:
                 yield f"admin.tokens: {token.name} may use site {name}, which has no runtime_hosts"
+
+
+def _unrestricted_token_warnings(config: Config) -> Iterator[str]:
+    yield from _warn_for_each(
+        [
+            f"admin.tokens: {each.name}"
+            for each in config.admin.tokens
+            if each.upstreams and not each.networks
+        ],
+        "has no networks, so it can publish almost any server that Accord can reach;"
+        ' limit it to its own machines, for example with networks = ["10.2.0.0/16"]',
+    )
 
 
 def _primary_token_warnings(config: Config) -> Iterator[str]:

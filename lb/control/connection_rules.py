@@ -22,7 +22,7 @@ from lb.cluster.member import ClusterMember
 from lb.cluster.primaries import PrimaryAgreement
 from lb.config.schema import Config, Upstream
 from lb.health.overrides import UP
-from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints, backend_hostname, backend_rows
+from lb.ipc.backend_endpoints import BackendSettingsRow, backend_hostname, backend_rows
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.relay_rules import REMOVED, UNRESTRICTED, NamedAddress, RelayRule, RelayRules
 from lb.model import FAILING, FOLLOW, STOP, Health, State, endpoint_id
@@ -207,7 +207,7 @@ class ConnectionRules:
         before = self._memory.rules.get(name, UNRESTRICTED)
         inputs = (
             *(sources.config, sources.registry.upstreams.get(name), sources.health.get(name)),
-            *(sources.resolved, sources.admins),
+            *(sources.resolved, sources.admins, sources.withheld.get(name)),
         )
         previous, self._close_inputs[name] = self._close_inputs.get(name), inputs
         if previous is not None and all(map(is_, previous, inputs)) and not before.departed:
@@ -241,7 +241,7 @@ def _endpoints(name: str, sources: SnapshotInputs) -> Iterator[tuple[BackendSett
     for row in backend_rows(name, sources.config.upstream[name], sources.registry.upstreams.get(name)):
         if row.serves:
             continue  # It gets only the HTTP requests of one host name.
-        for address in allowed_endpoints(row, sources.resolved, sources.admins):
+        for address in sources.allowed_endpoints(name, row):
             yield row, address, backend_hostname(row.address)
 
 

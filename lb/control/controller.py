@@ -53,6 +53,7 @@ from lb.control.certificates import CertificateStore
 from lb.control.change_history import RELOAD_UNDO_PATH, ChangeHistory
 from lb.control.connection_rules import ConnectionRules
 from lb.control.deploys import DeployRunner
+from lb.control.endpoint_policy import EndpointPolicy
 from lb.control.file_watcher import CHANGED, FileWatcher
 from lb.control.parser_client import ParserClient
 from lb.control.publisher import SnapshotPublisher, poll_for_stable_change
@@ -63,10 +64,9 @@ from lb.control.supervisor_client import SupervisorClient, log_settings
 from lb.control.ticket_secrets import TicketSecretRotator
 from lb.control.worker_links import WorkerConnections
 from lb.discovery.address_cache import AddressCache
-from lb.discovery.admin_address_guard import AdminEndpointTracker
 from lb.discovery.dns import DnsClient
 from lb.discovery.kubernetes import KubernetesClient
-from lb.discovery.resolver import Resolver, names_to_resolve
+from lb.discovery.resolver import Resolver
 from lb.errors import AccordError
 from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides, Forced
@@ -75,7 +75,7 @@ from lb.health.prober import Prober, ProbeTargetCollector
 from lb.http.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
-from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
+from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import PURGES, ConfigSnapshot, SnapshotBuilder, SnapshotInputs
 from lb.ipc.purge_history import PurgeHistory, Scope
@@ -167,7 +167,8 @@ class Controller:
                 lambda: self._cluster.connected_instances, self._publisher.schedule_publish
             )
         )
-        begin(lambda: poll_for_stable_change(lambda: self._admins.current, self._on_backends_change))
+        begin(lambda: poll_for_stable_change(lambda: self._policy.admins.current, self._on_backends_change))
+        begin(lambda: self._policy.watch(self._on_backends_change))
         await self._watcher.run()
 
     # Startup and shutdown
@@ -248,8 +249,9 @@ class Controller:
                 config_hash=status.config_hash,
                 upstreams=tuple(self.config.upstream),
                 alarms=admin.alarms.for_peers,
-                admin_addresses=tuple(self._admins.own_admin_addresses()),
-                relay_addresses=self._admins.own_relay_addresses(),
+                admin_addresses=tuple(self._policy.admins.own_admin_addresses()),
+                relay_addresses=self._policy.admins.own_relay_addresses(),
+                listener_addresses=tuple(a for each in self.config.listener.values() for a in each.address),
                 can_reach_backends=self._isolation.can_reach,
             )
 
@@ -291,11 +293,6 @@ class Controller:
             log.warning("%s", warning)
         self._cluster = ClusterMember(directory, self.name, lambda: self.config.cluster, wall_time)
         self.cluster = ClusterOperations(self._cluster)
-        member = self._cluster
-        monitor = member.monitor
-        self._admins = AdminEndpointTracker(
-            lambda: (self.config, monitor.admin_addresses, monitor.relay_addresses, member.registry.members)
-        )
         self._closers.append(self._cluster.close)
         await self._cluster.open(DISK_FAILED if disk_failed else "", serving=serving)
         self._changes = ChangeHistory(directory, self._cluster.registry, wall_time)
@@ -310,6 +307,7 @@ class Controller:
         self._prober = Prober(run_probe, self._on_health_change, wall_time, random.Random(), self._loop)
         self._dns, self._kubernetes = DnsClient(), KubernetesClient()
         self._resolver = Resolver(self._on_backends_change, self._dns, self._kubernetes.watch_service)
+        self._policy = EndpointPolicy(self._cluster, self._resolver, lambda: self.config)
         self._overrides = BackendOverrides(self._on_health_change)
         self._ejections = OutlierEjector(
             self._current_snapshot_inputs, self._on_health_change, time.monotonic, random.Random()
@@ -421,8 +419,7 @@ class Controller:
         return await self._publisher.wait_applied(self._publisher.publish().number, seconds)
 
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
-        entry = self._cluster.registry.upstreams.get(upstream)
-        return explain_endpoint_denial(entry, backend, self.resolved(), self._admins.current)
+        return self._policy.explain(upstream, backend)
 
     async def _start_admin_servers(self, socks: list[socket.socket]) -> AdminServer:
         admin = AdminServer(self, lambda: self._certificates.admin_tls_context(self.config))
@@ -548,8 +545,9 @@ class Controller:
             ejections=self._ejections.ejections,
             instances=self._cluster.connected_instances,
             isolated=bool(self._isolation.reason),
-            admins=self._admins.current,
-            control_addresses=self._admins.current.control_addresses,
+            admins=self._policy.admins.current,
+            withheld=self._policy.withheld(),
+            control_addresses=self._policy.admins.current.control_addresses,
             tickets=self._tickets.current,
             departed=self._rules.departed,
         )
@@ -588,9 +586,8 @@ class Controller:
             self._publisher.schedule_publish()
 
     def _update_dns_and_health_targets(self) -> None:
-        config, registry = self._active.loaded.config, self._cluster.registry
-        self._checked_upstreams = registry.upstreams
-        self._resolver.watch(names_to_resolve(config, registry))
+        self._checked_upstreams = self._cluster.registry.upstreams
+        self._resolver.watch(self._policy.names_to_resolve())
         self._rules.update()  # First, so that an endpoint that has just departed keeps its health status.
         self._prober.update(self._targets.collect(self._current_snapshot_inputs()))
         self._ejections.on_backends_change()

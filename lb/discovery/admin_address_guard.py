@@ -125,7 +125,7 @@ class AdminEndpointTracker:
             listening = frozenset([*self.own_admin_addresses(), *filter(_is_valid_listen_address, reported)])
             named = {each.address for each in members.values()} - {""}  # "" if standalone.
             hosts = frozenset(parse_backend_address(each).host for each in named)
-            relays = frozenset(_relay_endpoints(relays_by_member, members.values()))
+            relays = frozenset(member_endpoints(relays_by_member, members.values()))
             control = frozenset(_control_addresses(config, listening, named))
             if (listening, hosts, relays, control) != cache_key:
                 cache_key = listening, hosts, relays, control
@@ -151,8 +151,8 @@ def _relay_addresses(config: Config) -> Iterator[str]:
             yield from listener.address
 
 
-def _relay_endpoints(reported: ReportedAddresses, members: Iterable[Member]) -> Iterator[str]:
-    """Yield the endpoints at which this instance would reach the other members' relaying listeners."""
+def member_endpoints(reported: ReportedAddresses, members: Iterable[Member]) -> Iterator[str]:
+    """Yield the endpoints at which this instance would reach the listeners that other members report."""
     for member in members:
         for text in filter(_is_valid_listen_address, reported.get(member.name, ())):
             address = parse_listen_address(text)

@@ -89,6 +89,7 @@ class DnsAnswer:
             no response yet.
         inactive: Describes the listed endpoints that are left out in normal operation, such as pods
             that are not ready, each with its reason. Unlike `unresolved`, they cause no warning.
+        standby: The `host:port` of each listed endpoint that is left out, but still belongs to the service.
     """
 
     addresses: tuple[str, ...]
@@ -97,6 +98,7 @@ class DnsAnswer:
     weights: Mapping[str, float] = field(default_factory=dict)
     unanswered: frozenset[int] = frozenset()
     inactive: tuple[str, ...] = ()
+    standby: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -215,12 +217,17 @@ class DnsClient:
             found = await self._resolve_srv_targets(resolver, targets, additional)
             if isinstance(found, DnsAnswer):
                 standby = sorted(
-                    f"{_srv_target(record)}:{record.port} (standby with SRV priority {record.priority})"
+                    (f"{_srv_target(record)}:{record.port}", record.priority)
                     for record in offered
                     if record.priority > priority
                 )
-                unresolved = (*unusable, *found.unresolved)
-                return replace(found, ttl=min(ttl, found.ttl), unresolved=unresolved, inactive=tuple(standby))
+                return replace(
+                    found,
+                    ttl=min(ttl, found.ttl),
+                    unresolved=(*unusable, *found.unresolved),
+                    inactive=tuple(f"{each} (standby with SRV priority {rank})" for each, rank in standby),
+                    standby=tuple(each for each, _ in standby),
+                )
             failures.append(type(found)(0, f"SRV target {min(map(_srv_target, targets))}: {found.strerror}"))
             unusable += sorted({f"{_srv_target(record)} ({found.strerror})" for record in targets})
         if unusable and not failures:

@@ -181,7 +181,8 @@ def select_serving_endpoints(slices: Collection[Slice], port: str, spec: Spec | 
             )
             inactive.setdefault(each.pod, f"{each.address} ({reason})")
     addresses = tuple(sorted({each.address for each in used}))
-    return DnsAnswer(addresses, 0.0, tuple(unusable), inactive=tuple(inactive.values()))
+    standby = tuple(sorted({each.address for each in listed}.difference(addresses)))
+    return DnsAnswer(addresses, 0.0, tuple(unusable), inactive=tuple(inactive.values()), standby=standby)
 
 
 class _Endpoint(NamedTuple):

@@ -62,7 +62,7 @@ class Resolver:
     """
     Keeps `resolved` up to date for the addresses passed to `watch`.
 
-    `on_change` is called whenever `resolved` is replaced by a new mapping.
+    `on_change` is called whenever `resolved` or `standby` is replaced by a new mapping.
     """
 
     def __init__(
@@ -93,7 +93,10 @@ class Resolver:
         self._notify_timer: asyncio.TimerHandle | None = None
         self._notify_at = 0.0  # Earliest time of the next notification (loop clock).
         self._resolved: dict[str, tuple[str, ...]] = {}
+        self._standby: dict[str, tuple[str, ...]] = {}
+        self._standby_by_host: dict[str, tuple[str, ...]] = {}  # Has each host with a definite answer.
         self._weights: dict[str, Mapping[str, float]] = {}
+        self._has_new_weights = False  # They need a notification even if the addresses are unchanged.
         # By host: the number of consecutive "no such name" results, and the time of the first.
         self._nxdomain: dict[str, tuple[int, float]] = {}
         self._unused: dict[str, str] = {}  # By host: a message listing the ignored addresses.
@@ -104,6 +107,15 @@ class Resolver:
     def resolved(self) -> Resolved:
         """The endpoints of each backend address. A new object after each change."""
         return self._resolved
+
+    @property
+    def standby(self) -> Resolved:
+        """
+        The `DnsAnswer.standby` of each backend address that has any, or that is known to have no endpoints.
+
+        If an address is neither here nor in `resolved`, its endpoints are unknown.
+        """
+        return self._standby
 
     @property
     def weights(self) -> Weights:
@@ -212,6 +224,7 @@ class Resolver:
         self._warned.discard(host)
         self._untried.discard(host)
         self._weights.pop(host, None)
+        self._standby_by_host.pop(host, None)
 
     async def _lookup_loop(self, host: str) -> None:
         while True:
@@ -250,11 +263,11 @@ class Resolver:
         if retained:
             self._unconfirmed[host] = retained
         self._addresses[host], unused = _normalize_addresses((*found.addresses, *retained))
+        self._standby_by_host[host] = found.standby
         self._record_excluded_endpoints(host, (*found.unresolved, *unused), found.inactive)
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
-            # Force `_publish_resolved_addresses` to notify, even if the addresses are unchanged.
-            self._resolved = {}
+            self._has_new_weights = True
         self._nxdomain.pop(host, None)
 
     def _schedule_notify(self, host: str) -> None:
@@ -294,6 +307,7 @@ class Resolver:
         reason = error.strerror or str(error)
         expired = False
         if isinstance(error, NoSuchNameError):
+            self._standby_by_host.setdefault(host, ())
             now = self._loop.time()
             times, since = self._nxdomain.get(host, (0, now))
             self._nxdomain[host] = times + 1, since
@@ -317,16 +331,20 @@ class Resolver:
             self._all_tried.set()
 
     def _publish_resolved_addresses(self) -> None:
-        resolved = {}
+        resolved, standby = {}, {}
         for address in sorted(self._wanted | self._extra):
             scheme = HTTPS if address.startswith(HTTPS) else ""
             port = (
                 "" if is_service_address(address) else f":{split_host_port(address.removeprefix(HTTPS))[1]}"
             )
-            if answer := self._addresses.get(_name_to_look_up(address)):
+            host = _name_to_look_up(address)
+            if answer := self._addresses.get(host):
                 resolved[address] = tuple(f"{scheme}{each}{port}" for each in answer)
-        if resolved != self._resolved:
-            self._resolved = resolved
+            others = self._standby_by_host.get(host)
+            if others or (others is not None and not answer):
+                standby[address] = others
+        if resolved != self._resolved or standby != self._standby or self._has_new_weights:
+            self._resolved, self._standby, self._has_new_weights = resolved, standby, False
             self._on_change()
 
 

@@ -28,7 +28,7 @@ from lb.errors import InternalError
 from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, WRONG_REPLY, ProbeResult, ProbeTarget, wrong_reply
 from lb.health.redis_probe import SERVER_FULL, RedisMasters
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
-from lb.ipc.backend_endpoints import allowed_endpoints, backend_hostname, backend_rows
+from lb.ipc.backend_endpoints import backend_hostname, backend_rows
 from lb.ipc.config_snapshot import HealthStatuses, SnapshotInputs
 from lb.model import (
     HTTPS,
@@ -169,6 +169,7 @@ class ProbeTargetCollector:
             for name, targets in self._targets.items()
             if old.config.upstream[name] is new.config.upstream.get(name)
             and old.registry.upstreams.get(name) is new.registry.upstreams.get(name)
+            and old.withheld.get(name) is new.withheld.get(name)
             and old.departed.get(name) == new.departed.get(name)
             and (same_tls or all(each.tls is None for each in targets))
         }
@@ -240,7 +241,7 @@ def _backends_to_check(
     """Yield each backend's host name and addresses, whether it is in service, and `Endpoint.serves`."""
     for row in backend_rows(name, sources.config.upstream[name], entry):
         # Include draining and disabled backends, so their health is known when they are re-enabled.
-        addresses = allowed_endpoints(row, sources.resolved, sources.admins)
+        addresses = sources.allowed_endpoints(name, row)
         yield (
             backend_hostname(row.address),
             addresses,

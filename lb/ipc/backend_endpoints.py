@@ -2,7 +2,7 @@
 Lists an upstream's backends, and expands each backend into its endpoints.
 
 A backend with a name has one endpoint per resolved address. Whether Accord may connect to an
-endpoint depends on who registered the backend; see `dial_policy`.
+endpoint depends on who registered the backend; see `dial_policy` and `lb.discovery.endpoint_claims`.
 """
 
 from __future__ import annotations
@@ -29,6 +29,10 @@ SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12,
 
 Resolved = Mapping[str, tuple[str, ...]]  # Endpoint addresses, by backend address.
 Weights = Mapping[str, Mapping[str, float]]  # Relative endpoint weights, by backend address.
+# The endpoints of one upstream that a scoped token must not use, by backend key. Each has a reason, which
+# continues a sentence about the endpoint. See `lb.discovery.endpoint_guard`.
+Withheld = Mapping[str, Mapping[str, str]]
+NONE_WITHHELD: Final[Withheld] = {}
 
 _SERVICE = re.compile(r"(?<![^.])(?:_[^.]*\.)+")  # The `_service._proto.` labels of an SRV name.
 # Consul's SRV names, `_SERVICE._TAG[.service][.DATACENTER].consul`, have no domain of their own.
@@ -82,11 +86,16 @@ def endpoints_of(address: str, resolved: Resolved, discovered_tls: bool = False)
     return endpoints
 
 
-def allowed_endpoints(row: BackendSettingsRow, resolved: Resolved, admins: Container[str]) -> tuple[str, ...]:
+def allowed_endpoints(
+    row: BackendSettingsRow, resolved: Resolved, admins: Container[str], withheld: Withheld = NONE_WITHHELD
+) -> tuple[str, ...]:
     """Return the endpoints of a backend that Accord is allowed to connect to."""
     endpoints = endpoints_of(row.address, resolved, row.discovered_tls)
     if row.from_file:
         return endpoints
+    if foreign := withheld.get(row.key):
+        listed = endpoints_of(row.address, resolved)  # Without the prefix that `discovered_tls` adds.
+        endpoints = tuple(each for each, bare in zip(endpoints, listed, strict=True) if bare not in foreign)
     return tuple(
         each
         for each in endpoints
@@ -105,23 +114,29 @@ NONE_DENIED: Final = EndpointDenial("", all=False)
 
 
 def explain_endpoint_denial(
-    entry: UpstreamEntry | None, backend: BackendEntry, resolved: Resolved, admins: Container[str]
+    entry: UpstreamEntry | None,
+    backend: BackendEntry,
+    resolved: Resolved,
+    admins: Container[str],
+    withheld: Withheld = NONE_WITHHELD,
 ) -> EndpointDenial:
     """Explain why endpoints of a backend that was registered through the API are not allowed."""
     applied = entry.last_applied if entry is not None else None
     declared = applied.declared.get(backend.key) if applied else None
-    if _is_from_file(backend, declared):
+    if is_from_file(backend, declared):
         return NONE_DENIED
     row = make_backend_row(backend.key, backend, declared)
     endpoints = endpoints_of(row.address, resolved)
-    allowed = allowed_endpoints(row, resolved, admins)
+    allowed = allowed_endpoints(row, resolved, admins, withheld)
     if allowed == endpoints:
         return NONE_DENIED
     one = next(each for each in endpoints if each not in allowed)
-    reason = "outside the networks allowed for the token that registered it"
+    reason = withheld.get(row.key, {}).get(
+        one, "is outside the networks allowed for the token that registered it"
+    )
     if one in admins:
-        reason = "an admin API address or another member's TCP listener, which only a config file may use"
-    return EndpointDenial(f"not used: {one} is {reason}", all=not allowed)
+        reason = "is an admin API address or another member's TCP listener, which only a config file may use"
+    return EndpointDenial(f"not used: {one} {reason}", all=not allowed)
 
 
 @shrinking_cache(ADDRESS_CACHE_SIZE)
@@ -150,7 +165,8 @@ def endpoint_ids_of(address: str, resolved: Resolved, discovered_tls: bool, serv
     return [endpoint_id(each, host, serves) for each in endpoints_of(address, resolved, discovered_tls)]
 
 
-def _is_from_file(backend: BackendEntry, declared: FileBackend | None) -> bool:
+def is_from_file(backend: BackendEntry, declared: FileBackend | None) -> bool:
+    """Whether a config file has chosen a backend's address. `declared` is its last-applied config."""
     return declared is not None and declared.address == backend.address
 
 
@@ -158,7 +174,7 @@ def make_backend_row(
     key: str, backend: BackendEntry, declared: FileBackend | None, discovered_tls: bool = False
 ) -> BackendSettingsRow:
     """Build the row of a registry backend. `declared` is its last-applied config, if any."""
-    policy = _is_from_file(backend, declared), backend.networks, discovered_tls, backend.host
+    policy = is_from_file(backend, declared), backend.networks, discovered_tls, backend.host
     return BackendSettingsRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 

@@ -36,10 +36,12 @@ from lb.balance.outlier import Ejected, Ejection
 from lb.errors import InternalError
 from lb.http.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.backend_endpoints import (
+    NONE_WITHHELD,
     SCALE_MAX,
     BackendSettingsRow,
     Resolved,
     Weights,
+    Withheld,
     allowed_endpoints,
     backend_hostname,
     backend_rows,
@@ -168,10 +170,15 @@ class SnapshotInputs:
     instances: int = 1  # Live instances in the cluster.
     isolated: bool = False  # See `lb.control.readiness`.
     admins: Container[str] = ()  # Admin API endpoints, which only a config file may use.
+    withheld: Mapping[str, Withheld] = field(default_factory=dict)  # By upstream.
     control_addresses: tuple[str, ...] = ()  # See `WorkerConfig`.
     tickets: TicketSecrets | None = None
     # The address and host name of former endpoints that are still checked; see `RelayRule.departed`.
     departed: Mapping[str, tuple[tuple[str, str], ...]] = field(default_factory=dict)
+
+    def allowed_endpoints(self, upstream: str, row: BackendSettingsRow) -> tuple[str, ...]:
+        """Return the endpoints of a backend that workers and health checks may connect to."""
+        return allowed_endpoints(row, self.resolved, self.admins, self.withheld.get(upstream, NONE_WITHHELD))
 
 
 # Building snapshots, in the controller
@@ -188,6 +195,7 @@ class _EncodedUpstream:
     rows: Sequence[BackendSettingsRow]
     bodies: dict[str, bytes]
     admins: Container[str]
+    withheld: Withheld | None
     discovered_tls: bool
 
 
@@ -310,14 +318,15 @@ class SnapshotBuilder:
         entry = sources.registry.upstreams.get(name)
         source = upstream.backends if entry is None else entry
         last = self._upstreams.get(name)
-        forced = sources.forced.get(name)
+        forced, withheld = sources.forced.get(name), sources.withheld.get(name)
+        if last is not None and (last.admins is not sources.admins or last.withheld is not withheld):
+            last = None
         if (
             last is not None
             and last.source is source
             and source is not None
             and last.forced == forced
             and last.discovered_tls == upstream.tls.discovered
-            and last.admins is sources.admins
             and (not last.names or _dns_results(last.names, sources) == last.resolutions)
         ):
             return last
@@ -328,11 +337,18 @@ class SnapshotBuilder:
         resolutions = _dns_results(names, sources)
         # If one backend among thousands changed, re-encode only its part.
         known = last is not None and (last.names, last.resolutions) == (names, resolutions)
-        reusable = last if known and last and last.admins is sources.admins else None
-        addresses = [allowed_endpoints(row, sources.resolved, sources.admins) for row in rows]
-        bodies = _encode_upstream(name, rows, addresses, sources.weights, reusable)
+        addresses = [sources.allowed_endpoints(name, row) for row in rows]
+        bodies = _encode_upstream(name, rows, addresses, sources.weights, last if known else None)
         return _EncodedUpstream(
-            source, forced, names, resolutions, rows, bodies, sources.admins, upstream.tls.discovered
+            source,
+            forced,
+            names,
+            resolutions,
+            rows,
+            bodies,
+            sources.admins,
+            withheld,
+            upstream.tls.discovered,
         )
 
 

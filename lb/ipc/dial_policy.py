@@ -73,14 +73,14 @@ def is_endpoint_allowed(endpoint: str, networks: tuple[str, ...]) -> bool:
         return UNIX in networks
     if networks:
         return _is_in_networks(ip, (ip_network(each) for each in networks if each != UNIX))
-    return not any(_is_in_networks(each, RESTRICTED_NETWORKS) for each in (ip, *_embedded_ipv4(ip)))
+    return not any(_is_in_networks(each, RESTRICTED_NETWORKS) for each in (ip, *embedded_ipv4(ip)))
 
 
 def _is_in_networks(ip: Ip, networks: Iterable[Network]) -> bool:
     return any(ip.version == each.version and ip in each for each in networks)
 
 
-def _embedded_ipv4(ip: Ip) -> Iterator[IPv4Address]:
+def embedded_ipv4(ip: Ip) -> Iterator[IPv4Address]:
     """Yield the IPv4 addresses that gateways or tunnels may translate an IPv6 address to."""
     if isinstance(ip, IPv4Address):
         return

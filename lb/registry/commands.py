@@ -119,8 +119,8 @@ class Command:
 
     @property
     def token_name(self) -> str:
-        """The token's name, without the subject of a client certificate, which varies among its users."""
-        return self.by.token.partition(" (")[0]
+        """The name of the author's token."""
+        return self.by.token_name
 
     def describe(self, reply: Reply, registry: RegistryView) -> str:
         """Describe the revision that this command created. `registry` is the state after it."""

@@ -48,6 +48,11 @@ class Actor:
     source: str = "api"
     note: str = ""
 
+    @property
+    def token_name(self) -> str:
+        """The token's name, without the subject of a client certificate, which varies among its users."""
+        return self.token.partition(" (")[0]
+
 
 @dataclass(frozen=True, slots=True)
 class ChangeStamp:
@@ -71,7 +76,7 @@ class BackendEntry:
             cannot end a newer lease.
         until: The wall-clock time at which a temporary override ends.
         revert_to: The field values to restore at `until`.
-        networks: The networks that its endpoints must be in, if it was added with a register token.
+        networks: The networks that its endpoints must be in, if a register or deploy token added it.
             See `ipc.dial_policy`.
         host: The only runtime host name that it serves, or "". See `lb.registry.host_backends`.
     """

@@ -69,7 +69,7 @@ def test_token_from_a_file_and_from_the_environment(workdir: ConfigDir) -> None:
     [admin]
     tokens = [
       {{ name = "ops", token_file = "conf.d/ops.token", role = "admin" }},
-      {{ name = "agent", token = "${{AGENT}}", role = "register", upstreams = "app" }},
+      {{ name = "agent", token = "${{AGENT}}", role = "register", upstreams = "app", networks = "::1" }},
     ]
     """
     loaded = workdir.load(text, {"AGENT": "agent-0123456789"})
@@ -140,6 +140,8 @@ def test_questionable_tokens_cause_warnings(workdir: ConfigDir, role: str, actio
     """
     assert workdir.load(text).warnings == (
         f"admin.tokens: o may {action} upstream elsewhere, which is not defined",
+        "admin.tokens: o has no networks, so it can publish almost any server that Accord can reach;"
+        ' limit it to its own machines, for example with networks = ["10.2.0.0/16"]',
         "admin.tokens o is shorter than 16 characters and could be guessed",
     )
 

@@ -186,6 +186,7 @@ def test_limited_token_for_an_upstream_with_primary_is_reported(
     workdir: ConfigDir, role: str, upstream: str, warning: str
 ) -> None:
     token = f'name = "agent", token = "{"0f" * 32}", role = "{role}", upstreams = "{upstream}"'
+    token += ', networks = "10.0.0.0/8"'
     warnings = workdir.load(BASE + ELECT + f"admin.tokens = [{{ {token} }}]").warnings
     assert [warning in each for each in warnings if "agent" in each] == ([True] if warning else [])
 

@@ -13,8 +13,8 @@ import pytest
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.control.controller import Controller
+from lb.control.endpoint_policy import EndpointPolicy
 from lb.control.publisher import SnapshotPublisher
-from lb.discovery.admin_address_guard import AdminEndpoints
 from lb.health.overrides import BackendOverrides
 from lb.health.probe import ProbeTarget
 from lb.health.prober import ProbeTargetCollector
@@ -42,17 +42,18 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
 
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
     controller._active = SimpleNamespace(loaded=loaded, generation=1)
-    controller._resolver = SimpleNamespace(watch=len, resolved={}, weights={})
+    controller._resolver = SimpleNamespace(watch=len, resolved={}, standby={}, weights={})
     controller._certificates = SimpleNamespace(current=None)
     controller._targets = ProbeTargetCollector()
     controller._prober = SimpleNamespace(update=update, statuses={})
     controller._ejections = SimpleNamespace(on_backends_change=list, ejections={})
-    controller._admins = SimpleNamespace(current=AdminEndpoints())
     controller._overrides = BackendOverrides(lambda: None)
     controller._isolation = SimpleNamespace(reason="")
     controller._rules = SimpleNamespace(update=list, departed={})
     registry = Registry("x", upstreams={"app": UpstreamEntry(0)})
-    controller._cluster = SimpleNamespace(registry=registry, connected_instances=1)
+    monitor = SimpleNamespace(admin_addresses={}, relay_addresses={}, listener_addresses={})
+    controller._cluster = SimpleNamespace(registry=registry, connected_instances=1, monitor=monitor)
+    controller._policy = EndpointPolicy(controller._cluster, controller._resolver, lambda: loaded.config)
     controller._sources_to_publish()
     put = PutBackend(upstream="app", by=Actor(), at=1.0, key="10.0.0.1:80", fields=BackendFields())
     controller._cluster.registry, _ = apply(registry, put)

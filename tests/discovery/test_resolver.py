@@ -167,6 +167,21 @@ async def test_name_is_resolved_again_when_its_ttl_expires(monkeypatch: pytest.M
     await resolver.close()
 
 
+async def test_standby_tells_a_missing_name_from_a_failed_lookup() -> None:
+    names = FakeDns(app=["10.0.0.1"])
+    names.failures["silent"] = LookupFailedError(0, "timed out")
+    service = "srv://_a._tcp.example"
+
+    async def lookup(host: str) -> DnsAnswer:
+        return DnsAnswer(("10.0.0.2:80",), 60.0, standby=("b:80",)) if host == service else await names(host)
+
+    resolver = Resolver(Changes(), lookup)
+    resolver.watch(["app:80", "silent:80", "missing:80", service])
+    assert await resolver.wait_first_lookups(30)
+    assert resolver.standby == {"missing:80": (), service: ("b:80",)}
+    await resolver.close()
+
+
 async def test_nxdomain_is_trusted_only_if_it_persists(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
     monkeypatch.setattr(resolving, "NXDOMAIN_SPAN_S", 0.2)

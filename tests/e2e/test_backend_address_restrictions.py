@@ -84,3 +84,51 @@ def test_admin_api_behind_a_listener_requires_a_token(daemon: Make) -> None:
         response = one.ask("/v1/status", fields={"Host": host, **fields})
         assert response.status == 401, response.text
     assert one.admin("/v1/status").status == 200
+
+
+SHARED_NETWORK = """
+[[admin.tokens]]
+name = "ci"
+token = "ci-0123456789abcdef"
+role = "deploy"
+upstreams = "app"
+networks = "127.0.0.0/8"
+[listener.web]
+address = "127.0.0.1:{port}"
+[route]
+app = { upstream = "app" }
+staff = { host = "staff.example", upstream = "staff" }
+[upstream.app]
+health = { type = "tcp", interval = "100ms" }
+[upstream.staff]
+backends = ["STAFF"]
+"""
+
+
+def test_a_token_loses_an_endpoint_that_another_upstream_resolves_to(
+    dns: DnsServer, daemon: Make, backends: list[Backend]
+) -> None:
+    [first, _] = backends
+    dns.records = {("staff.test.", "A"): ["127.0.0.1"]}
+    config = TOKENS.replace("127.0.0.2", "127.0.0.0/8") + SHARED_NETWORK
+    one = daemon(CONFIG, node=f'resolver = ["{dns.address}"]').start()
+    one.write(config.replace("STAFF", "staff.test:1"))
+    assert one.admin("/v1/config/reload", "POST", body={}).status == 200
+    assert put(one, first.address, NEAR) == 201
+    until(lambda: one.ask().text == first.name, "the token's backend is served")
+
+    one.write(config.replace("STAFF", f"staff.test:{first.port}"))
+    reloaded = one.admin("/v1/config/reload", "POST", body={}, fields=DEPLOY)
+    assert "admin.tokens: agent has no networks" in reloaded.text
+    assert "near has no networks" not in reloaded.text
+    assert one.ask().status == 503
+    assert one.ask(fields={"Host": "staff.example"}).text == first.name
+    shown = one.admin(f"/v1/upstreams/app/backends/{first.address}", fields=DEPLOY).json()
+    assert "is a backend of upstream staff" in shown["reason"]
+
+    body, ci = {"addresses": [f"127.0.0.2:{first.port}"]}, {"Authorization": "Bearer ci-0123456789abcdef"}
+    refused = one.admin("/v1/deploys/app", "POST", body=body, fields=ci)
+    assert (refused.status, "is a backend of upstream staff" in refused.text) == (409, True)
+
+    dns.records = {("staff.test.", "A"): ["192.0.2.1"]}
+    until(lambda: one.ask().text == first.name, "the token's backend is served again")

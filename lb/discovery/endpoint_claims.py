@@ -1,0 +1,189 @@
+"""
+Decides which endpoints a scoped token must not use, because they belong to someone else (decision 124).
+
+A route protects its backend only if no other route leads there. An endpoint that the operator has chosen
+is therefore *reserved*, and a scoped token can use it only if the token may use every upstream that has
+it. An endpoint that a scoped token has chosen is a *claim*. A claim never displaces a reservation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from lb.config.admin import Token
+from lb.config.route_overlap import access_control
+from lb.config.routes import Route
+from lb.config.schema import Config
+from lb.discovery.endpoint_aliases import Aliases
+from lb.registry import BackendEntry
+
+
+class Reservation(NamedTuple):
+    """The operator's use of an endpoint. `upstream` is "" for a use that no token can share."""
+
+    upstream: str
+    description: str
+    is_health_port: bool = False
+
+
+class Scope(NamedTuple):
+    """The upstreams that the author of a backend may use, and its token's name if that is known."""
+
+    upstreams: frozenset[str]
+    token: str = ""
+
+
+class Claim(NamedTuple):
+    """
+    One endpoint of a backend that a scoped token has added.
+
+    Attributes:
+        backend: The backend's key.
+        revision: The last write to the backend.
+        own: The endpoint's aliases.
+        reached: The aliases that a connection to the endpoint may reach.
+        probed: The aliases of the upstream's `health.port` on the endpoint's host, if that is set.
+    """
+
+    upstream: str
+    backend: str
+    endpoint: str
+    scope: Scope
+    revision: int
+    own: Aliases
+    reached: Aliases
+    probed: Aliases
+
+
+Reserved = Mapping[str, Sequence[Reservation]]  # By alias.
+
+
+class TokenScopes:
+    """Finds the scope of the token that added a backend to `upstream`. `tokens` may all use that upstream."""
+
+    def __init__(self, upstream: str, tokens: Sequence[Token], other_names: Collection[str]) -> None:
+        self._upstream = upstream
+        self._tokens = tokens
+        self._other_names = other_names  # The tokens that have no scope, such as an operator's.
+        self._known: dict[tuple[object, ...], Scope] = {}
+
+    def of(self, backend: BackendEntry) -> Scope:
+        """
+        Return the scope of a backend whose `networks` is set.
+
+        The registry records only a backend's last writer. If that is not its author, as after a drain
+        or a restore, the scope is what all of its possible authors have in common.
+        """
+        key = backend.changed.by.token, backend.networks, backend.ttl is None
+        if key not in self._known:
+            self._known[key] = self._find(backend)
+        return self._known[key]
+
+    def _find(self, backend: BackendEntry) -> Scope:
+        writer = backend.changed.by.token_name
+        authors = [each for each in self._tokens if backend.ttl is None or each.role == "register"]
+        for token in authors:
+            if token.name == writer:
+                return Scope(frozenset(token.upstreams), writer)
+        is_known = writer in self._other_names or any(each.name == writer for each in self._tokens)
+        if writer and not is_known:  # The token was revoked, or only other members have it.
+            return Scope(frozenset([self._upstream]), writer)
+        scopes = [frozenset(each.upstreams) for each in authors if tuple(each.networks) == backend.networks]
+        return Scope(frozenset.intersection(*scopes) if scopes else frozenset([self._upstream]))
+
+
+def reservation_conflict(claim: Claim, reserved: Reserved) -> str:
+    """Return why a reservation forbids a claim, as the rest of a sentence about the endpoint, or ""."""
+    allowed = claim.scope.upstreams
+    for alias in claim.reached:
+        for each in reserved.get(alias, ()):
+            if each.upstream not in allowed:
+                return _describe(f"is {each.description}", each.upstream)
+    for alias in claim.probed:
+        for each in reserved.get(alias, ()):
+            # One agent often answers the health checks for all services of its machine.
+            if each.upstream not in allowed and not each.is_health_port:
+                return _describe(f"would get its health checks at {each.description}", each.upstream)
+    return ""
+
+
+def _describe(conflict: str, upstream: str) -> str:
+    if not upstream:
+        return f"{conflict}, which a register or deploy token must not use"
+    return f"{conflict}; to share it, add {upstream} to the upstreams of the token that added it"
+
+
+@dataclass(slots=True)
+class Exposure:
+    """The listeners that lead to an upstream, and whether access to it is restricted anywhere."""
+
+    listeners: set[str] = field(default_factory=set)
+    is_protected: bool = False
+
+    def is_bypassed_by(self, other: Exposure) -> bool:
+        """Whether clients could gain access if the other upstream had a backend of this one."""
+        return self.is_protected or not other.listeners <= self.listeners
+
+
+def upstream_exposures(config: Config, in_maintenance: Collection[str]) -> dict[str, Exposure]:
+    """Return the exposure of each configured upstream. `in_maintenance` lists sites."""
+    exposures = {name: Exposure() for name in config.upstream}
+    refusing = [each for each in config.route.values() if each.respond and each.respond.status >= 400]
+    denied = {name for route in refusing for name in _site_or_hosts(route)}
+    for route in config.route.values():
+        is_protected = (
+            bool(access_control(route.plugins) or route.allow or route.internal)
+            or route.client_auth == "require"
+            or route.site in in_maintenance
+            or not denied.isdisjoint(_site_or_hosts(route))
+        )
+        for name in route.upstream_names():
+            exposures[name].listeners.update(route.listener or config.listener)
+            exposures[name].is_protected |= is_protected
+    protected = set()
+    for name, listener in config.listener.items():
+        if upstream := listener.upstream or config.implicit_upstream():
+            exposures[upstream].listeners.add(name)
+        if access_control(listener.plugins) or listener.allow or listener.client_auth == "require":
+            protected.add(name)
+    for each in exposures.values():
+        each.is_protected |= not protected.isdisjoint(each.listeners)
+    return exposures
+
+
+def _site_or_hosts(route: Route) -> Sequence[str]:
+    return [f"site {route.site}"] if route.site else route.host or [""]
+
+
+def claim_conflicts(
+    claims: Iterable[Claim], exposures: Mapping[str, Exposure]
+) -> Iterator[tuple[Claim, str]]:
+    """
+    Yield the claims that must give way to another token's claim, each with the reason.
+
+    A protected upstream precedes an unprotected one, so that claiming an address early gains nothing.
+    Otherwise the older claim wins. A claim gives way only if it would bypass a protection, so tokens
+    cannot take backends from each other's public upstreams.
+    """
+    unknown = Exposure(is_protected=True)  # Only other members have this upstream.
+
+    def precedence(claim: Claim) -> tuple[bool, int, str]:
+        return not exposures.get(claim.upstream, unknown).is_protected, claim.revision, claim.upstream
+
+    holders: dict[str, dict[str, str]] = {}  # The token's name, by alias and upstream.
+    for claim in sorted(claims, key=precedence):
+        exposure, scope = exposures.get(claim.upstream, Exposure()), claim.scope
+        rivals = [
+            upstream
+            for alias in claim.reached
+            for upstream in holders.get(alias, {}).keys() - scope.upstreams
+            if not (scope.token and scope.token == holders[alias][upstream])
+            and exposures.get(upstream, unknown).is_bypassed_by(exposure)
+        ]
+        if rivals:
+            yield claim, _describe(f"is a backend of upstream {min(rivals)}", min(rivals))
+            continue
+        for alias in (*claim.own, *claim.probed):
+            holders.setdefault(alias, {})[claim.upstream] = scope.token

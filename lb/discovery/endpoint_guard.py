@@ -1,0 +1,442 @@
+"""
+Keeps track of the endpoints that scoped tokens must not use, as the config, the registry and DNS change.
+
+`lb.discovery.endpoint_claims` has the rules. This module collects the reservations and the claims, and
+caches them for each upstream, because a change usually concerns one upstream among thousands.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from operator import is_
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
+from lb.config.admin import SCOPE_KEYS, Token
+from lb.config.plugin_sections import iter_plugin_entries
+from lb.config.schema import Config, Upstream
+from lb.config.store import parse_store_url
+from lb.discovery.admin_address_guard import ReportedAddresses, member_endpoints
+from lb.discovery.endpoint_aliases import THIS_MACHINE, Aliases, EndpointAliases, host_and_port, port_alias
+from lb.discovery.endpoint_claims import (
+    Claim,
+    Exposure,
+    Reservation,
+    TokenScopes,
+    claim_conflicts,
+    reservation_conflict,
+    upstream_exposures,
+)
+from lb.ipc.backend_endpoints import (
+    Resolved,
+    Withheld,
+    is_from_file,
+    is_service_address,
+    needs_resolving,
+)
+from lb.ipc.dial_policy import endpoint_ip, is_endpoint_allowed
+from lb.net.listen_table import UNIX_PREFIX
+from lb.registry import BackendEntry, Registry, UpstreamEntry
+from lb.support.host_port import join_host_port
+
+# The built-in plugins whose `url` is a service that is not meant for clients.
+SERVICE_PLUGINS: Final = ("forward_auth", "mirror")
+DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+ANY_PORT: Final = ""
+OWN_LISTENER: Final = Reservation("", "a listener of Accord")
+CLUSTER_PORT: Final = Reservation("", "the cluster port of a member")
+STORE: Final = Reservation("", "the cluster's external store")
+
+
+class GuardInputs(NamedTuple):
+    """The inputs of `EndpointGuard`. They are replaced, but never mutated. See `Resolver` for the results."""
+
+    config: Config
+    registry: Registry
+    resolved: Resolved
+    standby: Resolved
+    member_listeners: ReportedAddresses
+
+
+@dataclass(slots=True)
+class _Uses:
+    """
+    The endpoints that one upstream uses, or that Accord itself uses.
+
+    Attributes:
+        source: What the other fields were computed from, apart from `answers`.
+        answers: The resolver's results for each name that they depend on.
+        unknown: For each port, a reserved name whose endpoints are not known yet.
+        claims: The claims, by each of their aliases.
+    """
+
+    source: tuple[object, ...] = ()
+    answers: dict[str, object] = field(default_factory=dict)
+    reserved: dict[str, Reservation] = field(default_factory=dict)
+    unknown: dict[str, tuple[str, Reservation]] = field(default_factory=dict)
+    claims: dict[str, list[Claim]] = field(default_factory=dict)
+
+    def all_claims(self) -> Iterator[Claim]:
+        return (each for alias, claims in self.claims.items() for each in claims if each.own[0] == alias)
+
+
+class _Collector:
+    """Adds reservations and claims to `uses`. `member_hosts` has the IP addresses of the members."""
+
+    def __init__(
+        self, uses: _Uses, inputs: GuardInputs, aliases: EndpointAliases, member_hosts: Iterable[str]
+    ) -> None:
+        self._uses = uses
+        self._inputs = inputs
+        self._aliases = aliases
+        self._member_hosts = member_hosts
+
+    def endpoints(self, address: str) -> tuple[str, ...]:
+        if not needs_resolving(address):
+            return (address,)
+        self._uses.answers[address] = _answer(self._inputs, address)
+        return self._inputs.resolved.get(address, ())
+
+    def reserve(self, address: str, reservation: Reservation, health_port: int | None = None) -> None:
+        """Reserve all endpoints of a backend address, including those that are only on standby."""
+        standby = filter(_is_backend_address, self._inputs.standby.get(address, ()))
+        health = reservation._replace(is_health_port=True) if health_port else reservation
+        for endpoint in (each for listed in (address, *standby) for each in self.endpoints(listed)):
+            for alias in self._on_every_member(endpoint):
+                self._uses.reserved[alias] = reservation
+            if probed := _probed_endpoint(endpoint, health_port):
+                for alias in self._on_every_member(probed):
+                    self._uses.reserved.setdefault(alias, health)
+
+    def await_answer(self, address: str, reservation: Reservation, health_port: int | None = None) -> None:
+        """Record a reserved name if it is unknown which endpoints it has."""
+        if needs_resolving(address) and _answer(self._inputs, address) == (None, None):
+            port = ANY_PORT if is_service_address(address) else host_and_port(address)[1]
+            for each in (port, str(health_port or port)):
+                self._uses.unknown.setdefault(each, (address, reservation))
+
+    def reserve_listener(self, text: str, reservation: Reservation) -> None:
+        """Reserve a listen address. The other members usually listen on the same port."""
+        address = parse_listen_address(text)
+        if address.path:
+            aliases = list(self._aliases.of(text))
+        elif address.is_wildcard:
+            aliases = [port_alias(THIS_MACHINE, address.port)]
+        else:  # The same port of another local address is free for a backend.
+            aliases = [self._aliases.of(str(address))[0]]
+        if not address.is_local:
+            aliases += (port_alias(host, address.port) for host in self._member_hosts)
+        self._uses.reserved.update(dict.fromkeys(aliases, reservation))
+
+    def claim(
+        self, upstream: str, backend: BackendEntry, scopes: TokenScopes, health_port: int | None
+    ) -> None:
+        aliases, claims = self._aliases, self._uses.claims
+        for endpoint in self.endpoints(backend.address):
+            if not is_endpoint_allowed(endpoint, backend.networks or ()):
+                continue  # A token must have no effect outside its networks.
+            probed = _probed_endpoint(endpoint, health_port)
+            claim = Claim(
+                upstream,
+                backend.key,
+                endpoint,
+                scopes.of(backend),
+                backend.revision,
+                aliases.of(endpoint),
+                aliases.reached_by(endpoint),
+                aliases.of(probed) if probed else (),
+            )
+            for alias in claim.reached + claim.probed:
+                claims.setdefault(alias, []).append(claim)
+
+    def _on_every_member(self, endpoint: str) -> Aliases:
+        """Return an endpoint's aliases. A loopback address stands for a server on each member."""
+        aliases = self._aliases.of(endpoint)
+        if len(aliases) == 1 or (ip := endpoint_ip(endpoint)) is None:
+            return aliases
+        hosts = self._member_hosts if ip.is_loopback or ip.is_unspecified else ()
+        return (*aliases, *(port_alias(host, host_and_port(endpoint)[1]) for host in hosts))
+
+
+class _ConfigFacts:
+    """What the guard needs from one config."""
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self.tokens: dict[str, list[Token]] = {}  # The scoped tokens of each upstream.
+        for token in config.admin.tokens:
+            for name in token.upstreams:
+                self.tokens.setdefault(name, []).append(token)
+        self.unscoped = frozenset(each.name for each in config.admin.tokens if each.role not in SCOPE_KEYS)
+        self.services = dict(_service_addresses(config))
+        self._exposures: tuple[object, dict[str, Exposure]] = None, {}
+
+    def scopes(self, upstream: str) -> TokenScopes:
+        return TokenScopes(upstream, self.tokens.get(upstream, ()), self.unscoped)
+
+    def exposures(self, registry: Registry) -> dict[str, Exposure]:
+        if self._exposures[0] is not registry.maintenance:
+            self._exposures = registry.maintenance, upstream_exposures(self.config, registry.maintenance)
+        return self._exposures[1]
+
+
+class EndpointGuard:
+    """
+    Computes which endpoints of scoped tokens' backends are withheld from workers and health checks.
+
+    Attributes:
+        withheld: The result of the last `update`, by upstream. It and each of its values remain the
+            same object until they change. Other threads may read it.
+        names: The backend addresses that must be resolved for the result to be complete.
+    """
+
+    def __init__(self, aliases: EndpointAliases | None = None) -> None:
+        self.withheld: Mapping[str, Withheld] = {}
+        self.names: set[str] = set()
+        self.aliases = aliases or EndpointAliases()
+        self._inputs: GuardInputs | None = None
+        self._aliases_version = 0
+        self._facts: _ConfigFacts | None = None
+        self._member_hosts: frozenset[str] = frozenset()
+        self._uses: dict[str, _Uses] = {}  # By upstream. "" is Accord itself.
+        self._reserved: dict[str, list[Reservation]] = {}
+        self._unscoped: dict[str, UpstreamEntry] = {}  # Upstreams without backends of scoped tokens.
+
+    def update(self, inputs: GuardInputs) -> Mapping[str, Withheld]:
+        """Bring `withheld` up to date, and return it. This is very cheap if nothing has changed."""
+        last, version = self._inputs, self.aliases.version
+        if last and version == self._aliases_version and all(map(is_, _relevant(last), _relevant(inputs))):
+            return self.withheld
+        if self._facts is None or self._facts.config is not inputs.config:
+            self._facts = _ConfigFacts(inputs.config)
+        facts, before = self._facts, self._uses
+        is_needed = facts.tokens or self._has_scoped_backends(inputs.registry)
+        self._uses = self._collect(inputs, facts) if is_needed else {}
+        self._index_reservations(before)
+        self.names = {name for each in self._uses.values() for name in each.answers}
+        found = self._decide(inputs.registry, facts, before)
+        if found != self.withheld:
+            known = self.withheld
+            self.withheld = {
+                name: known[name] if known.get(name) == new else new for name, new in found.items()
+            }
+        self._inputs, self._aliases_version = inputs, version
+        return self.withheld
+
+    def preview(self, upstream: str, backend: BackendEntry) -> Withheld:
+        """Return what the operator's reservations would withhold from a backend that is not added yet."""
+        inputs, facts, uses = self._inputs, self._facts, _Uses()
+        if inputs is None or facts is None or backend.networks is None:
+            return {}
+        collector = _Collector(uses, inputs, self.aliases, self._member_hosts)
+        collector.claim(upstream, backend, facts.scopes(upstream), _health_port(inputs.config, upstream))
+        conflicts = ((each, reservation_conflict(each, self._reserved)) for each in uses.all_claims())
+        return {backend.key: {claim.endpoint: reason for claim, reason in conflicts if reason}}
+
+    def _has_scoped_backends(self, registry: Registry) -> bool:
+        """Whether a token that this config lacks has added backends."""
+        checked, self._unscoped = self._unscoped, {}
+        for name, entry in registry.upstreams.items():
+            if checked.get(name) is not entry and any(
+                b.networks is not None for b in entry.backends.values()
+            ):
+                return True
+            self._unscoped[name] = entry
+        return False
+
+    # Collecting
+
+    def _collect(self, inputs: GuardInputs, facts: _ConfigFacts) -> dict[str, _Uses]:
+        config, registry, last = inputs.config, inputs.registry, self._inputs
+        same_answers = last and last.resolved is inputs.resolved and last.standby is inputs.standby
+        found = {"": self._collect_own(inputs, facts)}
+        shared = self.aliases.version, self._member_hosts, facts.unscoped
+        # In a cluster, an upstream that this config lacks may be in another member's config.
+        names = {**config.upstream, **registry.upstreams} if config.cluster else config.upstream
+        for name in names:
+            section, entry = config.upstream.get(name), registry.upstreams.get(name)
+            uses, source = self._uses.get(name), (entry, section, facts.tokens.get(name), shared)
+            if (
+                uses is None
+                or uses.source[0] is not entry
+                or uses.source != source
+                or not (same_answers or all(_answer(inputs, k) == v for k, v in uses.answers.items()))
+            ):
+                uses = _Uses(source)
+                collector = _Collector(uses, inputs, self.aliases, self._member_hosts)
+                _collect_upstream(collector, name, section, entry, facts)
+            found[name] = uses
+        return found
+
+    def _collect_own(self, inputs: GuardInputs, facts: _ConfigFacts) -> _Uses:
+        """Collect Accord's own addresses and the services that it uses, and update `_member_hosts`."""
+        config, members, uses = inputs.config, inputs.registry.members.values(), _Uses()
+        peers = [each.address for each in members if each.address]
+        collector = _Collector(uses, inputs, self.aliases, ())
+        endpoints = (each for address in peers for each in collector.endpoints(address))
+        self._member_hosts = frozenset(str(endpoint_ip(each)) for each in endpoints)
+        for address in peers:
+            collector.reserve(address, CLUSTER_PORT)
+        for address in member_endpoints(inputs.member_listeners, members):
+            collector.reserve(address, OWN_LISTENER)
+        collector = _Collector(uses, inputs, self.aliases, self._member_hosts)
+        for address, reservation in facts.services.items():
+            collector.reserve(address, reservation)
+            collector.await_answer(address, reservation)
+        for listener in config.listener.values():
+            for address in listener.address:
+                collector.reserve_listener(address, OWN_LISTENER)
+        if config.cluster is not None:
+            collector.reserve_listener(config.cluster.listen, CLUSTER_PORT)
+        return uses
+
+    def _index_reservations(self, before: Mapping[str, _Uses]) -> None:
+        """Update `_reserved` for the upstreams whose reservations differ from those in `before`."""
+        none = _Uses()
+        for name in sorted(k for k in {*before, *self._uses} if before.get(k) is not self._uses.get(k)):
+            old, new = before.get(name, none).reserved, self._uses.get(name, none).reserved
+            if old == new:
+                continue
+            for alias, reservation in old.items() - new.items():
+                self._reserved[alias].remove(reservation)
+                if not self._reserved[alias]:
+                    del self._reserved[alias]
+            for alias, reservation in new.items() - old.items():
+                self._reserved.setdefault(alias, []).append(reservation)
+
+    # Deciding
+
+    def _decide(
+        self, registry: Registry, facts: _ConfigFacts, before: Mapping[str, _Uses]
+    ) -> dict[str, dict[str, dict[str, str]]]:
+        claimed = [each.claims for each in self._uses.values() if each.claims]
+        seen: set[str] = set()
+        contested: set[str] = set()
+        for claims in claimed if len(claimed) > 1 else ():
+            contested.update(seen.intersection(claims))
+            seen.update(claims)
+        reasons = {
+            claim: reservation_conflict(claim, self._reserved)
+            for claims in claimed
+            for alias in claims.keys() & self._reserved.keys()
+            for claim in claims[alias]
+        }
+        # If the operator uses an endpoint, the reservations alone decide who may share it.
+        rivals = {
+            claim
+            for claims in claimed
+            for alias in contested.intersection(claims)
+            for claim in claims[alias]
+            if not reasons.get(claim) and claim.own[0] not in self._reserved
+        }
+        if rivals:
+            reasons.update(claim_conflicts(rivals, facts.exposures(registry)))
+        found: dict[str, dict[str, dict[str, str]]] = {}
+        for claim, reason in (*self._unverifiable_claims(before), *reasons.items()):
+            if reason:
+                found.setdefault(claim.upstream, {}).setdefault(claim.backend, {})[claim.endpoint] = reason
+        return found
+
+    def _unverifiable_claims(self, before: Mapping[str, _Uses]) -> Iterator[tuple[Claim, str]]:
+        """
+        Yield the claims that may turn out to be an endpoint of a reserved name, each with the reason.
+
+        An endpoint that is in use already stays in use. Otherwise each name that the operator adds would
+        interrupt the tokens' backends until it is resolved.
+        """
+        unknown: dict[str, list[tuple[str, Reservation]]] = {}
+        for uses in self._uses.values():
+            for port, name in uses.unknown.items():
+                unknown.setdefault(port, []).append(name)
+        for upstream, uses in self._uses.items() if unknown else ():
+            withheld = self.withheld.get(upstream, {})
+            in_use = {
+                (each.endpoint, each.scope)
+                for each in before.get(upstream, _Uses()).all_claims()
+                if each.endpoint not in withheld.get(each.backend, ())
+            }
+            for claim in uses.all_claims():
+                if (claim.endpoint, claim.scope) in in_use or claim.endpoint.startswith(UNIX_PREFIX):
+                    continue
+                names = (*unknown.get(host_and_port(claim.endpoint)[1], ()), *unknown.get(ANY_PORT, ()))
+                for address, reservation in names:
+                    if reservation.upstream not in claim.scope.upstreams:
+                        what = f"{address}, {reservation.description}"
+                        yield claim, f"cannot be compared with {what}, until that name is resolved"
+                        break
+
+
+def _collect_upstream(
+    collector: _Collector,
+    name: str,
+    section: Upstream | None,
+    entry: UpstreamEntry | None,
+    facts: _ConfigFacts,
+) -> None:
+    declared = entry.last_applied.declared if entry and entry.last_applied else {}
+    # The file counts even if the registry has not caught up, or a backend was removed at runtime.
+    reserved = [each.address for each in (section and section.backends) or ()]
+    scopes, health_port = facts.scopes(name), _health_port(facts.config, name)
+    for key, backend in entry.backends.items() if entry else ():
+        if backend.networks is None or is_from_file(backend, declared.get(key)):
+            reserved.append(backend.address)
+        else:
+            collector.claim(name, backend, scopes, health_port)
+    reservation = Reservation(name, f"a backend of upstream {name}")
+    for address in dict.fromkeys(reserved):
+        collector.reserve(address, reservation, health_port)
+        if section is not None:  # This instance may have no way to resolve the names of other members.
+            collector.await_answer(address, reservation, health_port)
+
+
+def _relevant(inputs: GuardInputs) -> tuple[object, ...]:
+    config, registry, *others = inputs
+    return config, registry.upstreams, registry.members, registry.maintenance, *others
+
+
+def _answer(inputs: GuardInputs, address: str) -> tuple[object, object]:
+    return inputs.resolved.get(address), inputs.standby.get(address)
+
+
+def _health_port(config: Config, upstream: str) -> int | None:
+    section = config.upstream.get(upstream)
+    return section.health.port if section and section.health else None
+
+
+def _probed_endpoint(endpoint: str, health_port: int | None) -> str:
+    """Return the endpoint that gets an endpoint's health checks, or "" if there is no separate one."""
+    if health_port is None or endpoint.startswith(UNIX_PREFIX):
+        return ""
+    return join_host_port(host_and_port(endpoint)[0], health_port)
+
+
+def _is_backend_address(text: str) -> bool:
+    try:
+        return bool(parse_backend_address(text))
+    except BadAddressError:
+        return False
+
+
+def _ascii_host(host: str) -> str:
+    """Convert the hosts that only a URL can have: a short IPv4 address, or an internationalised name."""
+    with suppress(OSError, ValueError):
+        return socket.inet_ntoa(socket.inet_aton(host))
+    with suppress(UnicodeError):
+        return host.encode("idna").decode()
+    return host
+
+
+def _service_addresses(config: Config) -> Iterator[tuple[str, Reservation]]:
+    """Yield the `host:port` of each service that Accord calls, other than a backend."""
+    for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
+        if entry.use in SERVICE_PLUGINS and entry.values:
+            url = urlsplit(entry.values["url"])
+            address = join_host_port(_ascii_host(url.hostname or ""), url.port or DEFAULT_PORTS[url.scheme])
+            if _is_backend_address(address):
+                yield address, Reservation("", f"the service of a {entry.use} plugin")
+    if config.cluster is not None and config.cluster.store:
+        yield from ((each, STORE) for each in parse_store_url(config.cluster.store).servers)

@@ -1,0 +1,343 @@
+"""A scoped token must not publish an endpoint that belongs to another upstream or to Accord."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lb.config.schema import Config
+from lb.discovery.endpoint_aliases import EndpointAliases
+from lb.discovery.endpoint_guard import EndpointGuard, GuardInputs
+from lb.health.prober import ProbeTargetCollector
+from lb.ipc.backend_endpoints import Resolved, backend_rows, explain_endpoint_denial
+from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
+from lb.registry import Actor, BackendEntry, ChangeStamp, Member, Registry, UpstreamEntry
+
+ANYWHERE = ("0.0.0.0/0", "::/0", "unix")
+OWN_IP = "10.9.9.9"
+STAFF = "10.0.0.1:8000"
+TOKENS = {
+    "app": ("register", ["app"]),
+    "both": ("register", ["app", "staff"]),
+    "ci": ("deploy", ["app", "staff"]),
+    "staff": ("register", ["staff"]),
+    "blog": ("register", ["blog"]),
+}
+CONFIG = """
+[listener.web]
+address = ":80"
+[listener.private]
+address = "127.0.0.1:81"
+[route]
+app = { host = "app.example", upstream = "app", listener = "web" }
+blog = { host = "blog.example", upstream = "blog", listener = "web" }
+staff = { host = "staff.example", upstream = "staff", listener = "web", plugins = "basic_auth" }
+[upstream]
+app = { health = { type = "tcp" } }
+blog = {}
+staff = {}
+"""
+CLUSTER = {"listen": ":7000", "members": {"a": f"{OWN_IP}:7000", "b": "10.9.9.8:7000"}, "secret": "s" * 32}
+
+
+class Instance:
+    """A guard with its inputs. Each query goes through the code that the controller uses."""
+
+    def __init__(self, *staff: str) -> None:
+        self.tree: dict[str, Any] = tomllib.loads(CONFIG)
+        tokens = [
+            {"name": name, "token": name * 16, "role": role, "upstreams": scope, "networks": list(ANYWHERE)}
+            for name, (role, scope) in TOKENS.items()
+        ]
+        self.tree["admin"] = {"tokens": [*tokens, {"name": "ops", "token": "o" * 16, "role": "write"}]}
+        self.registry = Registry("id")
+        self.resolved: Resolved = {}
+        self.standby: Resolved = {}
+        self.member_listeners: dict[str, list[str]] = {}
+        self.guard = EndpointGuard(EndpointAliases(is_local=OWN_IP.__eq__))
+        self.configure("upstream", "staff", backends=list(staff))
+
+    def configure(self, *path: str, **values: Any) -> None:
+        table = self.tree
+        for key in path:
+            table = table.setdefault(key, {})
+        table.update(values)
+        self.config = Config.model_validate(self.tree)
+
+    def join_cluster(self) -> None:
+        self.configure(node={"name": "a"}, cluster=CLUSTER)
+        member = Member(2, "b", "10.9.9.8:7000", voter=True, changed=ChangeStamp(Actor(), 1, 1.0))
+        self.registry = replace(self.registry, members={2: member})
+
+    def add(self, upstream: str, address: str, by: str = "", **fields: Any) -> None:
+        """Write a backend. By default, the token has the name of the upstream."""
+        revision = self.registry.revision + 1
+        stamp = ChangeStamp(Actor(by or upstream), revision, 1.0)
+        scoped: dict[str, Any] = {} if by == "ops" else {"networks": ANYWHERE, "ttl": 60.0}
+        backend = BackendEntry(address, stamp, **(scoped | fields))
+        backends = self.registry.upstreams.get(upstream, UpstreamEntry(0)).backends
+        upstreams = {
+            **self.registry.upstreams,
+            upstream: UpstreamEntry(revision, {**backends, address: backend}),
+        }
+        self.registry = replace(self.registry, revision=revision, upstreams=upstreams)
+
+    def inputs(self) -> SnapshotInputs:
+        withheld = self.guard.update(
+            GuardInputs(self.config, self.registry, self.resolved, self.standby, self.member_listeners)
+        )
+        return SnapshotInputs(self.config, self.registry, resolved=self.resolved, withheld=withheld)
+
+    def used(self, name: str = "app") -> list[str]:
+        inputs = self.inputs()
+        rows = backend_rows(name, self.config.upstream[name], self.registry.upstreams.get(name))
+        return [each for row in rows for each in inputs.allowed_endpoints(name, row)]
+
+    def reason(self, address: str) -> str:
+        entry, withheld = self.registry.upstreams["app"], self.inputs().withheld.get("app", {})
+        return explain_endpoint_denial(entry, entry.backends[address], self.resolved, (), withheld).reason
+
+
+@pytest.mark.parametrize(
+    ("protected", "copy", "is_same"),
+    [
+        (STAFF, STAFF, True),
+        (STAFF, f"https://{STAFF}", True),
+        (f"https://{STAFF}", STAFF, True),
+        (STAFF, "[::ffff:10.0.0.1]:8000", True),
+        (STAFF, "[64:ff9b::a00:1]:8000", True),
+        ("[fd00::1]:8000", "[fd00:0::1%lo]:8000", True),
+        ("127.0.0.1:8000", "0.0.0.0:8000", True),
+        ("127.0.0.1:8000", "127.3.2.1:8000", True),
+        ("127.0.0.1:8000", "[::]:8000", True),
+        ("127.0.0.1:8000", f"{OWN_IP}:8000", True),
+        (f"{OWN_IP}:8000", "[::1]:8000", True),
+        ("unix:/run/staff.sock", "unix://run/x/.././staff.sock", True),
+        (STAFF, "10.0.0.1:8001", False),
+        (STAFF, "10.0.0.2:8000", False),
+        (STAFF, "127.0.0.1:8000", False),
+        ("unix:/run/staff.sock", "unix:/run/app.sock", False),
+    ],
+)
+def test_every_spelling_of_a_reserved_endpoint_is_withheld(protected: str, copy: str, is_same: bool) -> None:
+    one = Instance(protected)
+    one.add("app", copy)
+    assert one.used() == ([] if is_same else [copy])
+    assert ("is a backend of upstream staff" in one.reason(copy)) is is_same
+    assert one.used("staff") == [protected]
+
+
+@pytest.mark.parametrize("link", [os.symlink, os.link])
+def test_a_link_to_a_reserved_socket_is_noticed_later(tmp_path: Path, link: Any) -> None:
+    protected, copy = tmp_path / "staff", tmp_path / "app"
+    protected.touch()
+    one = Instance()
+    one.add("staff", f"unix:{protected}", by="ops")
+    one.add("app", f"unix:{copy}")
+    assert one.used()
+    link(protected, copy)
+    one.guard.aliases.recheck()
+    assert not one.used()
+
+
+@pytest.mark.parametrize("name", ["x.example:8000", "srv://_a._tcp.x.example", "kubernetes://ns/x"])
+def test_names_are_compared_after_each_answer(name: str) -> None:
+    one = Instance("staff.internal:8000")
+    one.configure("upstream", "app", tls={})
+    one.add("app", name)
+    one.resolved = {"staff.internal:8000": ("10.0.0.3:8000",), name: (STAFF, "10.0.0.2:8000")}
+    assert len(one.used()) == 2
+    one.resolved = {**one.resolved, "staff.internal:8000": (STAFF,)}
+    assert [each.removeprefix("https://") for each in one.used()] == ["10.0.0.2:8000"]
+    one.resolved = {**one.resolved, name: (STAFF,)}
+    assert not one.used()
+
+
+def test_standby_endpoints_of_a_service_are_reserved() -> None:
+    service = "srv://_a._tcp.staff.example"
+    one = Instance(service)
+    one.add("app", STAFF)
+    one.add("app", "10.0.0.2:8000")
+    one.standby = {service: (STAFF, "spare.example:8000", "1.2.3:80")}
+    assert one.used() == ["10.0.0.2:8000"]
+    assert "spare.example:8000" in one.guard.names
+    one.resolved = {"spare.example:8000": ("10.0.0.2:8000",)}
+    assert not one.used()
+
+
+@pytest.mark.parametrize(
+    ("name", "unaffected"), [("staff.internal:8000", ["10.0.0.1:9000"]), ("kubernetes://ns/staff", [])]
+)
+def test_new_endpoints_wait_for_a_reserved_name(name: str, unaffected: list[str]) -> None:
+    one = Instance(name)
+    one.add("app", STAFF)
+    one.add("app", "10.0.0.1:9000")
+    assert one.used() == unaffected
+    one.add("blog", "10.0.0.5:1")
+    assert one.used() == unaffected
+    assert f"cannot be compared with {name}" in one.reason(STAFF)
+    one.standby = {name: ()}  # The name does not exist.
+    assert len(one.used()) == 2
+
+
+def test_an_unresolved_name_interrupts_no_backend() -> None:
+    one = Instance()
+    one.add("blog", "never.example:8000")
+    one.add("app", STAFF)
+    assert one.used() == [STAFF]
+    one.add("staff", "staff.internal:8000", by="ops")
+    one.add("app", "10.0.0.2:8000")
+    assert one.used() == [STAFF]
+
+
+@pytest.mark.parametrize("source", ["file", "ops", "staff"])
+def test_claiming_first_takes_nothing_from_a_protected_upstream(source: str) -> None:
+    one, builder, targets = Instance(), SnapshotBuilder("a", "lb-0"), ProbeTargetCollector()
+    one.add("app", STAFF)
+    assert STAFF.encode() in builder.build(one.inputs(), 1).parts["upstream/app/0"]
+    assert targets.collect(one.inputs())
+
+    if source == "file":
+        one.configure("upstream", "staff", backends=[STAFF])
+    else:
+        one.add("staff", STAFF, by=source)
+    assert one.used("staff") == [STAFF]
+    assert b'[["10.0.0.1:8000","",' in builder.build(one.inputs(), 2).parts["upstream/app/0"]
+    assert not targets.collect(one.inputs())
+
+    one.configure("upstream", "staff", backends=[])
+    one.registry = replace(one.registry, upstreams={"app": one.registry.upstreams["app"]})
+    assert one.used() == [STAFF]
+
+
+@pytest.mark.parametrize(
+    ("route", "changes", "used"),
+    [
+        ("blog", {}, [STAFF]),
+        ("blog", {"client_auth": "require"}, []),
+        ("blog", {"listener": "private"}, []),
+        ("deny", {"host": "blog.example", "path": "/admin", "respond": {"status": 403}}, []),
+    ],
+)
+def test_a_claim_gives_way_only_to_a_protection(route: str, changes: dict[str, Any], used: list[str]) -> None:
+    one = Instance()
+    one.configure("route", route, **changes)
+    one.add("blog", STAFF)
+    one.add("app", STAFF)
+    assert (one.used("blog"), one.used()) == ([STAFF], used)
+
+
+def test_a_claim_that_is_not_used_displaces_nothing() -> None:
+    one = Instance()
+    one.add("staff", STAFF, networks=("10.1.0.0/16",))
+    one.add("app", STAFF)
+    assert one.used() == [STAFF]
+
+    one.add("app", "10.0.0.2:8000", by="ops")
+    one.add("staff", "10.0.0.2:8000")
+    assert one.used() == [STAFF, "10.0.0.2:8000"]
+    assert not one.used("staff")
+
+
+@pytest.mark.parametrize("owner", ["ops", "both"])
+@pytest.mark.parametrize(
+    ("writer", "ttl", "is_shared"),
+    [
+        ("both", 60.0, True),
+        ("both (CN=host)", 60.0, True),
+        ("ci", None, True),
+        ("app", 60.0, False),
+        ("ci", 60.0, False),  # A deploy has changed a backend that a register token added.
+        ("ops", 60.0, False),  # After a drain or a restore, the author may be either register token.
+        ("revoked", 60.0, False),
+    ],
+)
+def test_sharing_needs_both_upstreams(owner: str, writer: str, ttl: float | None, is_shared: bool) -> None:
+    one = Instance()
+    one.add("staff", STAFF, by=owner)
+    one.add("app", STAFF, by=writer, ttl=ttl, networks=ANYWHERE)
+    assert bool(one.used()) is is_shared
+    assert one.used("staff") == [STAFF]
+
+
+def test_sharing_survives_an_edit_if_the_author_is_certain() -> None:
+    one = Instance(STAFF)
+    one.configure("admin", tokens=[each for each in one.tree["admin"]["tokens"] if each["name"] != "app"])
+    one.add("app", STAFF, by="ops", ttl=60.0, networks=ANYWHERE)
+    assert one.used() == [STAFF]
+    one.configure("admin", tokens=[])
+    assert not one.used()
+
+
+def test_health_check_ports() -> None:
+    one = Instance(STAFF)
+    one.configure("upstream", "staff", health={"type": "tcp", "port": 9000})
+    one.configure("upstream", "app", "health", port=9000)
+    one.add("app", "10.0.0.1:9000")
+    one.add("app", "10.0.0.1:3000")
+    assert one.used() == ["10.0.0.1:3000"]
+    one.configure("upstream", "app", "health", port=8000)
+    assert "would get its health checks at a backend of upstream staff" in one.reason("10.0.0.1:3000")
+
+
+@pytest.mark.parametrize(
+    ("url", "endpoint"),
+    [
+        ("http://10.0.0.7:9091/verify", "10.0.0.7:9091"),
+        ("https://Auth.Internal/verify", "10.0.0.8:443"),
+        ("http://10.7:9091", "10.0.0.7:9091"),
+    ],
+)
+def test_authorization_services_are_reserved(url: str, endpoint: str) -> None:
+    one = Instance()
+    one.configure("route", "app", plugins={"use": "forward_auth", "*values": {"url": url}})
+    one.resolved = {"auth.internal:443": ("10.0.0.8:443",)}
+    one.add("app", endpoint)
+    assert "is the service of a forward_auth plugin" in one.reason(endpoint)
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "reason"),
+    [
+        (f"{OWN_IP}:80", "a listener"),
+        ("0.0.0.0:81", "a listener"),
+        ("10.9.9.8:80", "a listener"),
+        ("10.9.9.8:82", "a listener"),
+        ("10.9.9.8:7000", "cluster port"),
+        ("10.9.9.8:8000", "upstream staff"),
+        ("10.0.0.4:80", "upstream elsewhere"),
+        ("127.0.0.2:81", ""),
+        ("10.9.9.8:81", ""),
+        ("10.0.0.1:80", ""),
+    ],
+)
+def test_endpoints_of_all_members_are_reserved(endpoint: str, reason: str) -> None:
+    one = Instance("127.0.0.1:8000")
+    one.join_cluster()
+    one.member_listeners = {"b": [":82"]}
+    one.add("elsewhere", "10.0.0.4:80", by="ops")
+    one.add("app", endpoint)
+    assert reason in one.reason(endpoint)
+    assert one.used() == ([] if reason else [endpoint])
+
+
+def test_a_write_examines_only_its_own_upstream() -> None:
+    class Counting(EndpointAliases):
+        calls = 0
+
+        def of(self, endpoint: str) -> tuple[str, ...]:
+            self.calls += 1
+            return super().of(endpoint)
+
+    one = Instance(*(f"10.1.{n // 250}.{n % 250}:80" for n in range(1000)))
+    one.guard.aliases = aliases = Counting(is_local=OWN_IP.__eq__)
+    one.add("app", "10.1.0.0:80")
+    before, aliases.calls = one.inputs().withheld, 0
+    one.add("blog", STAFF)
+    assert one.inputs().withheld is before
+    assert aliases.calls < 10
