@@ -116,25 +116,26 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         self._http.close()
 
     async def on_request(self, req: Request) -> Reply | None:
-        """Authorize a request. An ambiguous path is checked in both forms: either may be served."""
+        """Authorize a request. Each reading of an ambiguous path is checked, because any may be served."""
         if len(req.headers.all("authorization")) > 1:
             return self._duplicate_auth  # The service and the backend might read different ones.
         if self._running >= self.config.max_concurrent:
             return self._on_service_failure(
                 req, f"{self._running} authorization requests are already in progress"
             )
+        path, *others = req.path_readings
         self._running += 1
         deadline = asyncio.get_running_loop().time() + TIMEOUT_MAX_S
         try:
-            refused = await self._authorize(req, req.path_with_params)
-            if refused is None and req.path != req.path_with_params:
+            refused = await self._authorize(req, path)
+            while refused is None and others:
                 async with asyncio.timeout_at(deadline):
-                    refused = await self._authorize(req, req.path)
+                    refused = await self._authorize(req, others.pop())
             return refused
         except TimeoutError:
             return self._on_service_failure(
                 req,
-                "the authorization checks of the two possible interpretations of the path took "
+                "the authorization checks of the possible interpretations of the path took "
                 f"over {TIMEOUT_MAX_S:g} s",
             )
         finally:

@@ -114,5 +114,5 @@ class Maintenance(Plugin["Maintenance.Config"]):
     def _is_exempt(self, req: Request) -> bool:
         return all(
             any(path == each or path.startswith(each + "/") for each in self._exempt)
-            for path in {req.path, req.path_with_params}
+            for path in req.path_readings
         )

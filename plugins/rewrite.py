@@ -10,10 +10,16 @@ from urllib.parse import quote
 from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
 from lb.plugin.external import normalise_setting_path, reject_dollar_variables
 
-_SLASHES: Final = re.compile(r"^/{2,}")  # Some servers read //x as a host.
+_SLASHES: Final = re.compile(r"^/[/\\]+")  # Some servers read //x and /\x as a host.
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
 _REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next
 _COOKIE_PATH: Final = re.compile(r"(;[ \t]*+path[ \t]*+=[ \t]*+)(/[^; \t]*)", re.IGNORECASE)
+_PARENT_SEGMENT: Final = re.compile(r"/(?:\.|%2[Ee]){2}(?![^/])")
+_INVALID_PATH: Final = "400 Bad Request: the rewritten path is invalid\n"
+
+
+def _count_parent_segments(target: str) -> int:
+    return len(_PARENT_SEGMENT.findall(target.partition("?")[0]))
 
 
 def _is_below(path: str, prefix: str) -> bool:
@@ -163,11 +169,15 @@ class Rewrite(Plugin["Rewrite.Config"]):
         if not req.target.startswith("/"):
             return None  # OPTIONS *
         new = self._rewrite_target((req.path_with_params, req.path), req.query)
-        if new is not None:
-            try:
-                req.rewrite(_SLASHES.sub("/", new))
-            except ValueError:
-                return reply(400, body="400 Bad Request: the rewritten path is invalid\n")
+        if new is None:
+            return None
+        # A group can turn the client's text into `..`, which would leave the directory that `to` names.
+        if _count_parent_segments(new) > _count_parent_segments(self._to or self._add):
+            return reply(400, body=_INVALID_PATH)
+        try:
+            req.rewrite(_SLASHES.sub("/", new))
+        except ValueError:
+            return reply(400, body=_INVALID_PATH)
         return None
 
     def _rewrite_target(self, paths: tuple[str, str], query: str) -> str | None:

@@ -244,8 +244,8 @@ def _explain_routing(
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams], decoded.hosts)
     router.maintenance = SitesInMaintenance(config.maintenance)
     try:
-        path = result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)
-        route_args = (listener.name, host, path, request.method, values)
+        result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)
+        route_args = (listener.name, host, result["path"], request.method, values)
         result |= _explain_routes_of_site(router.find(*route_args).route, router.explain(*route_args), config)
         match = router.route_request(listener.name, host, path, request.method, request.values())
     except ClientError as error:
@@ -259,7 +259,16 @@ def _explain_routing(
         return result | {"action": "refuse", "status": 503, "reason": reason, "plugins": _list_plugins(uses)}
     if route is not None and route.requires_client_cert:
         result["reason"] += "; a client without a verified certificate gets a 403 response"
-    result["plugins"] = _list_plugins((*uses, *(route.plugins if route else ())))
+    uses = (*uses, *(route.plugins if route else ()))
+    received, names = _split_url(request)[2], [use.plugin for use in uses]
+    try:
+        if received != path and router.must_forward_normal_path(
+            listener.name, host, received, request.method, values, match, names
+        ):
+            result["reason"] += f"; the path is normalised to {path} before it is forwarded"
+    except ClientError as error:
+        return result | {"action": "refuse", "status": error.status, "reason": error.message}
+    result["plugins"] = _list_plugins(uses)
     return _with_upstream(result, route, match.upstream, request, decoded)
 
 

@@ -3,8 +3,12 @@ Path normalisation for routing and access control.
 
 Backends, redirects and logs get the path as received. Routes, plugins and external authorization
 services see its normal form, so that an alternative spelling cannot bypass a rule. Servers still
-differ in how they read path parameters, encoded slashes and backslashes. A second form,
-`normalise_aggressively`, interprets all of those as the most aggressive servers do.
+differ in how they read path parameters, encoded slashes and backslashes. `path_readings` lists those
+readings, and `normalise_aggressively` returns that of the most aggressive servers.
+
+Normalising must not discard anything on which servers differ. `normalise_path` therefore accepts a
+path only if each reading has the same `..` segments, and they remove the same text in each. A reading
+of the normal form then equals that reading of the received path with its dot segments resolved.
 """
 
 from __future__ import annotations
@@ -22,13 +26,61 @@ from lb.errors import ClientError
 ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
 # Routing, each plugin and static files all ask for the forms of the same path, one after the other.
 PATHS_CACHED_MAX: Final = 4
+# Limits on the readings of one path, each of which costs a route lookup or an authorization request.
+READINGS_MAX: Final = 32
+READINGS_CHARS_MAX: Final = 32 * 1024  # For all readings together.
+READINGS_MIN: Final = 4  # A path of any length may have this many.
+DECODINGS_MAX: Final = 3  # How often a chain of servers is assumed to decode a path.
 _SPECIAL = re.compile(r"[%\\;]|//|/\.")
 _MALFORMED_ESCAPE = re.compile(r"%(?![0-9A-Fa-f][0-9A-Fa-f])")
 _PARAMETERS = re.compile(r";[^/]*")
-_AMBIGUOUS_ESCAPE = re.compile(r"%(?:2[5F]|5C|3B|C0%A[EF]|(?:20|0[9A-D])(?:[./%]|\Z))")
+_AMBIGUOUS_ESCAPE = re.compile(
+    r"%(?:2[35F]|5C|3[BF]|C0%A[EF]|C1%9C|E0%80%A[EF]|0[9A-D]|20(?:[./%;\\]|\Z|(?<=/%20)))"
+)
 _ESCAPED_PERCENTS = re.compile(r"%25(?:25)*(?=[0-9A-Fa-f]{2})")
+_ESCAPED_PERCENT: Final = re.compile(r"%25(?=[0-9A-Fa-f]{2})")
+_NESTED_PERCENTS: Final = re.compile(_ESCAPED_PERCENTS.pattern.encode())
+_STRAY_PERCENT: Final = re.compile(_MALFORMED_ESCAPE.pattern.encode())
+_DOT_SEGMENT: Final = re.compile(r"/\.\.?(?![^/])")
+_ENCODED_DOT_SEGMENT: Final = re.compile(r"/(?:%2[Ee](?:\.|%2[Ee])?|\.%2[Ee])(?![^/])")
 # A dot segment next to a backslash or a parameter, after encoded separators became backslashes.
 _HIDDEN_DOTS: Final = re.compile(r"\.(?:(?<=\\\.)\.?[/\\;]|(?<=/\.)\.?[\\;])")
+_MAY_HIDE_PARENT: Final = re.compile(r"\.[.%]|%(?:25|[CE]0%[8A])")
+# These two apply to the result of `_reveal_separators`.
+_PARENT_SEGMENT: Final = re.compile(rb"/\.\.(?![^/;?])")
+_NAMELESS_SEGMENT: Final = re.compile(rb"/\.*+(?![^/;])")
+_UNIFORM_SEPARATORS: Final = bytes.maketrans(b"\\#\0", b"/??")
+_OVERLONG_UTF8: Final = (
+    ("%C0%AF", "/"), ("%E0%80%AF", "/"), ("%C1%9C", "\\"), ("%C0%AE", "."), ("%E0%80%AE", "."),
+)  # fmt: skip
+_BLANK: Final = "%20|%0[9A-D]"
+_TRAILING_DOTS_AND_SPACES: Final = re.compile(r"(?<!\.)(?<!%20)(?:\.|%20)++(?![^/])")
+# The steps that only some servers take, each as a pattern and its replacement. They are grouped by a
+# pattern that the path must contain, which saves time. The lookbehinds keep each search linear.
+_OPTIONAL_STEPS: Final = [
+    (re.compile(trigger), [(re.compile(pattern), replacement) for pattern, replacement in steps])
+    for trigger, steps in {
+        ";": [(";[^/]*", ""), (";.*", "")],  # Remove all parameters, or end the path at the first.
+        r"\\": [(r"\\", "/")],
+        "//": [("//+", "/"), (r"\A//+[^/]*", "")],  # A URL parser takes `//a` for a host.
+        "%2F": [("%2F", "/")],
+        # Decode, and perhaps parse the result as a URL again, or pass it on as a C string.
+        "%(?:3[BF]|5C|23|0)": [
+            *(("%3B", ";"), ("%5C", "/"), ("%0[9AD]", "")),
+            *(("%3F.*", ""), ("%23.*", ""), ("%00.*", "")),
+        ],
+        # Remove dots or blanks from the ends of each segment.
+        r"\.(?![^/])": [(r"/\.(?=/)", ""), (r"\.(?<!\.\.)\.*+(?![^/])", "")],
+        "%(?:20|0[9A-D])(?:/|\\Z|(?<=/%..))": [
+            (f"/(?:{_BLANK})++", "/"),
+            (f"%(?<!%20%)(?<!%0[9A-D]%)(?:20|0[9A-D])(?:{_BLANK})*+(?![^/])", ""),
+        ],
+    }.items()
+]
+_DISGUISED_DOTS: Final = (
+    "the path contains a disguised dot segment (a form of . or .. that a backend could resolve)"
+)
+_RESOLVE_HINT: Final = "resolve . and .. before sending the request"
 _WHITESPACE: Final = " \t\n\v\f\r"
 _UNRESERVED: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~"
 # A `%` that stays as it is: it begins no escape, or it encodes the line feed that separates values.
@@ -70,17 +122,45 @@ def _normalise_cached(path: str) -> str:
             raise ClientError(400, "the path has a % without two hex digits", "write % as %25")
         if "%00" in path:
             raise ClientError(400, "the path must not contain %00")
+        if has_dot_segment(path) and _ENCODED_DOT_SEGMENT.search(path):
+            # A server that resolves before it decodes takes only some of them for dot segments.
+            raise ClientError(400, "the path has both encoded and plain dot segments", _RESOLVE_HINT)
         path = _replace_escapes(path, _NORMAL_ESCAPES)
     if "." in path:
         terminated = path.replace("%2F", "\\").replace("%5C", "\\") + "/"
         if ("\\" in terminated or ";" in terminated) and _HIDDEN_DOTS.search(terminated):
-            raise ClientError(
-                400,
-                "the path contains a disguised dot segment (a form of . or .. that a backend could resolve)",
-            )
+            raise ClientError(400, _DISGUISED_DOTS)
         if "/./" in terminated or "/../" in terminated:
             path = _remove_dot_segments(path)
+    if "%" in path and _MAY_HIDE_PARENT.search(path) and _PARENT_SEGMENT.search(_reveal_separators(path)):
+        raise ClientError(400, _DISGUISED_DOTS)
     return _merge_slashes(path)
+
+
+def has_dot_segment(path: str) -> bool:
+    """Whether a path has a `.` or `..` segment that is not percent-encoded."""
+    return "/." in path and _DOT_SEGMENT.search(path) is not None
+
+
+def is_restructured(received: str) -> bool:
+    """Whether a path has dot segments in any spelling, or starts with what a URL parser takes for a host."""
+    return received[:2] == "//" or has_dot_segment(received.replace("%2e", ".").replace("%2E", "."))
+
+
+def _reveal_separators(path: str) -> bytes:
+    """
+    Return a path fully decoded and without whitespace, to show what any server may take for a separator.
+
+    `/` stands for all that may end a segment, and `?` for all that may end the path.
+    """
+    data = path.encode(errors="replace")
+    for _ in range(DECODINGS_MAX):
+        if b"%" in data:
+            data = _decode_escapes(_STRAY_PERCENT.sub(b"%25", _NESTED_PERCENTS.sub(b"%", data)))
+    if not data.isascii():
+        for escapes, char in _OVERLONG_UTF8:
+            data = data.replace(percent_decode(escapes), char.encode())
+    return data.translate(_UNIFORM_SEPARATORS, _WHITESPACE.encode())
 
 
 def _replace_escapes(path: str, table: dict[str, str]) -> str:
@@ -92,16 +172,29 @@ def _replace_escapes(path: str, table: dict[str, str]) -> str:
 def _remove_dot_segments(path: str) -> str:
     """Resolve `.` and `..`. Empty segments are preserved, so that a following `..` is detected."""
     segments: list[str] = []
+    removed: list[str] = []
     for segment in path[1:].split("/"):
         if segment == "..":
             if not segments:
                 raise ClientError(400, "the path uses .. to go above the root")
-            if not segments.pop():
-                # The result would depend on whether a server merges slashes or resolves dots first.
-                raise ClientError(400, "the path has .. after an empty segment")
+            removed.append(segments.pop())
         elif segment != ".":
             segments.append(segment)
+    if removed:
+        _check_removed_segments(removed)
     return "/" + "/".join(segments) + ("/" if path.endswith(("/.", "/..")) else "")
+
+
+def _check_removed_segments(removed: list[str]) -> None:
+    """Raise ClientError unless every server reads each of the segments that `..` removes as one segment."""
+    if "" in removed:
+        # The result would depend on whether a server merges slashes or resolves dots first.
+        raise ClientError(400, "the path has .. after an empty segment")
+    revealed = _reveal_separators("/" + "/".join(removed))
+    if revealed.count(b"/") != len(removed) or b"?" in revealed or _NAMELESS_SEGMENT.search(revealed):
+        raise ClientError(
+            400, "the path has .. after a segment that a backend could split or ignore", _RESOLVE_HINT
+        )
 
 
 def _merge_slashes(path: str) -> str:
@@ -117,8 +210,11 @@ def percent_decode(text: str) -> bytes:
 
     Unlike `urllib.parse.unquote`, this runs no Python code per escape.
     """
-    data = text.encode().replace(b"\\", b"\\\\").replace(b"%", b"\\x")
-    return codecs.escape_decode(data, "replace")[0]
+    return _decode_escapes(text.encode())
+
+
+def _decode_escapes(data: bytes) -> bytes:
+    return codecs.escape_decode(data.replace(b"\\", b"\\\\").replace(b"%", b"\\x"), "replace")[0]
 
 
 def percent_decode_lines(lines: bytes) -> bytes:
@@ -133,6 +229,63 @@ def is_ambiguous_path(path: str) -> bool:
     if "%" in path and _AMBIGUOUS_ESCAPE.search(path):
         return True  # Escapes of ordinary non-ASCII letters do not match.
     return ";" in path or "\\" in path or "./" in path or path[-1:] == "."
+
+
+def path_readings(path: str) -> tuple[str, ...]:
+    """
+    Return a normalised path, followed by each other path that some server may take it for.
+
+    Raises:
+        ClientError: The path has more readings than can be checked.
+    """
+    if not is_ambiguous_path(path):
+        return (path,)
+    merged = [each for each in unmerged_readings(path) if "//" not in each and not has_dot_segment(each)]
+    return tuple(dict.fromkeys([*merged, normalise_aggressively(path)]))
+
+
+@lru_cache(maxsize=PATHS_CACHED_MAX)
+def unmerged_readings(path: str) -> tuple[str, ...]:
+    """
+    Return the readings of a path that `normalise_path` accepts, including those with repeated slashes.
+
+    Servers take the optional steps in any combination and order, so all of them are tried.
+
+    Raises:
+        ClientError: The path has more readings than can be checked.
+    """
+    limit = max(READINGS_MIN, min(READINGS_MAX, READINGS_CHARS_MAX // len(path)))
+    pending = [_replace_escapes(path, _NORMAL_ESCAPES)]
+    readings = dict.fromkeys(pending)
+    while pending:
+        for reading in _after_one_step(pending.pop()):
+            if reading not in readings:
+                if len(readings) == limit:
+                    raise ClientError(400, "the path is ambiguous: backends could read it in too many ways")
+                readings[reading] = None
+                pending.append(reading)
+    return tuple(readings)
+
+
+def _after_one_step(path: str) -> list[str]:
+    """Return the result of each step that a server may take next."""
+    results: list[str] = []
+    for trigger, steps in _OPTIONAL_STEPS:
+        if trigger.search(path):
+            results += [pattern.sub(replacement, path) or "/" for pattern, replacement in steps]
+    if "%25" in path:
+        results.append(_replace_escapes(_ESCAPED_PERCENT.sub("%", path), _NORMAL_ESCAPES))
+    if "%C" in path or "%E0" in path:
+        results.append(_decode_overlong_utf8(path))
+    if "%20." in path or ".%20" in path:
+        results.append(_TRAILING_DOTS_AND_SPACES.sub("", path))
+    return results
+
+
+def _decode_overlong_utf8(path: str) -> str:
+    for escapes, char in _OVERLONG_UTF8:
+        path = path.replace(escapes, char)
+    return path
 
 
 def decode_punctuation(path: str) -> str:
@@ -171,7 +324,7 @@ def _normalise_aggressively(path: str) -> str:
     elif "%" in text:  # Without nested escapes, the normal form has only one spelling of each.
         for escape, char in _SEPARATOR_ESCAPES:
             text = text.replace(escape, char)
-    text = text.replace("\\", "/").replace("%C0%AF", "/").replace("%C0%AE", ".")
+    text = _decode_overlong_utf8(text).replace("\\", "/")
     text = _merge_slashes(_PARAMETERS.sub("", text))
     blanks = [blank for blank in _WHITESPACE if blank in text]
     if any(last + "/" in text or text.endswith(last) for last in [".", *blanks]):
@@ -182,13 +335,6 @@ def _normalise_aggressively(path: str) -> str:
 
 
 def _strip_trailing_dots_and_blanks(path: str) -> str:
-    """Remove dots and blanks from the end of each segment, and resolve `..`."""
-    segments: list[str] = []
-    name, ignored = "", _WHITESPACE + "."
-    for segment in path[1:].split("/"):
-        name = segment.rstrip(ignored)
-        if name:
-            segments.append(name)
-        elif segments and segment.rstrip(_WHITESPACE) == "..":
-            segments.pop()
-    return "/" + "/".join(segments) + ("/" if segments and not name else "")
+    """Remove dots and blanks from the end of each segment."""
+    ignored = _WHITESPACE + "."
+    return _merge_slashes("/".join([segment.rstrip(ignored) for segment in path.split("/")]))

@@ -37,9 +37,12 @@ from lb.http.paths import (
     decode_path,
     decode_punctuation,
     is_ambiguous_path,
+    is_restructured,
     normalise_aggressively,
     normalise_path,
+    path_readings,
     strip_path_params,
+    unmerged_readings,
 )
 from lb.http.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
 from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
@@ -66,6 +69,13 @@ NON_AUTH_PLUGINS: Final = frozenset((
     "compress", "cors", "fault", "headers", "mirror", "rate_limit", "redirect", "request_id",
     "rewrite", "sticky", "trace",
 ))  # fmt: skip
+# Built-in plugins that do not grant access by path. Any other plugin is assumed to.
+_PATH_BLIND_PLUGINS: Final = NON_AUTH_PLUGINS | {"basic_auth", "ip_filter", "jwt", "oidc"}
+# A path with nothing that servers differ on, except for dot segments or else a leading `//`.
+_SIMPLE_PATH: Final = re.compile(r"(?://?[\w~-][\w.~-]*+(?<!\.))++/?|(?:/(?:\.\.?|[\w.~-]++(?<!\.)))++/?")
+# Escaped punctuation, and the characters that some clients escape and others do not.
+_OPTIONALLY_ENCODED: Final = re.compile(r'%(?:2[1246-9A-C]|3[AC-E]|40|5[BDE]|60|7[B-D])|["<>[\]^`{|}]')
+_UNNAMED_PATH: Final = "/%01"  # Only a route for all paths matches it.
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
 
 
@@ -113,6 +123,12 @@ class Match:
         """Whether the route's own path has an escape such as `%40`, which is then intentional."""
         path = (self.route.path or "").upper() if self.route is not None else ""
         return decode_punctuation(path) != path
+
+    @property
+    def may_reach_backend(self) -> bool:
+        """Whether the request may be forwarded, so that another server reads its path."""
+        route = self.route
+        return self.kind is MatchKind.FORWARD and bool(route is None or route.upstream or route.split)
 
     @property
     def site(self) -> str:
@@ -175,7 +191,15 @@ class Router:
         maintenance: The sites whose routes count as protected because they are in maintenance mode.
     """
 
-    __slots__ = ("_has_protected_routes", "_routes", "_runtime", "_sole_upstream", "_tables", "maintenance")
+    __slots__ = (
+        "_decoded_tables",
+        "_has_protected_routes",
+        "_routes",
+        "_runtime",
+        "_sole_upstream",
+        "_tables",
+        "maintenance",
+    )
 
     def __init__(
         self,
@@ -188,6 +212,8 @@ class Router:
         self._runtime = runtime or RuntimeHosts()
         self._routes: list[Route] = []
         self._has_protected_routes = False
+        # By listener, the protected routes whose paths have a second spelling, with the paths decoded.
+        self._decoded_tables: dict[str, _HostTable] = {}
         self._tables = {
             each.name: _HostTable(_default_match(each.upstream), self._runtime)
             for each in listeners
@@ -209,11 +235,23 @@ class Router:
             rules.append(_RouteConditions(route))
             rules[-1].path = decoded
         self._routes.append(route)
-        self._has_protected_routes |= rule.match.is_bypassed_by(_UNPROTECTED)
+        is_protected = rule.match.is_bypassed_by(_UNPROTECTED)
+        self._has_protected_routes |= is_protected
+        if is_protected and route.refusal != DENIED and _has_second_spelling(rule.path):
+            self._add_decoded(route)
         for listener, table in self._tables.items():
             if _applies_to_listener(route, listener):
                 for each in rules:
                     table.add(route, each)
+
+    def _add_decoded(self, route: Route) -> None:
+        rule = _RouteConditions(route)
+        rule.path = _decode_pattern(rule.path)
+        for listener in self._tables:
+            if _applies_to_listener(route, listener):
+                if listener not in self._decoded_tables:
+                    self._decoded_tables[listener] = _HostTable(NOT_FOUND, self._runtime)
+                self._decoded_tables[listener].add(route, rule)
 
     def index_patterns(self) -> Iterator[None]:
         """
@@ -245,7 +283,7 @@ class Router:
             other = self.route(listener, other_host, path, method, values.get)
             if other.site not in ("", match.site) or self._bypasses(match, other):
                 raise ClientError(400, AMBIGUOUS_HOST)
-        if values.was_queried and (self._has_protected_routes or not self.maintenance.is_empty):
+        if values.was_queried and self._has_protection():
             for reading in values.alternative_interpretations():
                 if other_hosts:  # Trying every combination would cost hundreds of lookups.
                     raise ClientError(400, AMBIGUOUS_HOST)
@@ -254,6 +292,54 @@ class Router:
                 ):
                     raise ClientError(400, AMBIGUOUS_VALUE)
         return match
+
+    def must_forward_normal_path(
+        self,
+        listener: str,
+        host: str,
+        received: str,
+        method: str,
+        values: ValueLookup,
+        match: Match,
+        plugins: Sequence[str],
+    ) -> bool:
+        """
+        Whether the backend must get the normalised path, because it might not normalise the path itself.
+
+        Such a backend would serve `/admin/../x` from `/admin`, although `match` is the route for `/x`.
+
+        Args:
+            listener: The name of the listener.
+            host: The lower-case host, without a port.
+            received: The path as the client sent it, which differs from the normalised path.
+            method: The method, as received.
+            values: Returns the values of a header, cookie or query parameter.
+            match: The result of `route_request`.
+            plugins: The names of all plugins that run for the request.
+
+        Raises:
+            ClientError: The path has more readings than can be checked.
+        """
+        if not match.may_reach_backend:
+            return False
+        restructured = is_restructured(received)
+        if restructured and not _PATH_BLIND_PLUGINS.issuperset(plugins):
+            return True
+        if not self._has_protection():
+            return False
+        if restructured and _SIMPLE_PATH.fullmatch(received) is None:
+            return True  # Its readings would depend on the order of too many steps.
+        readings = {received}
+        if "//" in received:
+            readings.update(unmerged_readings(received))
+            readings.update([normalise_path(each) for each in readings] if restructured else [])
+        return any(
+            self._bypasses(match, self.find(listener, host, each, method.upper(), values))
+            for each in readings
+        )
+
+    def _has_protection(self) -> bool:
+        return self._has_protected_routes or not self.maintenance.is_empty
 
     def _bypasses(self, match: Match, other: Match) -> bool:
         """Whether `match` would forward a request that `other` rejects or checks access for."""
@@ -282,7 +368,8 @@ class Router:
                 upper-case
                 method, would select a different route.
         """
-        if is_ambiguous_path(path):
+        normal, is_ambiguous = path, is_ambiguous_path(path)
+        if is_ambiguous:
             path = self.disambiguate_path(listener, host, path, method, values)
         match = self.find(listener, host, path, method, values)
         if "%" in path and not match.is_denied:
@@ -298,7 +385,36 @@ class Router:
             upper = method.upper()
             if not match.is_equivalent(self.find(listener, host, path, upper, values)):
                 raise ClientError(400, f"method names are case-sensitive: use {upper}")
+        if is_ambiguous and match.may_reach_backend and self._has_protection():
+            self._check_readings(listener, host, normal, method.upper(), values, match)
+        if listener in self._decoded_tables and match.may_reach_backend:
+            self._check_decoded(self._decoded_tables[listener], host, normal, method.upper(), values, match)
         return match
+
+    def _check_decoded(
+        self, table: _HostTable, host: str, path: str, method: str, values: ValueLookup, match: Match
+    ) -> None:
+        """Raise ClientError if a path avoids a protected route by encoding other characters than it does."""
+        for reading in path_readings(path):
+            other = table.find(host, decode_path(reading), method, values)
+            if other is not None and other.is_bypassed_by(match) and _outranks(other.route, match.route):
+                raise ClientError(400, AMBIGUOUS_ENCODING)
+
+    def _check_readings(
+        self, listener: str, host: str, path: str, method: str, values: ValueLookup, match: Match
+    ) -> None:
+        """Raise ClientError if a reading of a normalised path selects protection that `match` lacks."""
+        for reading in unmerged_readings(path)[1:]:
+            for each in {reading, decode_punctuation(reading)} if "%" in reading else {reading}:
+                other = self.find(listener, host, each, method, values)
+                if other is not match and self._bypasses(match, other):
+                    # `disambiguate_path` has judged the route of `path`, which a parameter can change.
+                    judged = [path, *_deliberate_readings(match)]
+                    if other.is_denied or not any(
+                        other.is_equivalent(self.find(listener, host, known, method, values))
+                        for known in judged
+                    ):
+                        raise ClientError(400, AMBIGUOUS_PATH)
 
     def disambiguate_path(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> str:
         """
@@ -432,6 +548,41 @@ def normalise_path_pattern(pattern: str | None) -> str | None:
 def _decode_pattern(normal: str | None) -> str | None:
     """Return a normalised path pattern in the spelling of `decode_path`."""
     return normal if normal is None or normal[0] == "~" else decode_path(normal)
+
+
+def _deliberate_readings(match: Match) -> Sequence[str]:
+    """Return the paths to which a route is a deliberate exception: `/a%2Fb` to `/a/b`, not to `/a/b/c`."""
+    normal = normalise_path_pattern(match.route.path if match.route is not None else None)
+    if normal is None or not match.route_has_ambiguous_chars:
+        return ()
+    # A regular expression is an exception only to the route for all paths.
+    return (_UNNAMED_PATH,) if normal[0] == "~" else path_readings(normal.removeprefix("="))
+
+
+def _has_second_spelling(normal: str | None) -> bool:
+    """Whether a normalised path pattern names a character that a client can also spell another way."""
+    if normal is None:
+        return False
+    if normal[0] == "~":
+        return " " in normal or not normal.isascii()
+    return _OPTIONALLY_ENCODED.search(normal) is not None
+
+
+def _outranks(route: Route | None, other: Route | None) -> bool:
+    """Whether `route` has a more specific host or path than `other`, however the paths are encoded."""
+    if route is None or other is None:
+        return route is not None
+    return _decoded_precedence(route) < _decoded_precedence(other)
+
+
+def _decoded_precedence(route: Route) -> tuple[int, int, int, int]:
+    host_class, host_length, path_class, _, _ = route_precedence(route)
+    return (
+        host_class,
+        host_length,
+        path_class,
+        -len(_decode_pattern(normalise_path_pattern(route.path)) or ""),
+    )
 
 
 # --- Tables -----------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ from lb.errors import ClientError
 from lb.http.headers import RESPONSE_READ_ONLY, is_valid_header
 from lb.http.local_reply import BODILESS
 from lb.http.message import cookie_value, header_values
-from lb.http.paths import normalise_aggressively, normalise_path
+from lb.http.paths import normalise_aggressively, normalise_path, path_readings
 from lb.http.reply import Reply
 from lb.plugin.message_state import RequestState, ResponseState
 
@@ -139,11 +139,9 @@ class Request(RequestState):
     @property
     def path(self) -> str:
         """
-        The fully normalised path, which you should use to allow or deny access.
+        The fully normalised path, which has no query, no path parameters (`;x=y`) and no encoded slashes.
 
-        It has no query, no path parameters (`;x=y`) and no encoded slashes. Before you allow access, also
-        check `path_with_params`, because some backends treat parameters and encoded slashes as part of the
-        path.
+        Some backends read these differently, so check `path_readings` before you allow access by path.
         """
         if self._path is None:
             self._path = normalise_aggressively(self.path_with_params)
@@ -154,6 +152,16 @@ class Request(RequestState):
         """The normalised path, including path parameters and encoded slashes."""
         path = self.target.partition("?")[0]
         return normalise_path(path) if path[:1] == "/" else "/"
+
+    @property
+    def path_readings(self) -> tuple[str, ...]:
+        """
+        Every path that a backend may take the request's path for, including `path` and `path_with_params`.
+
+        Most paths have one reading. Allow access by path only if you would allow each of them. If there are
+        too many to check, reading this attribute ends `on_request`, and the client gets a 400 response.
+        """
+        return path_readings(self.path_with_params)
 
     @property
     def host(self) -> str:

@@ -387,8 +387,9 @@ class ProxyServer(AdmissionServer):
             head, path = _to_origin_form(head)
         fields, listener = head.fields, client.listener
         info = self._client_info(client, fields)
-        normalised = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
-        normalised = normalised or normalise_path(path.split(b"?", 1)[0].decode("ascii"))
+        known = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
+        received = known or path.partition(b"?")[0].decode("ascii")
+        normalised = known or normalise_path(received)
         values, host = HeaderCookieQueryLookup(fields.block, path), normalise_host(fields.host)
         if self.tcp_routes.routers and self._reject_if_passed_through(client, head, started, host, info):
             return
@@ -415,8 +416,32 @@ class ProxyServer(AdmissionServer):
             reply = _local_reply_for(match)
         if reply is None and not values.was_queried:
             self.config.memoise_route_match(route_key, listener, route, context, upstream)
-        client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
+        sent = (
+            head
+            if normalised == received
+            else self._with_safe_target(head, listener.name, values, match, chain)
+        )
+        client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, sent, started)
+        exchange.target = head.target  # The access log shows what the client sent.
         _start_exchange(exchange, chain, key, reply, monotonic())
+
+    def _with_safe_target(
+        self,
+        head: RequestHead,
+        listener: str,
+        values: HeaderCookieQueryLookup,
+        match: Match,
+        chain: PluginChain | None,
+    ) -> RequestHead:
+        """Return `head` with its path normalised if a backend might otherwise serve a protected path."""
+        path, mark, query = head.target.partition(b"?")
+        host, received, method = normalise_host(head.fields.host), path.decode("ascii"), head.method.decode()
+        plugins = [each.name for each in chain.plugins] if chain is not None else []
+        router = self.config.router
+        if not router.must_forward_normal_path(listener, host, received, method, values.get, match, plugins):
+            return head
+        target = normalise_path(received).encode() + mark + query
+        return RequestHead(head.raw, head.method, target, head.minor, head.fields)
 
     def _pick_split_upstream(
         self, route: Route, info: ClientInfo, target: bytes, fields: RequestFields

@@ -227,3 +227,10 @@ def test_connections_count_towards_the_limit_per_client(daemon: Make, config: st
         assert fetch(instance.port)[0].startswith(b"http/3 429")
     until(lambda: fetch(instance.port)[1] == PAGE, "the slot to be released")
     assert_no_errors(instance)
+
+
+def test_paths_are_checked_as_over_tcp(daemon: Make, config: str) -> None:
+    one = daemon(config + '[route.staff]\npath = "/staff"\nrespond.status = 403\n', workers=1).start()
+
+    for path, status in (("/staff%2Fa/../b", b"400"), ("/staff%3Fa", b"400"), ("/files/a%2Fb", b"200")):
+        assert fetch(one.port, path, PATH_AS_IS=1)[0].split()[1] == status, path

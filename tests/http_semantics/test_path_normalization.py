@@ -20,7 +20,7 @@ from lb.http1.parser import parse_request_head
         ("/a/", "/a/"),
         ("/%61%2D%2e%5f%7E%41%39", "/a-._~A9"),
         ("/%2f%3a%c3%a9%20", "/%2F%3A%C3%A9%20"),  # Reserved: only the hex case changes.
-        ("/%252e%252e/x", "/%252e%252e/x"),  # decoded once, never twice
+        ("/%2561%252e/x", "/%2561%252e/x"),  # decoded once, never twice
         ("//", "/"),
         ("//a///b//", "/a/b/"),
         ("/a/./b", "/a/b"),
@@ -38,6 +38,10 @@ from lb.http1.parser import parse_request_head
         ("/a;v=1/b", "/a;v=1/b"),
         ("/a;v=1/../b", "/b"),
         ("/a%2Fb", "/a%2Fb"),
+        ("/a%2Fb/c/../d", "/a%2Fb/d"),
+        ("/caf%C3%A9%20x/../b", "/b"),
+        ("/100%25/../b", "/b"),
+        ("/a/..%20b", "/a/..%20b"),
         ("/a\\b", "/a\\b"),
     ],
 )
@@ -74,6 +78,11 @@ def test_paths_are_normalized(path: str, normal: str) -> None:
         "/a/%2e%2e;/b",
         "/a/b;x%2f..",
         "/a/.%5C;",
+        *(f"/a{separator}b/../c" for separator in ("%2f", "%5C", "\\", "%252F", "%C0%AF", "%3F", "%23")),
+        *(f"/a/{nameless}/../c" for nameless in (";b", "%3Bb", "%20", "...", "%252e")),
+        *(f"/a/{parent}/c" for parent in ("%252e%252e", "..%20", "%09..", "..%3Bb", "..%3F", ".%C0%AE")),
+        "/a/b/%2e%2e/../c",
+        "/a/%2e/../c",
         "/%",
         "/100%",
         "/%4",

@@ -47,9 +47,8 @@ FRAMEWORKS: Final = ("aiohttp", "http.server", "flask")
 # Rejected because some backends decode them; see
 # docs/decisions/0013-ambiguous-paths-are-rejected.md.
 SLASHES: Final = ("/admin%2Fx", "/admin%2fx", "/%2Fadmin/x")
-# Contrary to RFC 3986, some backends do not resolve dot segments.
-DOTS: Final = ("/admin/../other", "/admin/..")
-LEAVE_DOTS: Final = ("aiohttp", "flask")
+# A backend that does not resolve dot segments would serve these from /admin.
+NORMALISED: Final = {"/admin/../other": "/other", "/admin/..": "/"}
 
 
 @contextmanager
@@ -165,8 +164,8 @@ def got_through(name: str) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
-def test_only_known_dot_segment_paths_bypass_a_route(name: str) -> None:
-    assert got_through(name) == (DOTS if name in LEAVE_DOTS else ())
+def test_no_path_bypasses_a_route(name: str) -> None:
+    assert got_through(name) == ()
 
 
 def test_encoded_slash_is_forwarded_if_it_cannot_affect_routing() -> None:
@@ -180,7 +179,7 @@ def test_encoded_slash_is_forwarded_if_it_cannot_affect_routing() -> None:
             assert origin.requests[-1].startswith(b"GET " + path.encode() + b" ")
 
 
-def test_accepted_paths_are_forwarded_unchanged() -> None:
+def test_accepted_paths_are_forwarded_unchanged_unless_they_pass_through_the_route() -> None:
     with (
         Origin(response_script(response())) as origin,
         Proxy([origin], listener=LISTENER, routes=[ROUTE]) as proxy,
@@ -190,7 +189,7 @@ def test_accepted_paths_are_forwarded_unchanged() -> None:
             reply = proxy.talk(asked(path))
             if reply.startswith(b"HTTP/1.1 200 "):
                 line = origin.requests[-1].partition(b"\r\n")[0]
-                assert line == f"GET {path} HTTP/1.1".encode()
+                assert line == f"GET {NORMALISED.get(path, path)} HTTP/1.1".encode()
             else:
                 assert len(origin.requests) == before
 

@@ -25,7 +25,7 @@ from lb.http.header_lists import COOKIES_MAX, LIST_ITEMS_MAX, remove_cookies, sp
 from lb.http.headers import Headers
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead, cookie_value
-from lb.http.paths import normalise_aggressively, normalise_path, percent_decode
+from lb.http.paths import normalise_aggressively, normalise_path, path_readings, percent_decode
 from lb.http.static_paths import accepted_precompressed_encodings, non_hidden_file_name, wants_fallback_page
 from lb.http1 import parser as heads
 from lb.http1.framing import TRAILER_FIELDS_MAX, ChunkedDecoder, FramingError
@@ -73,6 +73,11 @@ def late(lines: bytes = b"A: b", target: bytes = b"/") -> Work:
 def path(item: bytes, last: str = "") -> Work:
     text = many(item, LINE_BYTES).decode() + last
     return lambda: normalise_aggressively(normalise_path(f"/{next(NUMBERS)}{text}"))
+
+
+def readings(item: bytes) -> Work:
+    text = many(item, LINE_BYTES).decode()
+    return lambda: path_readings(normalise_path(f"/{next(NUMBERS)}{text}"))
 
 
 def forwarded(entry: bytes) -> Work:
@@ -153,6 +158,8 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "escapes": lambda: path(b"%2f"),
     "nested escapes": lambda: path(b"%2541"),
     "parameters": lambda: path(b"/;"),
+    "readings of trailing dots": lambda: readings(b"a."),
+    "readings of trailing blanks": lambda: readings(b"%20"),
     "escapes in a file name": calling(non_hidden_file_name, b"/" + many(b"%C3%A9", LINE_BYTES), ""),
     "a target beyond ASCII": calling(read, b"A: b", b"/" + many(b"\xff")),
     "a logged header": calling(escape, many(b'\xff"\t')),

@@ -67,6 +67,22 @@ def test_no_spelling_bypasses_a_route() -> None:
             assert lines == [f"GET {path} HTTP/1.1"] * 2
 
 
+def test_backend_gets_the_normal_form_of_a_path_that_passes_through_a_route() -> None:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin], listener=LISTENER, routes=[ADMIN]) as proxy,
+        connect(proxy) as client,
+    ):
+        for target, sent in {"/admin/../x?a=/../%41": "/x?a=/../%41", "//x/admin": "/x/admin"}.items():
+            for prefix in ("", "http://a"):
+                proxy.talk(f"GET {prefix}{target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".encode())
+            assert client.ask(target.encode()).status == 200
+            assert [each.split()[1].decode() for each in origin.requests[-3:]] == [sent] * 3
+    plans = WorkerConfig("n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),))
+    request = ExplainRequest("GET", "http://a/admin/../x")
+    assert "normalised to /x" in explain_request(request, DecodedSnapshot(plans, {}, {}, 1))["reason"]
+
+
 def test_explain_reports_the_documented_status() -> None:
     plans = WorkerConfig("n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),))
     for path, status in SPELLINGS.items():
@@ -132,6 +148,19 @@ async def test_no_spelling_bypasses_a_plugin(path: str, guard: str) -> None:
     assert outcome.reply is not None
 
 
+@pytest.mark.parametrize("path", ["/;a%2Fb/admin/x", "/admin/x%3F.css", "/admin/x%23.css", "/\\a/admin/x"])
+async def test_authorization_service_is_asked_about_every_reading(path: str) -> None:
+    assert (await run_forward_auth(lambda uri: uri != "/admin/x", path)).reply is not None
+
+
+@pytest.mark.parametrize("target", ["/img../admin", "/img?name=../admin", "/img?name=%2e%2E/admin"])
+async def test_a_rewrite_cannot_create_a_parent_segment(target: str) -> None:
+    outcome = await with_plugin(plugin("rewrite"), match=r"^/img(?:\?name=)?(.*)", to=r"/public/\1")(target)
+
+    assert outcome.reply is not None
+    assert outcome.reply.status == 400
+
+
 @pytest.mark.parametrize("path", SPELLINGS)
 async def test_no_spelling_bypasses_a_rewrite(path: str) -> None:
     rewrite = with_plugin(plugin("rewrite"), match="^/admin/.*", to="/nobody")
@@ -192,7 +221,7 @@ def test_routing_of_paths_with_parameters(path: str, name: str | None) -> None:
         ("/%25252561", "/a"),
         ("/%25", "/%25"),
         ("/%3F%23%2525", "/%3F%23%25"),
-        ("/a/%252E%252e/%252e%252E/b", "/b"),
+        ("/a/%252E/b", "/a/b"),
         ("/a.%20./b%20c%20", "/a/b%20c"),
     ],
 )

@@ -17,6 +17,7 @@ from inspect import isawaitable
 from time import monotonic
 from typing import Any, Final
 
+from lb.errors import ClientError
 from lb.http.reply import Reply
 from lb.net.ip import client_network
 from lb.plugin.api import Plugin, Request, RequestHook, Response, ResponseHook, Result
@@ -101,6 +102,8 @@ class LoadedPlugin:
 
         Return the 500 reply for the client, or None if the plugin fails open.
         """
+        if hook == "on_request" and isinstance(error, ClientError):
+            return Reply(error.status, "client_error", error.message)  # The client is at fault.
         now = monotonic()
         view = self._meters.view
         view[self._meters.counter("lb_plugin_errors_total", plugin=self.name, hook=hook)] += 1

@@ -1,0 +1,249 @@
+"""
+No accepted path selects other protection in a backend than in Accord.
+
+The backends here are models that share no code with `lb.http.paths`. Each is a sequence of the steps
+on which servers differ, and starts from the path that Accord forwards.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import product
+from typing import Final
+from urllib.parse import unquote
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from lb.errors import ClientError
+from lb.http.maintenance import SitesInMaintenance
+from lb.http.paths import READINGS_MAX, normalise_path, path_readings
+from lb.http.routing import Router
+from lb.model import DENIED, Listener, PluginUse, Respond, Route
+
+Step = Callable[[str], str]
+LOGIN: Final = (PluginUse("basic_auth", "route.a", "closed", "{}"),)
+STEPS_MAX: Final = 5
+
+
+def decode(path: str) -> str:
+    return unquote(path, encoding="latin-1")
+
+
+def decode_except_slashes(path: str) -> str:
+    return decode(re.sub("(?i)%(2f|5c)", r"%25\1", path))
+
+
+def resolve(path: str) -> str:
+    """Remove dot segments as RFC 3986 5.2.4 does."""
+    kept: list[str] = []
+    segments = path.split("/")[1:]
+    for segment in segments:
+        if segment == "..":
+            kept = kept[:-1]
+        elif segment != ".":
+            kept.append(segment)
+    return "/" + "/".join(kept + [""] * (segments[-1:] in (["."], [".."])))
+
+
+def trim(characters: str, path: str) -> str:
+    return "/".join(each if each in (".", "..") else each.rstrip(characters) for each in path.split("/"))
+
+
+DECODERS: Final[tuple[Step, ...]] = (decode, decode_except_slashes)
+STEPS: Final[tuple[Step, ...]] = (
+    *DECODERS,
+    resolve,
+    partial(re.sub, "/+", "/"),
+    partial(re.sub, r"\\", "/"),
+    partial(re.sub, ";[^/]*", ""),
+    partial(re.sub, "(?s);.*", ""),
+    partial(re.sub, "(?s)[?#].*", ""),
+    partial(re.sub, "(?s)\0.*", ""),
+    partial(re.sub, "^//[^/]+", ""),
+    partial(trim, " \t"),
+    partial(trim, " \t."),
+    lambda path: path.replace("\xc0\xaf", "/").replace("\xc0\xae", "."),
+)
+
+
+def backend_paths(forwarded: str) -> set[str]:
+    """Return what the backends make of a path, with any steps in any order, and up to two decodings."""
+    states = latest = {(forwarded, 0)}
+    for _ in range(STEPS_MAX):
+        reached = {(step(path) or "/", used + (step in DECODERS)) for path, used in latest for step in STEPS}
+        latest = {state for state in reached if state[1] <= 2} - states
+        states = states | latest
+    return {path for path, _ in states}
+
+
+def below(prefix: str, path: str) -> bool:
+    return path == prefix or path.startswith(prefix + "/")
+
+
+def route(name: str, path: str | None, *, login: bool = False, in_maintenance: bool = False) -> Route:
+    plugins = LOGIN if login else ()
+    return Route(
+        name, path=path, upstream="app", plugins=plugins, site="s", skips_maintenance=not in_maintenance
+    )
+
+
+def deny(path: str) -> Route:
+    return Route("deny", path=path, respond=Respond(403), refusal=DENIED, site="s", skips_maintenance=True)
+
+
+def router_for(*routes: Route) -> Router:
+    router = Router(routes, [Listener("web", ())], ["app"])
+    if any(not each.skips_maintenance for each in routes):
+        router.maintenance = SitesInMaintenance([("s", ())])
+    return router
+
+
+OPEN: Final = route("open", None)
+# Each router, and whether it is meant to protect a path that a backend serves.
+RULES: Final[dict[str, tuple[Router, Callable[[str], bool]]]] = {
+    "deny": (router_for(OPEN, deny("/a")), partial(below, "/a")),
+    "deny by suffix": (router_for(OPEN, deny("~/b$")), lambda path: path.endswith("/b")),
+    "prefix": (router_for(OPEN, route("staff", "/a/b", login=True)), partial(below, "/a/b")),
+    "exact": (router_for(OPEN, route("staff", "=/a", login=True)), lambda path: path == "/a"),
+    "skip": (
+        router_for(route("staff", None, login=True), route("open", "/a")),
+        lambda path: not below("/a", path),
+    ),
+    "one route on both sides": (
+        router_for(OPEN, route("open", "/a/b"), route("staff", "/a", login=True)),
+        lambda path: below("/a", path) and not below("/a/b", path),
+    ),
+    "maintenance": (
+        router_for(route("closed", None, in_maintenance=True), route("open", "/a")),
+        lambda path: not below("/a", path),
+    ),
+}
+
+
+def forwarded_path(router: Router, received: str) -> str | None:
+    """Return the path that the backend gets for an anonymous client, or None if it gets no request."""
+    try:
+        normal = normalise_path(received)
+        match = router.route("web", "", normal, "GET", lambda _: ())
+        if match.route is None or match.route.name != "open":
+            return None
+        if normal != received and router.must_forward_normal_path(
+            "web", "", received, "GET", lambda _: (), match, []
+        ):
+            return normal
+    except ClientError:
+        return None
+    return received
+
+
+def violations(received: str) -> Iterator[tuple[str, str]]:
+    """Yield each rule that a path bypasses, with the protected path that a backend would serve."""
+    served: dict[str, set[str]] = {}
+    for name, (router, is_protected) in RULES.items():
+        if (sent := forwarded_path(router, received)) is not None:
+            served[sent] = served.get(sent) or backend_paths(sent)
+            yield from ((name, each) for each in served[sent] if is_protected(each))
+    with suppress(ClientError):  # A plugin that checks each reading of the normalised path.
+        normal = normalise_path(received)
+        if not any(below("/a", each) for each in path_readings(normal)):
+            yield from (("plugin", each) for each in backend_paths(normal) if below("/a", each))
+
+
+SEPARATORS: Final = (
+    *("/", "//", "%2F", "%2f", "\\", "%5C", "%252F", "%25%32%66", "%255c", "%C0%AF"),
+    *(";", "%3B", "%253B", "%3F", "%23", "%2500"),
+)
+NAMES: Final = (
+    *("a", "b", "x", "%61", "%2561", "a.", "a%20", "b%09", "", "%20", "..."),
+    *(".", "..", "%2e", "%2E%2e", ".%2e", "%252e", "%252e%252e", "..%20", "%C0%AE%C0%AE"),
+)
+PIECES: Final = st.tuples(
+    st.sampled_from(["a", "b", "x", ".."]) | st.sampled_from(NAMES),
+    st.just("/") | st.sampled_from(SEPARATORS),
+)
+PATHS: Final = st.builds(
+    lambda pieces, last: "/" + "".join(name + separator for name, separator in pieces) + last,
+    st.lists(PIECES, min_size=1, max_size=4),
+    st.sampled_from(NAMES),
+)
+
+
+@settings(max_examples=600, deadline=None)
+@given(PATHS)
+@example("/%2F;x%2Fx/a")
+@example("/a%2Fb%5Cx")
+@example("/x/a/%2e%2e/../b")
+def test_no_backend_reads_an_accepted_path_as_a_protected_one(path: str) -> None:
+    assert list(violations(path)) == []
+
+
+def test_no_separator_hides_a_segment_from_a_dot_segment() -> None:
+    shapes = ("/a{}x/{}/b", "/x/{}x/{}/a", "/x{}a/{}/a/b", "/{}x/a/{}")
+    for shape, separator, dots in product(shapes, SEPARATORS, ("..", "%2e%2e", ".")):
+        path = shape.format(separator, dots)
+        assert list(violations(path)) == [], path
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        *("/files/a%2Fb", "/x/../p.txt", "/x/./y", "/x//y", "/%7Euser/", "/my%20files/100%25.txt"),
+        *("/api/v4/projects/group%2Fname/repository/files/src%2Fmain%2Ec/raw", "/@scope%2fname/-/x.tgz"),
+        *("/api/queues/%2F/jobs", "/shop;jsessionid=1A.n1", "/shop/cart;jsessionid=a%2Fb%3D", "/wiki/Why%3F"),
+        *("/tags/c%23", "/resize/https%3A%2F%2Fcdn.example%2Fmy%2520cat.jpg%3Fw%3D1%26h%3D2%23top"),
+    ],
+)
+def test_ordinary_paths_are_forwarded_unchanged(path: str) -> None:
+    for name in ("deny", "prefix", "exact"):
+        assert forwarded_path(RULES[name][0], path) == path
+    if "/../" not in path:
+        assert forwarded_path(RULES["skip"][0], "/a" + path) == "/a" + path
+
+
+@pytest.mark.parametrize(
+    ("rule", "path", "sent"),
+    [
+        ("deny", "/a/../x", "/x"),
+        ("deny", "//x/a", "/x/a"),
+        ("maintenance", "/x/../a", "/a"),
+        ("skip", "//a", "/a"),
+    ],
+)
+def test_a_path_through_a_protected_route_is_forwarded_in_normal_form(
+    rule: str, path: str, sent: str
+) -> None:
+    assert forwarded_path(RULES[rule][0], path) == sent
+
+
+def test_a_route_with_an_encoded_slash_is_an_exception_only_for_its_own_path() -> None:
+    router = router_for(route("open", "/a%2Fb"), route("staff", "/a", login=True), deny("/a/b/c"))
+    nested = router_for(route("open", "/a%2Fb"), route("staff", "/a/b/c", login=True))
+
+    for each in (router, nested):
+        assert forwarded_path(each, "/a%2Fb/x") == "/a%2Fb/x"
+        assert forwarded_path(each, "/a%2Fb/c") is None
+
+
+@pytest.mark.parametrize(
+    ("pattern", "path"),
+    [("/%40a", "/@a/x"), ("/[id]", "/%5Bid%5D/x"), ("=/a%7Cb%7Cc", "/a|b%7cc"), ("~/café", "/caf%C3%A9")],
+)
+def test_a_protected_route_covers_both_spellings_of_its_path(pattern: str, path: str) -> None:
+    protected = route("staff", pattern, login=True)
+
+    assert forwarded_path(router_for(OPEN, protected), path) is None
+    assert forwarded_path(router_for(OPEN, protected), "/x/%5B@") is not None
+    assert forwarded_path(router_for(route("open", "=" + path), protected), path) == path
+
+
+def test_the_number_of_readings_is_limited() -> None:
+    path = "/a%2Fb%5Cc\\d%252Fe%C0%AFf./g%20/h;i/j"
+
+    assert len(path_readings("/a%2Fb%5Cc")) == 4 < READINGS_MAX
+    assert forwarded_path(RULES["exact"][0], path) is None
+    assert forwarded_path(router_for(OPEN), path) == path
