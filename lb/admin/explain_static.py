@@ -32,20 +32,23 @@ async def add_static_file_explanation(
     table = await asyncio.to_thread(FileGuardFactory, config.routes, config.plugins, config.listeners)
     mount = Mount(route.mount_path, route.files, table.plugins_of(result["listener"], route))
     name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
+    accept, destination = ([each.encode() for each in values(key)] for key in ("accept", "sec-fetch-dest"))
+    is_page = wants_fallback_page(name or result["path"], accept, destination, dict(route.files.types))
     try:
         async with asyncio.timeout(LOOKUP_TIMEOUT_S):
             missing, file, real = await asyncio.to_thread(_find_file, route, mount, name, config.private)
+            suffix = file.removeprefix(name or "")
+            if missing and is_page and (page := route.files.fallback):
+                _, file, real = await asyncio.to_thread(_find_file, route, mount, page, config.private)
     except TimeoutError:
-        missing, file, real = "the disk did not respond in time", "", ""
-    if not missing and result["method"] in ("GET", "HEAD"):
+        missing, file, real, suffix = "the disk did not respond in time", "", "", ""
+    if file and result["method"] in ("GET", "HEAD"):
         request = RoutingInputs(result["host"], result["path"], result["method"], values)
         guards = table.for_route(result["listener"], route)
-        guard = guards and guards.find_forbidding_route(request, file, real, file.removeprefix(name or ""))
+        guard = guards and guards.find_forbidding_route(request, file, real, suffix)
         if guard:
             reason = f"{result['reason']}, but {file} is protected by route {guard.name}"
             return result | _NO_UPSTREAM | {"action": "refuse", "status": 404, "reason": reason}
-    accept, destination = ([each.encode() for each in values(key)] for key in ("accept", "sec-fetch-dest"))
-    is_page = wants_fallback_page(name or result["path"], accept, destination, dict(route.files.types))
     return result | _explain_file_result(result, route, name or "", missing, is_page=is_page)
 
 

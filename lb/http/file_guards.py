@@ -9,6 +9,8 @@ and query of the request. If one of them belongs to a guard, the file is withhel
 A route is a guard if it has an access-control plugin that the serving route lacks, or returns an
 error status, or takes over the file's own URL. Deliberate exceptions are respected: a route does
 not count if the serving route outranks it, or if it covers the serving route's whole directory.
+An exception covers only the files in the public route's own path. It does not cover a file that
+the route reaches elsewhere in a protected directory, through its fallback, a symlink or a rewrite.
 The same applies to a file that a backend names in X-Accel-Redirect, except that only an error status
 or a plugin that the request has not passed makes a guard.
 """
@@ -25,7 +27,7 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 from lb.http.paths import normalise_path
 from lb.http.routing import NON_AUTH_PLUGINS, Router, host_matches, path_matches, routed_host
 from lb.http.static_mounts import ANY_NAME, Mount
-from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
+from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix
 from lb.http.target import split_absolute_target
 from lb.http.value_patterns import ValueLookup
 from lb.model import Files, Listener, PluginUse, Route
@@ -35,6 +37,30 @@ _LITERAL: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 39
 
 # A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
 _DirectoryUrl = tuple[Route, str, str]
+
+
+class _Place:
+    """The URL of a file under a route, and the directory in which the route finds it."""
+
+    __slots__ = ("root", "route", "url")
+
+    def __init__(self, route: Route, url: str, root: str) -> None:
+        self.route = route
+        self.url = url
+        self.root = root
+
+    def is_exception_to(self, owner: _Place, owner_urls: list[str]) -> bool:
+        """
+        Whether this public place is a deliberate exception to the protected `owner`.
+
+        It is one if it takes over one of the file's URLs from the owner, publishes only a subdirectory,
+        or lies outside the owner's path. Otherwise it would publish all that the owner protects.
+        """
+        return (
+            self.url in owner_urls
+            or not owner.root.startswith(self.root)
+            or not path_matches(owner.route.path, self.url)
+        )
 
 
 class RoutingInputs:
@@ -159,13 +185,60 @@ class FileAccessChecker:
             guard = self._forbidding_route_for_url(request, url, base_url)
             if guard is not None:
                 return guard
+        for file in dict.fromkeys((name, real)):
+            if file != name or not self._names_file(request, name):
+                guard = self._find_owner_without_exception(request, file)
+                if guard is not None:
+                    return guard
         return None
+
+    def _names_file(self, request: RoutingInputs, name: str) -> bool:
+        """Whether the config or a backend chose this very file for the request, and not as a fallback."""
+        files = self._route.files
+        if files is None or self._route.internal_files is not None:
+            return True
+        route = self._find_route(request, request.path, request.method)
+        is_exact = route is not None and (route.path or "").startswith("=")
+        return is_exact and not (files.fallback and name.startswith(files.fallback))
+
+    def _find_owner_without_exception(self, request: RoutingInputs, file: str) -> Route | None:
+        """Return a route that serves `file` with more access control, unless an exception covers the file."""
+        if self._route.internal_files is not None and file[:1] != "/":
+            return None
+        places = [
+            _Place(route, prefix + _percent_encode(path[len(root) - 1 :]), root)
+            for route, prefix, root in self._mounts
+            for path in self._full_paths(file)
+            if path.startswith(root) and _serves_name(route, path[len(root) :])
+        ]
+        public = [each for each in places if self._is_public(request, each)]
+        for owner in places:
+            if _has_extra_auth_plugin(owner.route, self._route):
+                found = self._find_route(request, owner.url, "GET")
+                urls = [each.url for each in places if each.route.name == owner.route.name]
+                is_owner = found is not None and found.name == owner.route.name
+                if is_owner and not any(each.is_exception_to(owner, urls) for each in public):
+                    return owner.route
+        return None
+
+    def _is_public(self, request: RoutingInputs, place: _Place) -> bool:
+        """Whether a file is in the path of a route that has no more access control than the serving one."""
+        if _has_extra_auth_plugin(place.route, self._route):
+            return False
+        aliases = _url_aliases(place.url)
+        for alias in aliases:
+            for path in dict.fromkeys((alias, quote(alias, safe="/%"))):
+                found = self._find_route(request, path, request.method)
+                if found and found.name == place.route.name and not _means_directory(found, path, aliases):
+                    return True
+        return False
+
+    def _full_paths(self, file: str) -> list[str]:
+        return [file] if file[:1] == "/" else [root + file for root in self._roots]
 
     def _file_urls(self, host: str, name: str, real: str) -> dict[str, str]:
         """Map the file's URL under each route that serves it to this directory's URL there."""
-        file_paths = [root + each for root in self._roots for each in (name, real) if each[:1] != "/"]
-        if real[:1] == "/":
-            file_paths.append(real)
+        file_paths = [*self._full_paths(name), *self._full_paths(real)]
         urls: dict[str, str] = {}
         for mount, prefix, root in self._mounts:
             if mount.hosts and not any(host_matches(each, host) for each in mount.hosts):
@@ -197,9 +270,12 @@ class FileAccessChecker:
                         return other
         return None
 
+    def _find_route(self, request: RoutingInputs, path: str, method: str) -> Route | None:
+        return self._router.find(self._listener, request.host, path, method, request.headers).route
+
     def _find_other_route(self, request: RoutingInputs, path: str, method: str) -> Route | None:
         """Return the route of `path`, unless that is the serving route."""
-        found = self._router.find(self._listener, request.host, path, method, request.headers).route
+        found = self._find_route(request, path, method)
         return None if found is None or found.name == self._route.name else found
 
     def _overrides_guard(self, guard: Route, request: RoutingInputs, method: str, base_url: str) -> bool:
@@ -211,8 +287,8 @@ class FileAccessChecker:
 
     def _restricts_access(self, other: Route, path: str, aliases: list[str], *, exact: bool) -> bool:
         """Whether `other`, the route of `path`, keeps clients from the file with these URLs."""
-        if other.path == path + "/" and path + HTML_SUFFIX in aliases:
-            return False  # "/admin/" means the directory, and not admin.html.
+        if _means_directory(other, path, aliases):
+            return False
         if _has_extra_auth_plugin(other, self._route):
             return True
         if other.files is not None or _is_redirected(other, path):
@@ -224,6 +300,19 @@ class FileAccessChecker:
         if respond.location and urlsplit(respond.location).path in aliases:
             return False  # It redirects to the preferred URL of the same file.
         return exact or respond.status >= 400
+
+
+def _means_directory(route: Route, path: str, aliases: list[str]) -> bool:
+    """Whether a route that matches `path` is not meant for the file: "/admin/" is not for admin.html."""
+    return route.path == path + "/" and path + HTML_SUFFIX in aliases
+
+
+def _serves_name(route: Route, name: str) -> bool:
+    """Whether a route does not hide a name, such as the `..data` to which a mounted volume's files link."""
+    files = route.files
+    if files is None:
+        return False
+    return (route.path or "").startswith("=") or not is_hidden(name, files.allow_dotfiles)
 
 
 def _has_extra_auth_plugin(other: Route, route: Route) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from config.harness import ConfigDir
@@ -199,3 +201,24 @@ def test_maintenance_mode_protects_a_route_as_a_plugin_does(workdir: ConfigDir, 
     for closed, expected in (("shop", 400), ("blog", "shop")):
         router.maintenance = SitesInMaintenance([(closed, ())])
         assert outcome(router, "shop.test", path) == expected
+
+
+def test_a_public_route_does_not_inherit_a_protected_error_page(workdir: ConfigDir, tmp_path: Path) -> None:
+    for name in ("site/index.html", "site/open/502.html", "503.html"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("page")
+    text = f"""{SHOP}
+        files = "{tmp_path}/site"
+        plugins = {OFFICE}
+        replace_errors = [404, 502]
+        error_pages.404 = "{tmp_path}/site/index.html"
+        error_pages.502 = "{tmp_path}/site/open/502.html"
+        error_pages.504 = "{tmp_path}/503.html"
+        route.open = {{ path = "/open/", skip = "ip_filter" }}
+        route.closed = {{ path = "/closed/" }}
+    """
+    routes = workdir.load(text).config.route
+
+    assert sorted(routes["shop.closed"].error_pages) == ["404", "502", "504"]
+    assert sorted(routes["shop.open"].error_pages) == ["502", "504"]
+    assert list(routes["shop.open"].replace_errors or ()) == [502]

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from typing import Final
+from urllib.parse import quote
 
 from lb.config.lint_auth_bypass import AUTH_PLUGINS
 from lb.config.plugin_sections import PluginEntry
 from lb.config.route_overlap import access_control, is_below, takes_requests_from
 from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.sites.plugins import entries_named
-from lb.config.sites.schema import SiteRoute
+from lb.config.sites.schema import Site, SiteRoute
 from lb.config.toml_positions import Path
 from lb.config.value_types import did_you_mean, quote_value
+from lb.http.routing import path_matches
 from lb.model import MAINTENANCE
+
+# A client gets these without passing the site's access control, so their pages are public anyway.
+_REFUSAL_STATUSES: Final = ("400", "401", "403", "429", "503")
 
 
 def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> list[PluginEntry]:
@@ -50,6 +57,25 @@ def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> lis
         expansion.fail(written.get("path").path, message, "make deny narrower, or remove this route")
     expansion.warnings += _double_login_warnings(site, name, skipped)
     return skipped
+
+
+def protected_error_pages(site: Site, route: SiteRoute, skipped: list[PluginEntry]) -> list[str]:
+    """Return the statuses whose error pages are files of the site that `route` would expose."""
+    drops_certificate = site.client_auth == "require" and "client_auth" in route.model_fields_set
+    if site.files is None or not (
+        access_control(skipped) or (drops_certificate and route.client_auth != "require")
+    ):
+        return []
+    root = os.path.normpath(site.files).rstrip("/")
+    requested = [*_REFUSAL_STATUSES, *route.error_pages, *map(str, route.replace_errors or ())]
+    pages = {status: os.path.normpath(file) for status, file in site.error_pages.items()}
+    return [
+        status
+        for status, file in pages.items()
+        if status not in requested
+        and file.startswith(root + "/")
+        and not any(path_matches(each, quote(file[len(root) :])) for each in route.paths())
+    ]
 
 
 def _protected_siblings(site: PlacedSite, name: str) -> Iterator[tuple[str, SiteRoute]]:

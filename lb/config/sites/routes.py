@@ -9,7 +9,7 @@ from lb.config.plugin_sections import PluginEntry
 from lb.config.sites.listeners import https_redirect
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
 from lb.config.sites.plugins import inherited_plugins, site_plugins
-from lb.config.sites.protection import check_nested_route
+from lb.config.sites.protection import check_nested_route, protected_error_pages
 from lb.config.sites.schema import SiteHandling, SiteRoute
 from lb.config.toml_positions import Path
 from lb.model import DENIED, MAINTENANCE, NO_ROUTE
@@ -58,6 +58,7 @@ class SiteRoutes:
         self._site = site
         self._written = site.written
         self._plugins = site_plugins(site)
+        self._withheld_pages: dict[str, list[str]] = {}  # By route, the statuses that it does not inherit.
         self._https_redirect = _https_redirect_behind_proxy(expansion.tree, site)
         self._hosts = [] if site.settings.takes_any_host else [*site.settings.host, *site.runtime_patterns]
 
@@ -111,6 +112,11 @@ class SiteRoutes:
         if table.keys().isdisjoint(DESTINATIONS):
             inherited = [key for key in destination if key not in table]
             table = destination | table | internal_keys(inherits_destination=True)
+        withheld = self._withheld_pages[name] = protected_error_pages(self._site.settings, route, skipped)
+        if withheld and "upstream" in table and "replace_errors" not in table:
+            replaced = self._site.settings.replace_errors
+            if replaced is not None:
+                table["replace_errors"] = [each for each in replaced if str(each) not in withheld]
         self._add_handler(name, table, written.path, inherited, route.plugins, own, skipped)
 
     def _add_handler(
@@ -144,12 +150,14 @@ class SiteRoutes:
         self._add(name, self._with_error_pages(name, table), origin, [*self._https_redirect, *plugins, *own])
 
     def _with_error_pages(self, name: str, table: Table) -> Table:
+        withheld = self._withheld_pages.get(name, [])
         shared, own = self._written.get("error_pages"), table.get("error_pages", {})
-        if not shared.value:
+        pages = {status: file for status, file in (shared.value or {}).items() if status not in withheld}
+        if not pages:
             return table
-        for status in shared.value.keys() - own.keys():
+        for status in pages.keys() - own.keys():
             self._expansion.origins.add(("route", name, "error_pages", status), shared.get(status).path)
-        return table | {"error_pages": shared.value | own}
+        return table | {"error_pages": pages | own}
 
     def _add_deny(self) -> None:
         name, paths = f"{self._site.name}._deny", self._written.get("deny")
