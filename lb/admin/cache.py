@@ -25,7 +25,7 @@ from lb.admin.problem_details import ApiProblem
 from lb.admin.purge_request import parse_purge_request
 from lb.admin.write_endpoints import ROUTED_TIMEOUT_S, WriteHandlers, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
-from lb.http.routing import normalise_path_pattern
+from lb.http.route_patterns import normalise_path_pattern
 from lb.registry import Outcome, PurgeCache, RefusalError, Reply
 from lb.registry.purges import TAGS_MAX, check_purge, format_purge
 

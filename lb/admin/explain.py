@@ -22,15 +22,9 @@ from lb.config.schema import Config
 from lb.errors import ClientError
 from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
-from lb.http.routing import (
-    Match,
-    MatchExplanation,
-    MatchKind,
-    Router,
-    host_matches,
-    normalise_host,
-    pick_split_upstream,
-)
+from lb.http.route_explanation import MatchExplanation
+from lb.http.route_patterns import host_matches
+from lb.http.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
 from lb.http.runtime_hosts import HostRules, RuntimeHosts
 from lb.http.sni_routing import SniRouter, build_sni_routers
 from lb.http.value_patterns import HeaderCookieQueryLookup

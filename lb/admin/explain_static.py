@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from lb.http.file_guards import FileGuardFactory, RoutingInputs
-from lb.http.routing import path_matches
+from lb.http.route_patterns import path_matches
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fallback_page
 from lb.http.value_patterns import ValueLookup

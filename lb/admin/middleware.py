@@ -28,7 +28,7 @@ from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
-from lb.http.routing import host_matches
+from lb.http.route_patterns import host_matches
 from lb.registry import RefusalError
 from lb.support.host_port import split_host_port
 

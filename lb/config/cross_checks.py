@@ -24,7 +24,7 @@ from lb.config.store import STORE_KEYS
 from lb.config.tcp_checks import find_tcp_errors, tcp_warnings
 from lb.config.toml_positions import Path
 from lb.config.value_types import NAME, did_you_mean, quote_value
-from lb.http import routing
+from lb.http.route_patterns import find_route_conflicts, host_matches
 from lb.http.routing import NON_AUTH_PLUGINS
 from lb.model import DENIED, TCP
 
@@ -260,10 +260,10 @@ def _check_route_conflicts(config: Config, raw: Mapping[str, Any]) -> Iterator[C
     routes = build_routes_for_lint(config)
     tcp = {name for name, listener in config.listener.items() if listener.protocol == TCP}
     # A route without `listener` does not apply to TCP listeners, so it cannot conflict with their routes.
-    conflicts = routing.find_route_conflicts(
+    conflicts = find_route_conflicts(
         [each for each in routes if not each.listeners or set(each.listeners) - tcp]
     )
-    conflicts += routing.find_route_conflicts([each for each in routes if tcp.intersection(each.listeners)])
+    conflicts += find_route_conflicts([each for each in routes if tcp.intersection(each.listeners)])
     for first, second in conflicts:
         if first in invalid or second in invalid:
             continue
@@ -367,7 +367,7 @@ def _disjoint_match_key(one: Route, other: Route) -> str:
     if one.listener and other.listener and not set(one.listener) & set(other.listener):
         return "listener"
     pairs = [(a.lower(), b.lower()) for a in one.host for b in other.host]
-    if pairs and not any(routing.host_matches(a, b) or routing.host_matches(b, a) for a, b in pairs):
+    if pairs and not any(host_matches(a, b) or host_matches(b, a) for a, b in pairs):
         return "host"
     return ""
 

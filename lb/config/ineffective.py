@@ -27,7 +27,7 @@ from lb.config.upstreams import CHECK_TYPES
 from lb.config.value_types import Size, quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
-from lb.http.routing import normalise_path_pattern, path_matches
+from lb.http.route_patterns import normalise_path_pattern, path_matches
 from lb.model import TCP
 from lb.telemetry.access_log_format import FIELDS, HEADER_FIELDS, TEMPLATE_FIELDS, Redaction, parse_template
 from lb.telemetry.json_template import DEFAULT_FIELDS

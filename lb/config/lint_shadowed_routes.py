@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from lb.config.schema import Route
-from lb.http.routing import normalise_path_pattern
+from lb.http.route_patterns import normalise_path_pattern
 from lb.http.value_patterns import ValuePattern
 
 # `_LITERAL_PREFIX` matches a regex's literal prefix. `_NESTED` matches the escapes, classes and

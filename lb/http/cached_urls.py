@@ -14,7 +14,8 @@ from lb.http.cache_ignore import CookieAndQueryFilter
 from lb.http.cache_policy import invalidation_key, lenient_path
 from lb.http.host_patterns import patterns_that_cover
 from lb.http.host_readings import HOST_LENGTH_MAX
-from lb.http.routing import normalise_host, path_matches
+from lb.http.route_patterns import path_matches
+from lb.http.routing import normalise_host
 from lb.http.runtime_hosts import is_runtime_pattern
 from lb.model import Route
 

@@ -25,7 +25,8 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from lb.http.paths import normalise_path
-from lb.http.routing import NON_AUTH_PLUGINS, Router, host_matches, path_matches, routed_host
+from lb.http.route_patterns import host_matches, path_matches
+from lb.http.routing import NON_AUTH_PLUGINS, Router, routed_host
 from lb.http.static_mounts import ANY_NAME, Mount
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix
 from lb.http.target import split_absolute_target

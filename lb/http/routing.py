@@ -45,13 +45,20 @@ from lb.http.paths import (
     unmerged_readings,
 )
 from lb.http.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
+from lb.http.route_explanation import MatchExplanation, explain_route
+from lb.http.route_patterns import (
+    applies_to_listener,
+    decode_pattern,
+    has_second_spelling,
+    header_cookie_query_patterns,
+    host_matches,
+    normalise_path_pattern,
+)
 from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.value_patterns import (
     HeaderCookieQueryLookup,
     PatternKind,
     ValueLookup,
-    ValuePattern,
-    redact_pattern_if_secret,
 )
 from lb.model import DENIED, TCP, Listener, Route
 
@@ -73,8 +80,6 @@ NON_AUTH_PLUGINS: Final = frozenset((
 _PATH_BLIND_PLUGINS: Final = NON_AUTH_PLUGINS | {"basic_auth", "ip_filter", "jwt", "oidc"}
 # A path with nothing that servers differ on, except for dot segments or else a leading `//`.
 _SIMPLE_PATH: Final = re.compile(r"(?://?[\w~-][\w.~-]*+(?<!\.))++/?|(?:/(?:\.\.?|[\w.~-]++(?<!\.)))++/?")
-# Escaped punctuation, and the characters that some clients escape and others do not.
-_OPTIONALLY_ENCODED: Final = re.compile(r'%(?:2[1246-9A-C]|3[AC-E]|40|5[BDE]|60|7[B-D])|["<>[\]^`{|}]')
 _UNNAMED_PATH: Final = "/%01"  # Only a route for all paths matches it.
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
 
@@ -170,15 +175,6 @@ class Match:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class MatchExplanation:
-    """Why a route matches a request, or the first of its conditions that fails."""
-
-    route: str
-    matches: bool
-    reason: str
-
-
 NOT_FOUND: Final = Match(MatchKind.NOT_FOUND)
 _UNPROTECTED: Final = Match(MatchKind.FORWARD)
 
@@ -231,24 +227,24 @@ class Router:
             return  # It selects connections and not requests; see `sni_routing`.
         rule = _RouteConditions(route)
         rules = [rule]
-        if route.refusal == DENIED and rule.path != (decoded := _decode_pattern(rule.path)):
+        if route.refusal == DENIED and rule.path != (decoded := decode_pattern(rule.path)):
             rules.append(_RouteConditions(route))
             rules[-1].path = decoded
         self._routes.append(route)
         is_protected = rule.match.is_bypassed_by(_UNPROTECTED)
         self._has_protected_routes |= is_protected
-        if is_protected and route.refusal != DENIED and _has_second_spelling(rule.path):
+        if is_protected and route.refusal != DENIED and has_second_spelling(rule.path):
             self._add_decoded(route)
         for listener, table in self._tables.items():
-            if _applies_to_listener(route, listener):
+            if applies_to_listener(route, listener):
                 for each in rules:
                     table.add(route, each)
 
     def _add_decoded(self, route: Route) -> None:
         rule = _RouteConditions(route)
-        rule.path = _decode_pattern(rule.path)
+        rule.path = decode_pattern(rule.path)
         for listener in self._tables:
-            if _applies_to_listener(route, listener):
+            if applies_to_listener(route, listener):
                 if listener not in self._decoded_tables:
                     self._decoded_tables[listener] = _HostTable(NOT_FOUND, self._runtime)
                 self._decoded_tables[listener].add(route, rule)
@@ -472,7 +468,7 @@ class Router:
         """Explain why each route does or does not match a request, in order of precedence."""
         name = self._runtime.pattern_for(host.removesuffix("."))
         return [
-            _explain_route(route, listener, name, path, method, values)
+            explain_route(route, listener, name, path, method, values)
             for route in sorted(self._routes, key=route_precedence)
         ]
 
@@ -498,58 +494,6 @@ def pick_split_upstream(route: Route, key: bytes) -> str:
     return route.split[-1][0]  # Rounding can make the shares sum to slightly less than 1.
 
 
-def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
-    """
-    Return the pairs of route names whose conditions are identical, which is a config error.
-
-    Each route is paired only with its first duplicate, so 1,000 identical routes do not produce
-    half a million errors.
-    """
-    found = []
-    by_conditions: dict[object, list[Route]] = {}
-    for route in routes:
-        conditions = (
-            frozenset(route.hosts),
-            normalise_path_pattern(route.path),
-            frozenset(route.methods),
-            frozenset((key, each.kind, each.text) for key, each in header_cookie_query_patterns(route)),
-        )
-        others = by_conditions.setdefault(conditions, [])
-        for other in others:
-            if other.name == route.name:
-                continue  # The route lists the same path twice.
-            shared = set(route.listeners) & set(other.listeners)
-            if shared or not route.listeners or not other.listeners:
-                found.append((other.name, route.name))
-                break
-        others.append(route)
-    return found
-
-
-def header_cookie_query_patterns(route: Route) -> list[tuple[str, ValuePattern]]:
-    """Return a route's header, cookie and query conditions, each with its `ValueLookup` key."""
-    return [(key, ValuePattern(pattern)) for key, pattern in route.value_patterns()]
-
-
-def normalise_path_pattern(pattern: str | None) -> str | None:
-    """
-    Normalise a route's path pattern. The prefix `/v1/` becomes the equivalent `/v1`.
-
-    Raises:
-        ClientError: No valid request can have this path.
-    """
-    if pattern is None or pattern[:1] == "~":
-        return pattern
-    if pattern[:1] == "=":
-        return "=" + normalise_path(pattern[1:])
-    return normalise_path(pattern).rstrip("/") or "/"
-
-
-def _decode_pattern(normal: str | None) -> str | None:
-    """Return a normalised path pattern in the spelling of `decode_path`."""
-    return normal if normal is None or normal[0] == "~" else decode_path(normal)
-
-
 def _deliberate_readings(match: Match) -> Sequence[str]:
     """Return the paths to which a route is a deliberate exception: `/a%2Fb` to `/a/b`, not to `/a/b/c`."""
     normal = normalise_path_pattern(match.route.path if match.route is not None else None)
@@ -557,15 +501,6 @@ def _deliberate_readings(match: Match) -> Sequence[str]:
         return ()
     # A regular expression is an exception only to the route for all paths.
     return (_UNNAMED_PATH,) if normal[0] == "~" else path_readings(normal.removeprefix("="))
-
-
-def _has_second_spelling(normal: str | None) -> bool:
-    """Whether a normalised path pattern names a character that a client can also spell another way."""
-    if normal is None:
-        return False
-    if normal[0] == "~":
-        return " " in normal or not normal.isascii()
-    return _OPTIONALLY_ENCODED.search(normal) is not None
 
 
 def _outranks(route: Route | None, other: Route | None) -> bool:
@@ -581,7 +516,7 @@ def _decoded_precedence(route: Route) -> tuple[int, int, int, int]:
         host_class,
         host_length,
         path_class,
-        -len(_decode_pattern(normalise_path_pattern(route.path)) or ""),
+        -len(decode_pattern(normalise_path_pattern(route.path)) or ""),
     )
 
 
@@ -831,10 +766,6 @@ def _rank_of(rule: _RouteConditions) -> tuple[int, int, int, int, str]:
     return rule.rank
 
 
-def _applies_to_listener(route: Route, listener: str) -> bool:
-    return not route.listeners or listener in route.listeners
-
-
 def _default_match(upstream: str | None) -> Match:
     return NOT_FOUND if upstream is None else Match(MatchKind.FORWARD, upstream=upstream)
 
@@ -850,9 +781,6 @@ def _rank_conditions(route: Route) -> tuple[int, int, int, int, str]:
         sum(each.kind is PatternKind.PRESENT for each in inexact),
         route.name,
     )
-
-
-# --- Explaining -------------------------------------------------------------------------------
 
 
 def route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int, int, int, str]]:
@@ -872,71 +800,10 @@ def route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int, 
     )
 
 
-def _explain_route(
-    route: Route, listener: str, host: str, path: str, method: str, values: ValueLookup
-) -> MatchExplanation:
-    if mismatch := _describe_mismatch(route, listener, host, path, method, values):
-        return MatchExplanation(route.name, False, mismatch)
-    conditions = [
-        *(f"listener {name}" for name in route.listeners if name == listener),
-        *([f"host {host}"] if route.hosts else []),
-        *([f"path {route.path}"] if route.path is not None else []),
-        *([f"method {method}"] if route.methods else []),
-        *(
-            f"{_describe_lookup_key(key)}: {redact_pattern_if_secret(pattern)}"
-            for key, pattern in route.value_patterns()
-        ),
-    ]
-    return MatchExplanation(route.name, True, ", ".join(conditions) or "the route matches all requests")
-
-
-def _describe_mismatch(
-    route: Route, listener: str, host: str, path: str, method: str, values: ValueLookup
-) -> str:
-    """Describe the first condition of a route that fails, or return "" if all of them hold."""
-    if not _applies_to_listener(route, listener):
-        return f"the route requires listener {' or '.join(route.listeners)}, not {listener}"
-    if route.hosts and not any(host_matches(pattern, host) for pattern in route.hosts):
-        return f"the route requires host {' or '.join(route.hosts)}, not {host or 'none'}"
-    decoded = _decode_pattern(normalise_path_pattern(route.path))
-    is_denied = route.refusal == DENIED and _normal_path_matches(decoded, decode_path(path))
-    if not is_denied and not path_matches(route.path, path):
-        return f"the route requires path {route.path}, not {path}"
-    if route.methods and method not in route.methods:
-        return f"the route requires method {' or '.join(route.methods)}, not {method}"
-    return _describe_value_mismatch(route, values)
-
-
-def _describe_value_mismatch(route: Route, values: ValueLookup) -> str:
-    for key, source in route.value_patterns():
-        pattern, found = ValuePattern(source), values(key)
-        if not pattern.matches(found):
-            required = f"the route requires {_describe_lookup_key(key)} to {pattern.kind.value}"
-            if pattern.kind is PatternKind.PRESENT:
-                return required
-            shown = pattern.text if redact_pattern_if_secret(source) == source else "***"
-            return f"{required} {shown}, not {', '.join(found) or 'none'}"
-    return ""
-
-
-def _describe_lookup_key(key: str) -> str:
-    """Describe a `ValueLookup` key, as in "header accept" or "cookie session"."""
-    source, colon, name = key.partition(":")
-    return f"{'query parameter' if source == 'query' else source} {name}" if colon else f"header {key}"
-
-
 def normalise_host(value: bytes | None) -> str:
     """Return a Host value in the form used for routing: lower case and without the port."""
     host = (value or b"").decode("latin-1").lower()
     return host[: host.find("]") + 1] if host[:1] == "[" else host.partition(":")[0]
-
-
-def host_matches(pattern: str, host: str) -> bool:
-    """Whether a host matches an exact name or a `*.` wildcard."""
-    host = host.removesuffix(".")
-    if pattern[:2] == "*.":
-        return len(pattern) <= len(host) <= HOST_LENGTH_MAX and host.endswith(pattern[1:])
-    return host == pattern
 
 
 def routed_host(hosts: Sequence[str], host: str) -> str:
@@ -948,18 +815,3 @@ def routed_host(hosts: Sequence[str], host: str) -> str:
     if hosts and is_runtime_pattern(hosts[-1]) and not any(host_matches(each, host) for each in hosts):
         return hosts[-1]
     return host
-
-
-def path_matches(pattern: str | None, path: str) -> bool:
-    """Whether a normalised path matches a route's path pattern."""
-    return _normal_path_matches(normalise_path_pattern(pattern), path)
-
-
-def _normal_path_matches(normal: str | None, path: str) -> bool:
-    if normal is None:
-        return True
-    if normal[0] == "=":
-        return path == normal[1:]
-    if normal[0] == "~":
-        return re.search(normal[1:], path) is not None
-    return normal in ("/", path) or path.startswith(normal + "/")

@@ -16,7 +16,8 @@ from lb.config.sources import ConfigFiles
 from lb.config.toml_writer import dumps
 from lb.config.validate import validate_config
 from lb.errors import ClientError
-from lb.http.routing import Router, path_matches
+from lb.http.route_patterns import path_matches
+from lb.http.routing import Router
 from lb.ipc.worker_config import build_worker_config
 
 Table = dict[str, Any]

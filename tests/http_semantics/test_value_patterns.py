@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import ClientError
-from lb.http.routing import Router, find_route_conflicts
+from lb.http.route_patterns import find_route_conflicts
+from lb.http.routing import Router
 from lb.http.value_patterns import (
     SEARCHES_MAX,
     HeaderCookieQueryLookup,

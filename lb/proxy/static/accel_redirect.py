@@ -17,7 +17,8 @@ from lb.http.conditional import OK, StatusAndRange, request_conditions
 from lb.http.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.message import ResponseHead
 from lb.http.reply import Reply
-from lb.http.routing import host_matches, normalise_host, path_matches, routed_host
+from lb.http.route_patterns import host_matches, path_matches
+from lb.http.routing import normalise_host, routed_host
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import HTML_SUFFIX
 from lb.http.value_patterns import HeaderCookieQueryLookup

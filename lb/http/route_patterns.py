@@ -1,0 +1,105 @@
+"""The host, path and value patterns of a single route. `routing` chooses among routes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from lb.http.host_readings import HOST_LENGTH_MAX
+from lb.http.paths import decode_path, normalise_path
+from lb.http.value_patterns import ValuePattern
+from lb.model import Route
+
+# Escaped punctuation, and the characters that some clients escape and others do not.
+_OPTIONALLY_ENCODED: Final = re.compile(r'%(?:2[1246-9A-C]|3[AC-E]|40|5[BDE]|60|7[B-D])|["<>[\]^`{|}]')
+
+
+def normalise_path_pattern(pattern: str | None) -> str | None:
+    """
+    Normalise a route's path pattern. The prefix `/v1/` becomes the equivalent `/v1`.
+
+    Raises:
+        ClientError: No valid request can have this path.
+    """
+    if pattern is None or pattern[:1] == "~":
+        return pattern
+    if pattern[:1] == "=":
+        return "=" + normalise_path(pattern[1:])
+    return normalise_path(pattern).rstrip("/") or "/"
+
+
+def decode_pattern(normal: str | None) -> str | None:
+    """Return a normalised path pattern in the spelling of `decode_path`."""
+    return normal if normal is None or normal[0] == "~" else decode_path(normal)
+
+
+def has_second_spelling(normal: str | None) -> bool:
+    """Whether a normalised path pattern names a character that a client can also spell another way."""
+    if normal is None:
+        return False
+    if normal[0] == "~":
+        return " " in normal or not normal.isascii()
+    return _OPTIONALLY_ENCODED.search(normal) is not None
+
+
+def path_matches(pattern: str | None, path: str) -> bool:
+    """Whether a normalised path matches a route's path pattern."""
+    return normal_path_matches(normalise_path_pattern(pattern), path)
+
+
+def normal_path_matches(normal: str | None, path: str) -> bool:
+    """Like `path_matches`, for a pattern that is already normalised."""
+    if normal is None:
+        return True
+    if normal[0] == "=":
+        return path == normal[1:]
+    if normal[0] == "~":
+        return re.search(normal[1:], path) is not None
+    return normal in ("/", path) or path.startswith(normal + "/")
+
+
+def host_matches(pattern: str, host: str) -> bool:
+    """Whether a host matches an exact name or a `*.` wildcard."""
+    host = host.removesuffix(".")
+    if pattern[:2] == "*.":
+        return len(pattern) <= len(host) <= HOST_LENGTH_MAX and host.endswith(pattern[1:])
+    return host == pattern
+
+
+def applies_to_listener(route: Route, listener: str) -> bool:
+    """Whether a route takes requests from the listener with this name."""
+    return not route.listeners or listener in route.listeners
+
+
+def header_cookie_query_patterns(route: Route) -> list[tuple[str, ValuePattern]]:
+    """Return a route's header, cookie and query conditions, each with its `ValueLookup` key."""
+    return [(key, ValuePattern(pattern)) for key, pattern in route.value_patterns()]
+
+
+def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
+    """
+    Return the pairs of route names whose conditions are identical, which is a config error.
+
+    Each route is paired only with its first duplicate, so 1,000 identical routes do not produce
+    half a million errors.
+    """
+    found = []
+    by_conditions: dict[object, list[Route]] = {}
+    for route in routes:
+        conditions = (
+            frozenset(route.hosts),
+            normalise_path_pattern(route.path),
+            frozenset(route.methods),
+            frozenset((key, each.kind, each.text) for key, each in header_cookie_query_patterns(route)),
+        )
+        others = by_conditions.setdefault(conditions, [])
+        for other in others:
+            if other.name == route.name:
+                continue  # The route lists the same path twice.
+            shared = set(route.listeners) & set(other.listeners)
+            if shared or not route.listeners or not other.listeners:
+                found.append((other.name, route.name))
+                break
+        others.append(route)
+    return found
