@@ -61,6 +61,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/proxy/sockets/quic_transport.py QuicTransport.receive": "ends the connection and logs the error",
     "lb/proxy/sockets/quic_transport.py QuicTransport.process": "ends the connection and logs the error",
     "lb/proxy/sockets/quic_transport.py QuicTransport.flush": "ends the connection and logs the error",
+    "lb/registry/state_machine.py apply": "becomes a refusal, which the replica logs",
     "lb/control/acme/order_server.py _run_request": "sent to the controller as a failed order",
     "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",
     "lb/control/parser_process.py validate_with_cache": "the fork repeats the work and reports the error",

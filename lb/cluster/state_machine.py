@@ -7,6 +7,7 @@ registry diverge silently from the others.
 
 from __future__ import annotations
 
+import logging
 import zlib
 from dataclasses import replace
 from functools import cached_property
@@ -30,6 +31,8 @@ from lb.registry import (
 from lb.registry.codec import UnknownCommandError, decode_command, decompress
 from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass
+
+log = logging.getLogger(__name__)
 
 STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 
@@ -142,6 +145,13 @@ class StateMachine:
             case EntryKind.NORMAL:
                 command = decode_command(entry.data)
                 self.registry, reply = apply(before, command, entry.term)
+                if reply.failed and reply.refusal is not None:
+                    log.error(
+                        "cluster log entry %d (%s) is refused: %s",
+                        entry.index,
+                        command.kind,
+                        reply.refusal.detail,
+                    )
                 after = self.registry
                 changed = after.revision != before.revision
                 return AppliedEntry(entry.index, entry.term, after, changed, command, reply)

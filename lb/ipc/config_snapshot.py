@@ -73,6 +73,7 @@ from lb.model import (
     Upstream,
     WorkerConfig,
 )
+from lb.net.cidr import is_network
 from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 
@@ -353,7 +354,8 @@ class SnapshotBuilder:
 
 
 def _encode_blocks(blocks: Mapping[str, Block]) -> bytes:
-    return dumps_to_keep({client: block.until for client, block in blocks.items()})
+    # Version 1.0.0rc6 restored clients that are not networks, and a worker cannot load those.
+    return dumps_to_keep({client: block.until for client, block in blocks.items() if is_network(client)})
 
 
 def _separated_list(items: Iterable[bytes]) -> orjson.Fragment:

@@ -67,6 +67,15 @@ class Networks:
         )
 
 
+def is_network(text: str) -> bool:
+    """Whether `text` is an IP address or a CIDR network that `Networks` accepts."""
+    try:
+        _parse_network(text)
+    except ValueError:
+        return False
+    return True
+
+
 @lru_cache(maxsize=NETWORKS_CACHED_MAX)
 def _parse_network(entry: str) -> tuple[tuple[int, int], int]:
     """Parse a network into ((IP version, number of host bits), prefix as an integer)."""

@@ -5,6 +5,7 @@ Suggested reading order:
 
 - `values`, `state`: the data model. `serialize` converts it to and from JSON.
 - `commands`: commands and replies. `codec` encodes commands and `validate` validates them.
+- `type_check`: the types and ranges that new commands and backups must have.
 - `file_merge`: merges config file changes into the registry.
 - `lease_expiry`: lease expiry and the mass-expiry guard.
 - `upstream_edit`, `state_machine`: apply one command.
@@ -12,7 +13,7 @@ Suggested reading order:
 - `table`: replicated tables, such as `splits`, `client_blocks` and `purges`.
 - `hosts`, `host_commands`, `host_backends`: runtime host names.
 - `members`, `locks`, `rollouts`: cluster membership, distributed locks and config rollouts.
-- `restore`, `revision_bump`: recovery from an older state.
+- `restore`, `pending_restore`, `revision_bump`: recovery from an older state.
 - `expiry_timers`: the leader's expiry timers.
 """
 
@@ -61,7 +62,7 @@ from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.members import apply_member_change, encode_member_context, find_member, member_change_stamp
 from lb.registry.migration import MigrateRegistry
 from lb.registry.purges import Purge, PurgeCache
-from lb.registry.restore import restorable_parts, split_restore
+from lb.registry.restore import parse_new_backup, restorable_parts, split_restore
 from lb.registry.revision_bump import BumpRevision, revision_above_any_issued
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, affected_rollout
 from lb.registry.serialize import from_dict, to_dict, to_full_dict

@@ -13,6 +13,7 @@ from typing import Final
 
 from lb.errors import OperatorError
 from lb.registry.commands import Command, command_from_dict, command_to_dict
+from lb.support.json_types import JsonDict
 
 JSON: Final = 1
 COMPRESSED: Final = 2  # JSON, compressed with zlib.
@@ -44,12 +45,29 @@ def encode_command(command: Command) -> bytes:
 
 def decode_command(data: bytes) -> Command:
     """Decode a command from this or an older version. Raise `UnknownCommandError` on failure."""
+    plain = decode_plain_command(data)
     try:
-        return command_from_dict(_DECODE(_extract_json(data).decode()))
+        return command_from_dict(plain)
     except KeyError as error:
         raise UnknownCommandError(f"a registry change has a missing or unexpected field {error}") from error
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise UnknownCommandError(str(error)) from error
+
+
+def decode_plain_command(data: bytes) -> JsonDict:
+    """Return a command's JSON object, without checking its fields. Raise `UnknownCommandError`."""
+    try:
+        plain = _DECODE(_extract_json(data).decode())
+    except (ValueError, RecursionError) as error:
+        raise UnknownCommandError(str(error)) from error
+    if not isinstance(plain, dict):
+        raise UnknownCommandError("a registry change is not a JSON object")
+    return plain
+
+
+def is_compressed(data: bytes) -> bool:
+    """Whether an encoded command is compressed, which means that it is large."""
+    return data[:1] == bytes([COMPRESSED])
 
 
 def decompress(data: bytes, max_bytes: int) -> bytes:

@@ -463,6 +463,7 @@ class Reply:
             the instance had no record of its previous file.
         repeated: The reply is a replay for a known idempotency key.
         locks: The current state of the affected locks. None means that a lock is free.
+        failed: The command was refused because applying it raised an exception.
     """
 
     outcome: Outcome
@@ -475,6 +476,7 @@ class Reply:
     differs: tuple[str, ...] = ()
     repeated: bool = False
     locks: Mapping[str, Lock | None] = field(default_factory=dict)
+    failed: bool = False
 
 
 def command_to_dict(command: Command) -> JsonDict:

@@ -7,6 +7,7 @@ A name belongs to one site and to the token that added it. Rules that depend on 
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import sha256
@@ -274,12 +275,15 @@ class RestoreHosts(HostCommand):
     end: str
     saved: tuple[SavedHost, ...]
 
-    def edits(self, hosts: HostTable) -> Mapping[str, Host | None]:
-        _check_count(self.saved)
-        edits: dict[str, Host | None] = {}
+    def names_in_range(self, hosts: HostTable) -> Iterator[str]:
+        """Yield the names that the command replaces or removes."""
         for index, shard in enumerate(hosts.shards):
             if self.start[:2] <= f"{index:02x}" <= self.end[:2]:
-                edits |= {name: None for name in shard if self.start <= _position(name) < self.end}
+                yield from (name for name in shard if self.start <= _position(name) < self.end)
+
+    def edits(self, hosts: HostTable) -> Mapping[str, Host | None]:
+        _check_count(self.saved)
+        edits: dict[str, Host | None] = dict.fromkeys(self.names_in_range(hosts))
         for each in self.saved:
             _check_saved_host(each.name, each.site, each.owner)
             edits[each.name] = _restored_host(hosts.get(each.name), each)
@@ -291,21 +295,38 @@ class RestoreHosts(HostCommand):
 
 def host_batches(saved: HostTable, restore: Command) -> Iterator[RestoreHosts]:
     """Yield the commands that restore a backup's names, on behalf of the author of `restore`."""
-    by_position = {
-        _position(name): SavedHost(name, host.site, host.owner, host.added_at)
-        for name, host in _saved_hosts(saved)
-    }
-    positions = sorted(by_position)
+    names = (SavedHost(name, host.site, host.owner, host.added_at) for name, host in iter_saved_hosts(saved))
+    everything = RestoreHosts(start="", end=_AFTER_ALL_POSITIONS, saved=(), by=restore.by, at=restore.at)
     key = restore.idempotency_key and sha256(restore.idempotency_key.encode(errors="replace")).hexdigest()
+    for index, batch in enumerate(_split_range(everything, names)):
+        yield dataclasses.replace(batch, idempotency_key=key and f"{key}-{index * HOSTS_PER_COMMAND_MAX}")
+
+
+def keep_newer_hosts(batch: RestoreHosts, hosts: HostTable) -> list[RestoreHosts]:
+    """
+    Return commands that apply a batch, but keep the names that were added after its restore began.
+
+    Only the last command has the batch's idempotency key, because that key marks the batch as complete.
+    """
+    current = ((name, hosts[name]) for name in batch.names_in_range(hosts))
+    newer = [
+        SavedHost(name, row.site, row.owner, row.added_at) for name, row in current if row.added_at > batch.at
+    ]
+    *others, last = _split_range(batch, [*batch.saved, *newer])
+    return [*(dataclasses.replace(each, idempotency_key=None) for each in others), last]
+
+
+def _split_range(whole: RestoreHosts, names: Iterable[SavedHost]) -> Iterator[RestoreHosts]:
+    """Yield commands that together replace the range of `whole` with `names`."""
+    by_position = {_position(each.name): each for each in names}
+    positions = sorted(by_position)
     for first in range(0, len(positions), HOSTS_PER_COMMAND_MAX):
         following = first + HOSTS_PER_COMMAND_MAX
-        yield RestoreHosts(
-            start=positions[first] if first else "",
-            end=positions[following] if following < len(positions) else _AFTER_ALL_POSITIONS,
+        yield dataclasses.replace(
+            whole,
+            start=positions[first] if first else whole.start,
+            end=positions[following] if following < len(positions) else whole.end,
             saved=tuple(by_position[each] for each in positions[first:following]),
-            by=restore.by,
-            at=restore.at,
-            idempotency_key=key and f"{key}-{first}",
         )
 
 
@@ -370,7 +391,7 @@ def apply_host_command(registry: Registry, command: HostCommand) -> tuple[Regist
 
 def check_saved_hosts(saved: HostTable) -> None:
     """Validate the names of a backup. Raise `RefusalError`, or another error for a malformed row."""
-    for name, host in _saved_hosts(saved):
+    for name, host in iter_saved_hosts(saved):
         _check_saved_host(name, host.site, host.owner)
 
 
@@ -389,7 +410,7 @@ def restored_hosts(current: HostTable, saved: HostTable, *, keep_others: bool = 
     With `keep_others`, the names that are not in the backup remain.
     """
     edits: dict[str, Host | None] = {} if keep_others else dict.fromkeys(current)
-    for name, host in _saved_hosts(saved):
+    for name, host in iter_saved_hosts(saved):
         edits[name] = _restored_host(current.get(name), host)
     return current.with_edits(edits)
 
@@ -412,7 +433,7 @@ def diff_restored_hosts(current: Mapping[str, Any], saved: Mapping[str, Any]) ->
             yield f"{sign} {len(names) - CHANGES_LISTED_MAX:,} more host names"
 
 
-def _saved_hosts(saved: HostTable) -> Iterable[tuple[str, Host]]:
+def iter_saved_hosts(saved: HostTable) -> Iterable[tuple[str, Host]]:
     """Return all rows, including any that an edit of the backup has put in the wrong shard."""
     return ((name, Host.decode(row)) for shard in saved.shards for name, row in shard.items())
 

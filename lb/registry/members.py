@@ -13,15 +13,25 @@ from lb.registry.codec import UnknownCommandError
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.state import Registry
 from lb.registry.values import REMOVED_MAX, Actor, ChangeStamp, Member
-from lb.support.fast_dataclass import replace
+from lb.support.fast_dataclass import dataclass, replace
 
 NOTE_LENGTH_MAX = 200  # Notes are truncated because a membership entry has a small size limit.
+
+
+@dataclass(frozen=True, slots=True)
+class MemberContext:
+    """The `context` of a membership change: the member, and the change's author and wall-clock time."""
+
+    name: str
+    address: str
+    by: Actor
+    at: float
 
 
 def encode_member_context(name: str, address: str, by: Actor, at: float) -> bytes:
     """Encode the `context` of a membership change. Only "add" needs a name and an address."""
     truncated = replace(by, note=by.note[:NOTE_LENGTH_MAX])
-    data = {"name": name, "address": address, "by": to_dict(truncated), "at": at}
+    data = to_dict(MemberContext(name, address, truncated, at))
     return json.dumps(data, separators=(",", ":")).encode()
 
 

@@ -9,8 +9,8 @@ Items that already match the backup keep their revision. The others get the revi
 which is higher than any that may have been issued since (see `revision_bump`). Restored backends get
 new leases and are not suspect.
 
-A backup with many host names does not fit in one log entry of an external store, so `split_restore`
-moves the names to further commands.
+If a backup has too many host names for one log entry, `split_restore` moves the names to further
+commands. See `pending_restore`.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from lb.registry.host_commands import (
 from lb.registry.hosts import HOSTS_MAX, HostTable
 from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.state import RESTORED_TABLES, TABLES, Registry, registry_from_dict
+from lb.registry.type_check import check_types
 from lb.registry.upstream_edit import WRITTEN_FIELDS, UpstreamEdit
 from lb.registry.validate import check_backend_entry, check_file_backends, is_valid_name
 from lb.registry.values import (
@@ -44,6 +45,8 @@ from lb.registry.values import (
 )
 from lb.support.fast_dataclass import replace
 
+STORABLE_REVISION_MAX = 2**64 - 1
+
 # These fields are never restored, so they are omitted to keep the log entry small.
 NOT_RESTORED = {"idempotency_results", "locks", "removed_members"} | {
     each.name for each in TABLES if each.is_history
@@ -53,6 +56,16 @@ NOT_RESTORED = {"idempotency_results", "locks", "removed_members"} | {
 def restorable_parts(backup: dict[str, Any]) -> dict[str, Any]:
     """Return the parts of a backup that a `Restore` command needs."""
     return {kind: value for kind, value in backup.items() if kind not in NOT_RESTORED}
+
+
+def parse_new_backup(data: dict[str, Any]) -> Registry:
+    """Parse a backup from outside, without its `format`. Raise ValueError if it is malformed."""
+    check_types(Registry, data)
+    saved = registry_from_dict(data)
+    hosts = restored_hosts(HostTable(), saved.hosts)  # Without certificates, more names fit in an entry.
+    if len(hosts) < len(saved.hosts):
+        raise ValueError("a host name is listed twice")
+    return replace(saved, hosts=hosts)
 
 
 def split_restore(command: Restore, hosts: HostTable) -> tuple[Restore, list[RestoreHosts]]:
@@ -103,6 +116,7 @@ def plan_restore(
         rollouts=registry.rollouts or _restorable_rollouts(content),
         lease_generation=max(registry.lease_generation, content.lease_generation),
     )
+    _require_types_of_compiled_code(base, content)
     lease_generation, edits = base.lease_generation, []
     for name, upstream in content.upstreams.items():
         edit = UpstreamEdit(name, registry.upstreams.get(name), lease_generation)
@@ -114,6 +128,24 @@ def plan_restore(
     if is_own_backup(registry, content) and not changes:
         return registry, edits, removed, content
     return replace(base, revision=revision), edits, removed, content
+
+
+def _require_types_of_compiled_code(base: Registry, content: Registry) -> None:
+    """
+    Raise TypeError where only a compiled `UpstreamEdit` would, so that both builds refuse the entry.
+
+    Such a backup can be in a log that 1.0.0rc6 wrote. New ones do not pass `lb.cluster.admission`.
+    """
+    if not isinstance(base.lease_generation, int):
+        raise TypeError("lease_generation is not an integer")
+    if any(None in upstream.backends for upstream in content.upstreams.values()):
+        raise TypeError("a backend has no address")
+
+
+def check_restored_revision(base: Registry) -> None:
+    """Raise ValueError if no snapshot could hold the revision that follows a planned restore."""
+    if not isinstance(base.revision, int) or base.revision >= STORABLE_REVISION_MAX:
+        raise ValueError("the revision is not an integer of at most 64 bits")
 
 
 def is_own_backup(registry: Registry, content: Registry) -> bool:
@@ -166,9 +198,9 @@ def _parse_backup(data: Any, level: int) -> Registry:
         check_saved_hosts(content.hosts)
         check_saved_host_backends(content)
     except RefusalError as error:
-        raise _invalid_backup(subject + error.refusal.detail) from None
+        raise invalid_backup_error(subject + error.refusal.detail) from None
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise _invalid_backup(f"a field is missing or has the wrong type ({error!r})") from error
+        raise invalid_backup_error(f"a field is missing or has the wrong type ({error!r})") from error
     sizes = [(len(table.rows(content)), table.rows_max, table.row_name) for table in RESTORED_TABLES]
     sizes.append((len(content.hosts), HOSTS_MAX, "host name"))
     for size, limit, noun in ((len(content.upstreams), UPSTREAMS_MAX, "upstream"), *sizes):
@@ -192,7 +224,8 @@ def _check_upstream(upstream: UpstreamEntry) -> None:
         raise InvalidCommandError("the backup's record of the config file's backends is invalid")
 
 
-def _invalid_backup(detail: str) -> RefusalError:
+def invalid_backup_error(detail: str) -> RefusalError:
+    """Return the refusal of a backup that has the problem `detail`."""
     return InvalidCommandError(
         f"invalid registry backup: {detail}", "create a backup with `lb cluster backup`"
     )

@@ -56,7 +56,7 @@ from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
 from lb.registry.migration import MigrateRegistry, mark_registry_moved, registry_moved_reply
-from lb.registry.restore import is_own_backup, plan_restore
+from lb.registry.restore import check_restored_revision, is_own_backup, plan_restore
 from lb.registry.revision_bump import BumpRevision, apply_revision_bump, set_all_etag_revisions
 from lb.registry.rollouts import (
     EndRollout,
@@ -83,7 +83,21 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
     If nothing changed, the same registry object is returned. If the command has an idempotency key,
     its result is recorded, even if it is a refusal. Otherwise a late duplicate of a refused command
     could succeed after its sender had given up.
+
+    A command that raises an exception is refused. The registry is immutable, so nothing is left half
+    done, whereas stopping would halt every member at the same entry, also after a restart.
     """
+    try:
+        return _apply_once(registry, command, term)
+    except MemoryError:
+        raise  # The other members may apply the command.
+    except Exception as error:
+        detail = f"the change cannot be applied, so nothing was changed: {error!r}"
+        refusal = Refusal(RefusalCode.INVALID, detail, "if it was not an edited backup, report this as a bug")
+        return registry, Reply(Outcome.REFUSED, registry.revision, refusal, failed=True)
+
+
+def _apply_once(registry: Registry, command: Command, term: int) -> tuple[Registry, Reply]:
     if registry.migrated_to and not isinstance(command, MigrateRegistry):
         return registry, registry_moved_reply(registry)  # Not recorded: it may be retried in the new store.
     if command.idempotency_key is None:
@@ -374,6 +388,7 @@ def _restore(registry: Registry, command: Restore) -> tuple[Registry, Reply]:
     after, reply = _commit_edits(base, command, edits, removed)
     if base is registry:
         return after, reply
+    check_restored_revision(base)
     # Even if no backend changed, other state has, or may have changed since the backup.
     revision = base.revision + 1
     after = replace(after, revision=revision)

@@ -91,6 +91,7 @@ def refusal_code(registry: Registry, command: Command) -> RefusalCode:
 
 def check(before: Registry, after: Registry, reply: Reply) -> None:
     """Assert the invariants that hold after every command."""
+    assert not reply.failed, reply.refusal
     assert reply.revision == after.revision or reply.repeated
     raised = after.revision - before.revision
     assert raised in (0, 1) or raised >= REVISION_BUMP  # See `revision_bump`.
@@ -116,4 +117,5 @@ def refusal_code_fast(registry: Registry, command: Command) -> RefusalCode:
     after, reply = apply(registry, command)
     assert after is registry
     assert reply.refusal
+    assert not reply.failed, reply.refusal
     return reply.refusal.code
