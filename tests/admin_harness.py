@@ -21,8 +21,10 @@ from lb.admin.peer_calls import config_hash
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, Ejection
 from lb.cluster import calls
+from lb.cluster.admission import refuse_invalid_command
+from lb.cluster.host_restorer import HostRestorer
 from lb.cluster.operations import ClusterOperations
-from lb.cluster.registry_store import RefusedError, RegistryStore
+from lb.cluster.registry_store import RefusedError, RegistryStore, check_entry_size
 from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.cluster.transport.rpc import Call, Done, R, Replies, decode_message, encode_message
@@ -50,6 +52,7 @@ from lb.registry import (
     Rollout,
     VoteOnRollout,
     apply,
+    encode_command,
     to_dict,
 )
 from lb.support.wall_clock import wall_time
@@ -96,11 +99,16 @@ class MemoryStore:
 
     def __init__(self) -> None:
         self.registry = Registry(id="0" * 32)
+        self.entry_bytes_max = 1 << 20
         self.proposed: list[Command] = []
         self.on_applied: list[Callable[[Sequence[AppliedEntry]], object]] = []
         self._on_change: list[Callable[[Registry], None]] = []
 
     async def propose(self, command: Command) -> Reply:
+        data = encode_command(command)
+        if refused := await refuse_invalid_command(data, self.registry):
+            return refused
+        check_entry_size(len(data), self.entry_bytes_max, "log")
         self.proposed.append(command)
         before = self.registry
         self.registry, reply = apply(before, command)
@@ -272,6 +280,7 @@ class FakeInstance:
         self.memory_store = MemoryStore()
         self.store: RegistryStore = self.memory_store
         self.cluster = FakeCluster(self.memory_store)
+        self.cluster.host_restorer = HostRestorer(self.memory_store, workdir)
         self.rollouts = Rollouts(self.memory_store)
         self.statuses: dict[str, dict[str, CheckStatus]] = {}
         self.memory = create_metrics_memory()

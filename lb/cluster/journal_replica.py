@@ -19,7 +19,9 @@ import secrets
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 
+from lb.cluster.admission import ForwardedProposals, check_member_context, refuse_invalid_command
 from lb.cluster.journal_replay import (
     BATCH_HEADER_BYTES,
     Batch,
@@ -33,7 +35,13 @@ from lb.cluster.journal_replay import (
 from lb.cluster.journal_snapshots import JournalSnapshotter
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
-from lb.cluster.registry_store import NoQuorum, WriteNotStored, check_entry_size, unknown_outcome_error
+from lb.cluster.registry_store import (
+    NoQuorum,
+    RefusedError,
+    WriteNotStored,
+    check_entry_size,
+    unknown_outcome_error,
+)
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError, UnsupportedLogEntryError
 from lb.cluster.status import NO_SYNCS
 from lb.cluster.stores.journal import (
@@ -47,7 +55,7 @@ from lb.cluster.stores.journal import (
 from lb.cluster.write_queue import QueuedItem, WriteQueue
 from lb.errors import OperatorError
 from lb.raft.codec import BadMessageError, decode, encode
-from lb.raft.membership import ConfChange, MemberChange
+from lb.raft.membership import BadConfChangeError, ConfChange, MemberChange, decode_conf_change
 from lb.raft.messages import (
     NO_MEMBER,
     ConfState,
@@ -131,6 +139,7 @@ class JournalReplica:
         self._probe_valid_until = 0.0
         self._snapshots = JournalSnapshotter(journal, self._report_store_error)
         self._tasks = RestartingTasks()
+        self._forwarded = ForwardedProposals()
 
     # --- Startup and shutdown -----------------------------------------------------------------
 
@@ -227,7 +236,9 @@ class JournalReplica:
 
     def on_message(self, frm: int, data: bytes) -> None:
         """Handle a forwarded batch (see `_forward_batch_to_leader`) or a TimeoutNow from the leader."""
-        with suppress(BadMessageError, UnsupportedLogEntryError, ValueError):
+        with suppress(
+            BadMessageError, BadConfChangeError, RefusedError, UnsupportedLogEntryError, ValueError
+        ):
             message = decode(data)
             if message.type is MessageType.TIMEOUT_NOW:
                 if frm == self._replay.leader and not self.store_error:
@@ -236,8 +247,8 @@ class JournalReplica:
             [entry] = message.entries
             item = BatchItem(ItemKind.BATCH, entry.data)
             if self.is_leader and item.size <= self._queue.batch_bytes_max and len(self._queue) < PENDING_MAX:
-                decode_batch(item.data)  # An undecodable batch must not reach the store.
-                self._enqueue(item)
+                commands = _commands_in_forwarded_batch(item.data)
+                self._forwarded.check(frm, commands, self.registry, partial(self._enqueue, item))
 
     def on_peer_exited(self, member: int) -> None:
         """
@@ -252,13 +263,15 @@ class JournalReplica:
             self._enqueue(leader_claim_item(self.id, self.term))
 
     async def propose(self, command: Command, term: int = 0) -> Reply:
-        applied = await self._submit_and_await_applied(
-            BatchItem(ItemKind.COMMAND, encode_command(command), term)
-        )
+        data = encode_command(command)
+        if refused := await refuse_invalid_command(data, self.registry):
+            return refused
+        applied = await self._submit_and_await_applied(BatchItem(ItemKind.COMMAND, data, term))
         assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
     async def change_membership(self, kind: MemberChange, member: int, context: bytes = b"") -> AppliedEntry:
+        check_member_context(context)
         data = ConfChange(kind, member, context).encode()
         return await self._submit_and_await_applied(BatchItem(ItemKind.CONF_CHANGE, data))
 
@@ -636,3 +649,14 @@ class JournalReplica:
     @property
     def _leader_last_contact(self) -> float:
         return self.last_contact.get(self._replay.leader, self.role_changed_at)
+
+
+def _commands_in_forwarded_batch(data: bytes) -> list[bytes]:
+    """Return the encoded commands in a batch. Raise an error if any of its other items is invalid."""
+    items = decode_batch(data).items
+    for item in items:
+        if item.kind is ItemKind.CONF_CHANGE:
+            check_member_context(decode_conf_change(item.data).context)
+        elif item.kind is ItemKind.CLAIM_LEADER and item.size != leader_claim_item(NO_MEMBER, 0).size:
+            raise ValueError("the claim of leadership is malformed")
+    return [item.data for item in items if item.kind is ItemKind.COMMAND]

@@ -18,6 +18,7 @@ from pathlib import Path
 from lb.errors import error_reason
 from lb.registry import Registry, registry_from_dict, to_dict
 from lb.registry.idempotency import IdempotencyCache
+from lb.registry.type_check import repair_types
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT
 from lb.storage.recovery import RecoveredState
@@ -58,6 +59,9 @@ class LastGoodFile:
             body = self._disk.read_checksummed(self._path, DATA_FORMAT)
             if body is None:
                 return None
+            # Version 1.0.0rc6 restored malformed values, and this registry may seed a new log.
+            for problem in repair_types(Registry, body["registry"]):
+                log.warning("ignoring a malformed value in %s: %s", self._path, problem)
             registry, self.position = registry_from_dict(body["registry"]), tuple(body["position"])
             self.written_at = self._path.stat().st_mtime
         except (OSError, CorruptFileError, KeyError, TypeError, ValueError, AttributeError) as error:

@@ -10,9 +10,11 @@ import asyncio
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Literal, cast
 
 from lb.cluster import calls, recovery
+from lb.cluster.host_restorer import HostRestorer
 from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.member_identity import MemberStage
@@ -56,6 +58,7 @@ class ClusterOperations(LeaderRpc):
         super().__init__(cluster)
         self._loop = asyncio.get_running_loop()
         self._current_at = -math.inf
+        self.host_restorer = HostRestorer(cluster, Path(cluster.files.log_path).parent)
 
     # --- Status -------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from functools import partial
 from time import monotonic
 
 from lb.cluster import raft_driver
+from lb.cluster.admission import ForwardedProposals, check_member_context, refuse_invalid_command
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.pending_requests import AttemptOutcome, PendingProposals, resolve_if_pending
 from lb.cluster.raft_driver import TickScheduler, batching_delay, can_sleep_through_ticks
@@ -147,6 +148,7 @@ class RaftReplica:
         self._is_clock_stopped = False  # No tick is scheduled until the core has work again.
         self._since_heartbeat = 0  # Ticks since the last heartbeat, while leading.
         self._pending = PendingProposals()
+        self._forwarded = ForwardedProposals()
         self._leader_changed: asyncio.Future[None] = self._loop.create_future()
         self._unreachable: set[int] = set()
         self._installs: dict[int, Snapshot] = {}  # Keyed by `PersistRequest.seq`.
@@ -270,6 +272,8 @@ class RaftReplica:
         """
         data = encode_command(command)
         check_entry_size(len(data), self.node.config.max_entry_bytes, "log")
+        if refused := await refuse_invalid_command(data, self.registry):
+            return refused
         if self._disk.full and self.is_leader:
             raise WriteNotStored("the disk of the cluster leader is nearly full", "free disk space")
 
@@ -290,6 +294,7 @@ class RaftReplica:
             NoQuorum, WriteNotStored: The change was not applied.
             UnknownOutcome: The change may have been applied.
         """
+        check_member_context(context)
         change = ConfChange(kind, member, context)
 
         def attempt(ctx: bytes) -> None:
@@ -423,6 +428,13 @@ class RaftReplica:
         if message.type is MessageType.PROPOSE and self._disk.full and self.is_leader:
             return  # The remaining space is for votes. The sender tries the next leader.
         self.last_contact[frm] = self._loop.time()
+        if message.type is MessageType.PROPOSE:
+            commands = [each.data for each in message.entries]
+            self._forwarded.check(frm, commands, self.registry, partial(self._queue_message, message))
+        else:
+            self._queue_message(message)
+
+    def _queue_message(self, message: Message) -> None:
         self._inbox.append(message)
         self._schedule_message_batch()
 

@@ -12,17 +12,17 @@ import pytest
 
 from cluster.fake_stores import MemoryJournal, Store
 from lb.cluster import journal_replica, journal_snapshots
-from lb.cluster.journal_replay import ItemKind, JournalState, decode_batch
+from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, JournalState, decode_batch
 from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.raft_replica import ReplicaCallbacks
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.cluster.stores.journal import StoreUnavailable
 from lb.raft.codec import encode
-from lb.raft.membership import MemberChange
+from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry as LogEntry
 from lb.raft.messages import EntryKind, Message, MessageType
-from lb.registry import Actor, ApplyFile, Registry, encode_member_context
+from lb.registry import Actor, ApplyFile, BumpRevision, Registry, encode_command, encode_member_context
 from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
 from waiting import async_until
 
@@ -235,6 +235,22 @@ async def test_unreadable_batch_from_another_member_is_rejected() -> None:
         a.replica.on_message(2, b"nothing")
         await a.write("one")
         assert ItemKind.BATCH not in said(store)
+
+
+async def test_invalid_change_does_not_reach_the_store() -> None:
+    store, command = shared_store(), BumpRevision(by=BY, at=1.0, highest_known=2**64)
+    async with boxes(store, 1) as (a,):
+        assert (await a.replica.propose(command)).refusal is not None
+        for item in (
+            BatchItem(ItemKind.COMMAND, encode_command(command)),
+            BatchItem(ItemKind.CONF_CHANGE, ConfChange(MemberChange.ADD, 2, b"{}").encode()),
+            BatchItem(ItemKind.CLAIM_LEADER, b"short"),
+        ):
+            entry = LogEntry(0, 0, EntryKind.NORMAL, Batch(9, 1, (item,)).encode())
+            a.replica.on_message(2, encode(Message(MessageType.PROPOSE, 2, 1, 1, entries=(entry,))))
+        await a.write("one")
+        assert ItemKind.BATCH not in said(store)
+        assert a.replica.registry.revision == 2
 
 
 @pytest.mark.parametrize("fault", ["twice", "deaf"])

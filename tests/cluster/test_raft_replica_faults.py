@@ -41,7 +41,11 @@ def test_unknown_membership_change_stops_applying() -> None:
     assert machine.registry == Registry(id="g")
 
 
-async def test_unknown_membership_change_halts_the_member(tmp_path: Path) -> None:
+async def test_unknown_membership_change_halts_the_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A later version would admit this change.
+    monkeypatch.setattr("lb.cluster.raft_replica.check_member_context", lambda _: None)
     fake_network = FakeNetwork()
     replica_host = ReplicaHost(tmp_path / "a", fake_network, 7)
     replica = await replica_host.lead_alone()
