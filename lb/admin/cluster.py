@@ -37,8 +37,7 @@ from lb.cluster.status import ClusterStatus
 from lb.config.cluster import MemberAddress
 from lb.config.value_types import NAME
 from lb.net.ip import parse_client_ip
-from lb.registry import registry_from_dict
-from lb.registry.restore import restorable_parts
+from lb.registry.restore import parse_new_backup, restorable_parts
 from lb.storage.data_format import DATA_FORMAT, UnsupportedFormatError, require_backup_format
 from lb.support.json_types import JsonDict
 
@@ -176,8 +175,9 @@ class ClusterHandlers:
             content = restorable_parts(content)
             if "rollouts" in content:
                 content["rollouts"] = []  # A registry without rollouts has no such key.
+        # The stored form omits fields that have their default.
+        content = {"format": DATA_FORMAT, "revision": 0, "upstreams": {}, **content}
         named = f'attachment; filename="registry-{content["revision"]}.json"'
-        content = {"format": DATA_FORMAT, "upstreams": {}, **content}  # The stored form omits empty tables.
         return respond(cast("api.Backup", content), Content_Disposition=named)
 
     @Operation("POST", "/v1/cluster/restore", Permission.ADMIN, body="Backup", params="note wait key")
@@ -187,13 +187,13 @@ class ClusterHandlers:
         try:
             require_backup_format(content, "the backup")
             content.pop("format", None)
-            registry = await run_in_thread(lambda: registry_from_dict(content))
+            registry = await run_in_thread(lambda: parse_new_backup(content))
         except UnsupportedFormatError as error:
             raise ApiProblem("bad-request", error.message, error.hint) from None
-        except (KeyError, TypeError, ValueError, AttributeError) as error:
+        except ValueError as error:
             raise ApiProblem(
                 "bad-request",
-                f"the request body is not a valid backup of the registry ({error!r})",
+                f"the request body is not a valid backup of the registry: {error}",
                 "create one with `lb cluster backup`",
             ) from None
         for rollout in registry.rollouts:  # Restored rollouts take effect without a vote.

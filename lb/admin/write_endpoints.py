@@ -49,11 +49,11 @@ from lb.admin.register_token import (
     registration_dict,
 )
 from lb.admin.untrusted_writes import check_anonymous_write
+from lb.cluster.admission import refuse_invalid_command
 from lb.cluster.calls import RenewBackendLease
-from lb.cluster.registry_store import UnknownOutcome
+from lb.cluster.registry_store import RefusedError, UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.value_types import NAME, whole_float_to_int
-from lb.errors import AccordError
 from lb.model import State
 from lb.registry import (
     Actor,
@@ -69,11 +69,14 @@ from lb.registry import (
     RemoveUpstream,
     Reply,
     Restore,
+    encode_command,
     restorable_parts,
     split_restore,
 )
 from lb.registry.commands import BackendCommand
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
+from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
+from lb.registry.type_check import INTEGER_MAX
 from lb.support.wall_clock import wall_time
 
 log = logging.getLogger("lb.admin")
@@ -86,6 +89,7 @@ COUNTERS_FRACTION = 0.01  # Maximum fraction of time spent summing counters for 
 ROUTED_TIMEOUT_S = 1.0  # How long a response waits for the workers to apply the write.
 POLL_S = 0.02  # Polling interval while waiting for a configured upstream to be registered.
 POLLS_MAX = 100
+ATOMIC_HOSTS_MAX = 20_000  # Restoring more host names in one write would stall the members for too long.
 
 FIELDS = ("address", "name", "weight", "state", "backup", "labels", "ttl")
 STATES = tuple(state.value for state in State)
@@ -179,23 +183,26 @@ class WriteHandlers:
     async def restore(
         self, request: web.Request, content: dict[str, Any], hosts: HostTable
     ) -> JsonResponse[api.WriteResult]:
-        """Restore the registry from a backup with the names `hosts`, by one or more ordinary writes."""
-        command = Restore(content=restorable_parts(content), **self.common_command_fields(request))
+        """Restore a backup with the names `hosts`: atomically if it fits in one entry, or else in batches."""
+        content = restorable_parts(content) | ({"hosts": hosts.to_dict()} if hosts else {})
+        command = Restore(content=content, **self.common_command_fields(request))
+        if len(hosts) <= ATOMIC_HOSTS_MAX:
+            try:
+                return await self.write(request, command)
+            except RefusedError as error:
+                if error.code != "too-large" or len(hosts) <= HOSTS_PER_COMMAND_MAX:
+                    raise
+        self._check_request(request, command)
+        # The backup is tried as a whole, so that no batch is found to be invalid halfway through.
+        data = await run_in_thread(lambda: encode_command(command))
+        if refused := await refuse_invalid_command(data, self._instance.store.registry):
+            raise_if_refused(refused)
         first, batches = await run_in_thread(lambda: split_restore(command, hosts))
-        response = await self.write(request, first)
-        if not batches:
-            return response
         try:
-            for batch in batches[:-1]:
-                raise_if_refused(await propose_command(self._instance, batch))
-            return await self.write(request, batches[-1])
-        except AccordError as error:
-            raise ApiProblem(
-                "unknown-outcome",
-                f"the backup is restored, except for some of its host names: {error.message}",
-                "repeat the restore to complete it",
-                idempotency_key=command.idempotency_key,
-            ) from None
+            reply = await self._instance.cluster.host_restorer.restore(first, batches)
+        except UnknownOutcome as error:
+            raise _unknown_outcome_problem(error, command) from None
+        return await self._respond(request, command, reply)
 
     @Operation("POST", BACKEND + "/renew", Permission.REGISTER, params="note")
     async def renew(self, request: web.Request) -> JsonResponse[api.Lease]:
@@ -210,20 +217,29 @@ class WriteHandlers:
 
     async def write(self, request: web.Request, command: Command) -> JsonResponse[api.WriteResult]:
         instance = self._instance
-        wait = request.query.get("wait")
-        if wait not in (None, "all"):
-            raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
         await self._wait_for_upstream_in_registry(command.upstream)
-        if is_anonymous(request):
-            check_anonymous_write(instance.store.registry, command)
+        self._check_request(request, command)
         if isinstance(command, BackendCommand):
             command = authorize_host_labels(instance, request[CALLER], command)
         reply = await propose_command(instance, await self._force_if_deregistration(command))
+        return await self._respond(request, command, reply)
+
+    def _check_request(self, request: web.Request, command: Command) -> None:
+        wait = request.query.get("wait")
+        if wait not in (None, "all"):
+            raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
+        if is_anonymous(request):
+            check_anonymous_write(self._instance.store.registry, command)
+
+    async def _respond(
+        self, request: web.Request, command: Command, reply: Reply
+    ) -> JsonResponse[api.WriteResult]:
+        instance = self._instance
         raise_if_refused(reply)
         routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)
         data: api.WriteResult = {"revision": reply.revision, "routed": routed}
         is_register = request[CALLER].role == "register"
-        if wait == "all":
+        if request.query.get("wait") == "all":
             behind, unreachable = await wait_all_members_applied(instance, reply.revision)
             if is_register:
                 data["routed"] = not (behind or unreachable)
@@ -320,12 +336,16 @@ async def propose_command(instance: ControllerApi, command: Command) -> Reply:
     try:
         return await instance.store.propose(command)
     except UnknownOutcome as error:
-        raise ApiProblem(
-            "unknown-outcome",
-            error.message,
-            error.hint or "retry with the same idempotency_key; the change will not be applied twice",
-            idempotency_key=command.idempotency_key,
-        ) from None
+        raise _unknown_outcome_problem(error, command) from None
+
+
+def _unknown_outcome_problem(error: UnknownOutcome, command: Command) -> ApiProblem:
+    return ApiProblem(
+        "unknown-outcome",
+        error.message,
+        error.hint or "retry with the same idempotency_key; the change will not be applied twice",
+        idempotency_key=command.idempotency_key,
+    )
 
 
 def raise_if_refused(reply: Reply, **more: Any) -> None:
@@ -407,7 +427,11 @@ def parse_if_match(header: str | None) -> IfMatch:
     if header.strip() == "*":
         return "*"
     tags = [tag.strip().removeprefix("W/").strip('"') for tag in header.split(",")]
-    return tuple(int(tag) for tag in tags if tag.isascii() and tag.isdigit() and len(tag) < 20)
+    return tuple(
+        int(tag)
+        for tag in tags
+        if tag.isascii() and tag.isdigit() and len(tag) < 20 and int(tag) <= INTEGER_MAX
+    )
 
 
 def _backend_key(spec: Any) -> str:

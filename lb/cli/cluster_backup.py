@@ -72,7 +72,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     """Restore backends and other runtime state from a backup file.
 
     Restores upstreams, backends, traffic splits and blocked clients in one atomic change. Runtime host
-    names are restored too, in separate batches if there are more than 1,000. Configs from `lb rollout`
+    names are part of it, or follow in batches if there are too many. Configs from `lb rollout`
     are restored only if the cluster has no rollout history. Cluster membership and locks are not changed.
 
     The command lists the changes and asks for confirmation before it applies them.
@@ -85,9 +85,10 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     saved = _read_backup(file)
     current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
     try:
+        registry.parse_new_backup({name: value for name, value in saved.items() if name != "format"})
         changes = list(diff_backup(current, saved))
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-        raise UsageError(f"{file} is not a valid backup: {error!r}", INVALID_BACKUP_HINT) from None
+        raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
     for line in () if wants_json() else changes:
         echo(line)
     if dry_run or not changes:
@@ -130,7 +131,7 @@ def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterato
     if not current.get("rollouts"):
         for each in saved.get("rollouts", ()):
             yield f"+ rollout {each['id']} ({each['name']}): {each['state']}"
-    if saved.get("id") != current["id"] or saved["revision"] > current["revision"]:
+    if saved.get("id") != current["id"] or saved.get("revision", 0) > current["revision"]:
         yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
 
 

@@ -229,7 +229,7 @@ class Controller:
         malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
         deploys = DeployRunner(self, self._cluster)
         acme_tasks = (self._acme.run, self._acme.poll_renewal_info, *self._host_orders.tasks)
-        for task in (self.rollouts.run, deploys.run, *acme_tasks):
+        for task in (self.rollouts.run, deploys.run, self.cluster.host_restorer.run, *acme_tasks):
             self._restarting.start(task)
         self._restarting.start(self._isolation.run)
         self._restarting.start(lambda: self._address_cache.persist_loop(self._resolver))

@@ -202,12 +202,38 @@ def test_status_and_metrics_count_names_and_show_problems(
     assert "old.example.org of site customers has failed" in run(hosts, "status").output
 
 
+MANY = HostTable().with_edits({f"n{each}.example.org": Host("plain", "", 1) for each in range(2_500)})
+
+
+def test_restore_of_many_names_is_one_write_if_it_fits(hosts: AdminHarness) -> None:
+    store = hosts.instance.memory_store
+    backup = {"format": DATA_FORMAT, **to_dict(replace(store.registry, hosts=MANY))}
+    store.proposed.clear()
+
+    assert hosts.ask("POST", "/v1/cluster/restore", backup).status == 200
+
+    assert [each.kind for each in store.proposed] == ["restore"]
+    assert store.registry.hosts == MANY
+
+
+def test_restore_in_batches_is_checked_before_its_first_write(
+    hosts: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lb.admin.write_endpoints.ATOMIC_HOSTS_MAX", 2_000)
+    store, saved = hosts.instance.memory_store, MANY.with_edits({"z.example.org": Host("plain", "", -1)})
+    backup = {"format": DATA_FORMAT, **to_dict(replace(store.registry, hosts=saved))}
+    store.proposed.clear()
+
+    assert hosts.ask("POST", "/v1/cluster/restore", backup).code == "invalid"
+    assert not store.proposed
+
+
 def test_interrupted_restore_says_so_and_can_be_repeated(
     hosts: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = hosts.instance.store
-    saved = HostTable().with_edits({f"n{each}.example.org": Host("plain", "", 1) for each in range(2_500)})
-    backup = {"format": DATA_FORMAT, **to_dict(replace(store.registry, hosts=saved))}
+    store = hosts.instance.memory_store
+    store.entry_bytes_max = 8_000
+    backup = {"format": DATA_FORMAT, **to_dict(replace(store.registry, hosts=MANY))}
     propose = store.propose
 
     async def lose_quorum_after_one_batch(command: Command) -> Reply:
@@ -221,7 +247,7 @@ def test_interrupted_restore_says_so_and_can_be_repeated(
     assert "except for some of its host names: there is no quorum" in stopped.plain["detail"]
 
     assert hosts.ask("POST", "/v1/cluster/restore", backup).status == 200
-    assert store.registry.hosts == saved
+    assert store.registry.hosts == MANY
 
 
 def test_register_token_is_limited_to_its_sites_and_its_own_names(hosts: AdminHarness) -> None:

@@ -211,7 +211,7 @@ LONG = {  # The steps that take a second with thousands of upstreams.
     "GET /v1/config": "lb.config.schema:Config.model_dump_json",
     "POST /v1/explain": "lb.admin.instance_actions:explain_request",
     "GET /v1/cluster/backup": "admin_harness:to_dict",
-    "POST /v1/cluster/restore": "lb.admin.cluster:registry_from_dict",
+    "POST /v1/cluster/restore": "lb.admin.cluster:parse_new_backup",
     "GET /metrics": "lb.admin.metrics:controller_metrics",
 }
 

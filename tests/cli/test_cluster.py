@@ -328,7 +328,9 @@ def kept(**upstreams: dict[str, dict[str, Any]]) -> dict[str, Any]:
         "format": DATA_FORMAT,
         "id": "7f00aa11",
         "revision": 17,
-        "upstreams": {name: {"backends": list(backends.values())} for name, backends in upstreams.items()},
+        "upstreams": {
+            name: {"revision": 3, "backends": list(backends.values())} for name, backends in upstreams.items()
+        },
     }
 
 
@@ -414,9 +416,12 @@ def test_differences_include_changes_outside_upstreams() -> None:
     ]
 
 
-def test_backup_with_a_malformed_row_is_not_sent(fake: FakeAdmin, tmp_path: Path) -> None:
+@pytest.mark.parametrize("edit", [{"splits": {"r": {}}}, {"revision": 18.0}, {"id": "\ud800"}], ids=ascii)
+def test_backup_with_a_malformed_value_is_not_sent(
+    fake: FakeAdmin, tmp_path: Path, edit: dict[str, Any]
+) -> None:
     fake.says("GET /v1/cluster/backup", kept(app={}))
-    tmp_path.joinpath("there.json").write_text(json.dumps({**kept(app={}), "splits": {"r": {}}}))
+    tmp_path.joinpath("there.json").write_text(json.dumps(kept(app={}) | edit))
 
     result = run(fake, "cluster", "restore", "there.json", "--yes")
 
