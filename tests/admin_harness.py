@@ -21,9 +21,9 @@ from lb.admin.peer_calls import config_hash
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, Ejection
 from lb.cluster import calls
-from lb.cluster.admission import refuse_invalid_command
 from lb.cluster.host_restorer import HostRestorer
 from lb.cluster.operations import ClusterOperations
+from lb.cluster.proposal_checks import refuse_invalid_command
 from lb.cluster.registry_store import RefusedError, RegistryStore, check_entry_size
 from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.status import ClusterStatus, MemberStatus

@@ -49,8 +49,8 @@ from lb.admin.register_token import (
     registration_dict,
 )
 from lb.admin.untrusted_writes import check_anonymous_write
-from lb.cluster.admission import refuse_invalid_command
 from lb.cluster.calls import RenewBackendLease
+from lb.cluster.proposal_checks import refuse_invalid_command
 from lb.cluster.registry_store import RefusedError, UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.value_types import NAME, whole_float_to_int

@@ -21,7 +21,6 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 
-from lb.cluster.admission import ForwardedProposals, check_member_context, refuse_invalid_command
 from lb.cluster.journal_replay import (
     BATCH_HEADER_BYTES,
     Batch,
@@ -34,6 +33,7 @@ from lb.cluster.journal_replay import (
 )
 from lb.cluster.journal_snapshots import JournalSnapshotter
 from lb.cluster.last_known_good import LogPosition
+from lb.cluster.proposal_checks import ForwardedProposals, check_member_context, refuse_invalid_command
 from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.registry_store import (
     NoQuorum,

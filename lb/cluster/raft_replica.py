@@ -21,9 +21,9 @@ from functools import partial
 from time import monotonic
 
 from lb.cluster import raft_driver
-from lb.cluster.admission import ForwardedProposals, check_member_context, refuse_invalid_command
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.pending_requests import AttemptOutcome, PendingProposals, resolve_if_pending
+from lb.cluster.proposal_checks import ForwardedProposals, check_member_context, refuse_invalid_command
 from lb.cluster.raft_driver import TickScheduler, batching_delay, can_sleep_through_ticks
 from lb.cluster.registry_store import (
     DISK_FULL,
