@@ -20,10 +20,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from lb.cluster.member_directory import MemberDirectory
 from lb.cluster.calls import GetIdentity, IdentityReport, Join
 from lb.cluster.feature_level import common_feature_level
 from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.member_state import MemberState
+from lb.cluster.registry_store import RefusedError
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
@@ -146,6 +148,7 @@ class BootstrapHost(MemberState, Protocol):
     """The part of `ClusterMember` that `Bootstrap` uses."""
 
     bootstrap: Bootstrap  # The active bootstrap. One that has been replaced must stop.
+    directory: MemberDirectory
 
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait up to `seconds` for `condition`, and return whether it became true."""
@@ -163,6 +166,7 @@ class Bootstrap:
         self.any_responded = False  # At least one instance has responded.
         self._forced = False  # An operator asked to bootstrap without the missing members.
         self._invited_by = ""  # The leader address received in an invitation.
+        self._configured_replies = 0  # How many configured addresses responded to the last queries.
         self._query_errors: dict[str, str] = {}  # The error of each failed query, by address.
         self._cluster = cluster
 
@@ -208,8 +212,23 @@ class Bootstrap:
                 registry.election,
             )
 
-    def add_inviter_address(self, leader: str) -> None:
-        """Add a leader's address to those that are queried."""
+    def accept_invitation(self, inviter: str, leader: str) -> None:
+        """
+        Add the address `leader` to those that are queried, at the request of the instance `inviter`.
+
+        Raises:
+            RefusedError: With certificates, the config file identifies the cluster, and does not
+                list `inviter`. Any certificate could otherwise capture a waiting instance.
+        """
+        cluster, config = self._cluster, self._cluster.config()
+        listed = set(config.members if config else ()) - {cluster.name}
+        if cluster.uses_certificates and inviter not in listed and (listed or self._configured_replies):
+            raise RefusedError(
+                "conflict",
+                f"{cluster.name} does not accept an invitation from {inviter}, because its config file "
+                "names other instances",
+                f"add {leader} to cluster.join on {cluster.name}, and restart it",
+            )
         self._invited_by = leader
 
     async def start_new_cluster(self, before: Registry) -> None:
@@ -287,8 +306,9 @@ class Bootstrap:
 
     async def _query_all_instances(self, config: ClusterConfig) -> dict[str, IdentityReport]:
         """Query all configured and invited addresses concurrently. Return responses by address."""
-        addresses = {address for name, address in config.members.items() if name != self._cluster.name}
-        addresses |= set(config.join) | ({self._invited_by} if self._invited_by else set())
+        names = {address: name for name, address in config.members.items() if name != self._cluster.name}
+        configured = {*names, *config.join}
+        addresses = configured | ({self._invited_by} if self._invited_by else set())
         replies: dict[str, IdentityReport] = {}
         self._query_errors.clear()
 
@@ -298,7 +318,17 @@ class Bootstrap:
                 replies[address] = reply
 
         await asyncio.gather(*(query(address) for address in sorted(addresses)))
-        return replies
+        self._configured_replies = len(configured & replies.keys())
+        if not self._cluster.uses_certificates:
+            return replies
+        if self._configured_replies and not names:
+            # The invitation came from an unknown name, so the configured addresses take precedence.
+            replies = {address: replies[address] for address in configured & replies.keys()}
+        # An instance with another name than the listed one must not decide which cluster is joined.
+        return {
+            address: reply if names.get(address, reply.name) == reply.name else IdentityReport(reply.name)
+            for address, reply in replies.items()
+        }
 
     async def _join(self, decision: JoinCluster) -> None:
         """Send a join request with a new member ID to the leader, and start the replica."""
@@ -318,6 +348,7 @@ class Bootstrap:
             return
         self._require_not_superseded()
         identity = replace(applicant, cluster=reply.cluster)
+        cluster.directory.vouch(reply.cluster, reply.members)
         await cluster.start_replica(await asyncio.to_thread(cluster.files.create_empty_log, identity))
         others = [each for each in reply.members if each.id != identity.member]
         cluster.peers.set_members({each.id: (each.name, each.address) for each in others})

@@ -67,6 +67,9 @@ class IdentityReport:
 class GetIdentity(Call[IdentityReport], method="identity", members_only=False):
     """Identify the instance at an address."""
 
+    def responder_name(self, reply: IdentityReport) -> str:
+        return reply.name
+
 
 @dataclass(frozen=True, slots=True)
 class InstanceReport:
@@ -155,6 +158,21 @@ class Invite(Call[IdentityReport], method="invite", members_only=False):
 
     leader_address: PeerAddress
 
+    def responder_name(self, reply: IdentityReport) -> str:
+        return reply.name
+
+
+@dataclass(frozen=True, slots=True)
+class KnownMembers:
+    """The members that an instance knows, without addresses, and whether it takes part in consensus."""
+
+    members: tuple[MemberContact, ...]
+    participating: bool
+
+
+class GetMembers(Call[KnownMembers], method="members"):
+    """Ask a member for the members that it knows, because the caller may have missed some."""
+
 
 # --- Operations on the leader ---------------------------------------------------------------------
 
@@ -173,6 +191,9 @@ class RenewBackendLease(Call[RenewedLease], method="renew_lease"):
     key: str
     by: Actor
 
+    def caller_name(self) -> str:
+        return self.by.member
+
 
 class RenewLock(Call[Done], method="renew_lock"):
     """Renew a lock for its full TTL. `token` is the holder's fencing token."""
@@ -188,6 +209,9 @@ class RemoveMember(Call[RegistryVersion], method="remove_member"):
     force: bool
     by: Actor
 
+    def caller_name(self) -> str:
+        return self.by.member
+
 
 @dataclass(frozen=True, slots=True)
 class NewLeader:
@@ -201,3 +225,6 @@ class TransferLeadership(Call[NewLeader], method="transfer_leadership"):
 
     to: str | None
     by: Actor
+
+    def caller_name(self) -> str:
+        return self.by.member

@@ -232,6 +232,9 @@ class JournalReplica:
             dropped_messages={},
         )
 
+    def pending_members(self) -> dict[int, str]:
+        return {}  # An entry is applied as soon as it is read.
+
     # --- Requests -----------------------------------------------------------------------------
 
     def on_message(self, frm: int, data: bytes) -> None:

@@ -326,13 +326,19 @@ class LeaderTasks:
         its disk or is being replaced.
 
         Raises:
-            RefusedError: `name-taken` if a member with this name was active recently, or `removed`
-                if this ID was removed from the cluster.
+            RefusedError: `name-taken` if a member with this name was active recently, `removed`
+                if this ID was removed from the cluster, or `conflict` if it is another member's.
         """
         async with self._membership_lock:
             before = find_member(self._replica.registry, member.name)
             if before is not None and before.id == member.id:
                 return  # The request is a retry after a lost response.
+            if owner := self._replica.registry.members.get(member.id):
+                raise RefusedError(
+                    "conflict",
+                    f"{member.name} cannot join with the member ID of {owner.name}",
+                    "stop the instance, empty its data directory and start it again",
+                )
             if member.id in self._replica.registry.removed_members:
                 raise RefusedError(
                     "removed",

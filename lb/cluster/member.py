@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from lb import __version__
-from lb.cluster.bootstrap import Bootstrap, choose_peer_address
+from lb.cluster.member_directory import MemberDirectory, speaks_for_another_member
+from lb.cluster.bootstrap import Bootstrap, choose_peer_address, registry_for_new_cluster
 from lb.cluster.calls import InstanceReport
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.last_known_good import ActiveRegistry
@@ -98,6 +99,7 @@ class ClusterMember:
         self.halted: HaltReason | None = None
         self.bootstrap = StoreBootstrap(self) if self._has_external_store else Bootstrap(self)
         self.monitor = MemberMonitor(self)
+        self.directory = MemberDirectory(self)
         self.leader_logger = LeaderChangeLogger(
             self._describe_leader, lambda: self.replica is not None and self.halted is None
         )
@@ -145,9 +147,34 @@ class ClusterMember:
             if not serving:
                 raise
             await self._salvage_log_and_halt(f"{error.message}; {error.hint}, and restart this instance")
-        if self.replica is not None and self.replica.is_sole_voter:
-            replica = self.replica  # Wait until every acknowledged write has been applied.
+        await self._wait_for_self_election()
+        await self._bootstrap_again_if_renamed()
+
+    async def _wait_for_self_election(self) -> None:
+        """As the only voter, wait until every acknowledged write has been applied."""
+        if (replica := self.replica) is not None and replica.is_sole_voter:
             await self.wait_until(lambda: replica.is_ready_leader, SELF_ELECTION_TIMEOUT_S)
+
+    async def _bootstrap_again_if_renamed(self) -> None:
+        """
+        Record a sole member under its new name, because others would refuse its certificate otherwise.
+
+        A standalone instance often gets a new node.name when it becomes the first member of a cluster.
+        """
+        replica = self.replica
+        if not self.uses_certificates or replica is None or not replica.is_ready_leader:
+            return
+        names = [each.name for each in replica.registry.members.values()]
+        if len(names) != 1 or names == [self.name]:
+            return
+        await self.stop_replica()
+        await self.active.save_salvaged(replica.registry)  # A crash must not lose the newest writes.
+        backup_path = await asyncio.to_thread(self.files.move_log_aside, "renamed")
+        log.info(
+            "node.name changed from %s to %s: the old log was moved to %s", *names, self.name, backup_path
+        )
+        await self.bootstrap.start_new_cluster(registry_for_new_cluster(replica.registry, self.wall()))
+        await self._wait_for_self_election()
 
     async def _resume_or_bootstrap(self, failed_disk: str) -> None:
         """Resume as the member stored in data_dir, or bootstrap if new and without peers."""
@@ -227,10 +254,12 @@ class ClusterMember:
             self._handlers,
             self._peer_rejection_reason,
             self._on_peer_exited,
+            directory=self.directory if self.uses_certificates else None,
         )
         await self.peers.open(sock)
         self._on_membership_change()
         self._tasks.start(self.monitor.run)
+        self._tasks.start(self.directory.run)
         if self.replica is None and self.halted is None:
             self._tasks.start(self.bootstrap.run)
 
@@ -303,6 +332,14 @@ class ClusterMember:
     def _has_external_store(self) -> bool:
         config = self.config()
         return config is not None and config.store is not None
+
+    @property
+    def uses_certificates(self) -> bool:
+        """Whether peers prove their names, which they do only with `cluster.tls`."""
+        if self._security is not None:
+            return self._security.files is not None  # The method cannot change without a restart.
+        config = self.config()
+        return config is not None and config.tls is not None
 
     @property
     def has_migrated_from_store(self) -> bool:
@@ -580,8 +617,14 @@ class ClusterMember:
         return self.peers is not None and member in self.peers.connected
 
     def _on_message(self, frm: int, data: bytes) -> None:
-        if self.replica is not None:
-            self.replica.on_message(frm, data)
+        if (replica := self.replica) is None:
+            return
+        if self.uses_certificates:
+            name = self.directory.name_of(frm)
+            embedded = replica.has_embedded_log
+            if name is None or speaks_for_another_member(data, frm, name, has_embedded_log=embedded):
+                return
+        replica.on_message(frm, data)
 
     def _on_peer_exited(self, member: int) -> None:
         if self.replica is not None:
@@ -596,6 +639,7 @@ class ClusterMember:
         """Maintain connections to all other members. Return False if no members are known yet."""
         if self.peers is None or self.replica is None or not self.replica.registry.members:
             return False
+        self.directory.forget_if_current()
         config = self.config()
         addresses = config.members if config else {}
         self._peer_addresses = {

@@ -42,5 +42,9 @@ class MemberState(Protocol):
     def address(self) -> str:
         """This instance's peer address. Empty for a standalone instance."""
 
+    @property
+    def uses_certificates(self) -> bool:
+        """Whether peers prove their names, which they do only with `cluster.tls`."""
+
     def on_removed(self) -> None:
         """Report that this member was removed from the cluster, and stop its replica."""

@@ -32,6 +32,7 @@ from lb.cluster.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatu
 from lb.cluster.status import Role as RoleName
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
+from lb.config.value_types import NAME
 from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
 from lb.registry.migration import registry_moved_reply
@@ -343,13 +344,19 @@ class ClusterOperations(LeaderRpc):
         return [
             calls.GetIdentity.handled_by(self._handle_identity),
             calls.GetStatus.handled_by(self._handle_status),
-            calls.Invite.handled_by(self._handle_invite),
+            calls.GetMembers.handled_by(self._handle_members),
+            RpcHandler(calls.Invite, self._handle_invite),
             RpcHandler(calls.Join, self._handle_join),
             *self._leader_handlers,
         ]
 
     async def _handle_identity(self, _: calls.GetIdentity) -> calls.IdentityReport:
         return self._identity_report()
+
+    async def _handle_members(self, _: calls.GetMembers) -> calls.KnownMembers:
+        names, replica = self._cluster.directory.names(), self._cluster.replica
+        members = tuple(calls.MemberContact(member, name, "") for member, name in names.items())
+        return calls.KnownMembers(members, participating=replica is not None and replica.running)
 
     async def _handle_status(self, _: calls.GetStatus) -> calls.StatusReport:
         cluster, config = self._cluster, self._cluster.config()
@@ -387,6 +394,8 @@ class ClusterOperations(LeaderRpc):
         self._require_embedded_log("add")
         replica, leader_tasks = self.require_leader()
         name, now = claim.name, replica.registry
+        if not NAME.fullmatch(name):  # For example, the wildcard in a certificate.
+            raise RefusedError("bad-request", f'"{name}" is not a valid name for a cluster member')
         if claim.feature_level < now.feature_level:
             raise RefusedError(
                 "needs-upgrade",
@@ -403,11 +412,11 @@ class ClusterOperations(LeaderRpc):
         contacts = tuple(calls.MemberContact(each.id, each.name, each.address) for each in members)
         return calls.Joined(replica.registry.id, contacts)
 
-    async def _handle_invite(self, request: calls.Invite) -> calls.IdentityReport:
+    async def _handle_invite(self, request: calls.Invite, claim: PeerIdentity) -> calls.IdentityReport:
         cluster = self._cluster
         if cluster.replica is not None or cluster.halted is not None:
             raise RefusedError("conflict", f"{cluster.name} already belongs to a cluster")
-        cluster.bootstrap.add_inviter_address(request.leader_address)
+        cluster.bootstrap.accept_invitation(claim.name, request.leader_address)
         return self._identity_report()
 
 

@@ -15,7 +15,9 @@ import asyncio
 import logging
 import math
 import random
+import sys
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
@@ -45,10 +47,11 @@ from lb.cluster.state_machine import (
 from lb.cluster.status import NO_SYNCS
 from lb.raft.codec import BadMessageError, decode, encode
 from lb.raft.log import MemoryLog
-from lb.raft.membership import ConfChange, MemberChange
+from lb.raft.membership import ConfChange, MemberChange, decode_conf_change
 from lb.raft.messages import (
     NO_MEMBER,
     Entry,
+    EntryKind,
     FailedCall,
     LeaderChanging,
     Message,
@@ -65,7 +68,8 @@ from lb.raft.messages import (
 )
 from lb.raft.node import Config, Node
 from lb.registry import Command, Registry, Reply
-from lb.registry.codec import encode_command
+from lb.registry.codec import UnknownCommandError, encode_command
+from lb.registry.members import member_change_name
 from lb.storage.log_store import LogStore
 from lb.storage.recovery import RecoveredState
 from lb.storage.storage_thread import StorageThread, SyncResult
@@ -255,6 +259,17 @@ class RaftReplica:
 
     def status(self) -> Status:
         return self.node.status()
+
+    def pending_members(self) -> dict[int, str]:
+        """Return the names of the members that the log adds in entries not applied yet, by ID."""
+        missing, entries = self.node.conf.members - self.registry.members.keys(), self.node.state.log
+        first, end = max(entries.first, self.node.applied_index + 1), entries.last + 1
+        names: dict[int, str] = {}
+        for entry in entries.entries(first, end, sys.maxsize) if missing and first < end else ():
+            if entry.kind is EntryKind.CONF and (change := decode_conf_change(entry.data)).member in missing:
+                with suppress(UnknownCommandError):  # Applying the entry will report this.
+                    names[change.member] = member_change_name(change.context)
+        return names
 
     @property
     def is_ready_leader(self) -> bool:

@@ -79,6 +79,9 @@ class Replica(Protocol):
     def status(self) -> Status:
         """Return this member's role and the progress of replication."""
 
+    def pending_members(self) -> dict[int, str]:
+        """Return the names of the members that the log adds in entries not applied yet, by ID."""
+
     async def propose(self, command: Command, term: int = 0) -> Reply:
         """
         Commit a command and apply it locally. `RegistryStore.propose` describes the errors.

@@ -170,7 +170,8 @@ class StoreBootstrap(Bootstrap):
         members = replica.registry.members.values()
         addresses = {each.address for each in members if each.name != self._cluster.name}
         replies = await asyncio.gather(*map(self.query_instance, addresses))
-        known = [reply.last_good for reply in replies if reply is not None]
+        names = {each.name for each in members}
+        known = [reply.last_good for reply in replies if reply is not None and reply.name in names]
         newest = max((each.revision for each in known if each.cluster == replica.registry.id), default=0)
         if newest > replica.registry.revision:
             await replica.read_barrier()  # The revision may have been written since the last read.

@@ -102,6 +102,12 @@ def peek_sender_recipient(data: bytes) -> tuple[int, int]:
     return frm, to
 
 
+def peek_type(data: bytes) -> int:
+    """Return only the number of the `MessageType`. Raise `BadMessageError` on a truncated header."""
+    raise_bad_message_if(len(data) < _HEADER.size, "truncated")
+    return data[0]
+
+
 class _MessageReader:
     """A cursor over the bytes of one message."""
 

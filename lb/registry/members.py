@@ -63,6 +63,11 @@ def member_change_stamp(context: bytes) -> ChangeStamp:
     return _decode_context(context, 0)[2]
 
 
+def member_change_name(context: bytes) -> str:
+    """Return the name of the member that a change affects."""
+    return _decode_context(context, 0)[0]
+
+
 def find_member(registry: Registry, name: str) -> Member | None:
     """Return the most recently added member with this name, or None."""
     named = [member for member in registry.members.values() if member.name == name]

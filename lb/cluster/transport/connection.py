@@ -30,7 +30,7 @@ from lb.cluster.transport.handshake import (
     ServerHandshake,
     decode_refusal,
 )
-from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error
+from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error, trusted_cas
 from lb.errors import AccordError, InternalError
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
@@ -155,6 +155,7 @@ class PeerConnection(asyncio.Protocol):
         self.address = address
         # The names in the peer's certificate, if a CA verified it.
         self.cert_names: tuple[str, ...] = ()
+        self.cas: frozenset[bytes] = frozenset()  # The CAs that were trusted for that verification.
         self.handshake_done: asyncio.Future[None] = self._loop.create_future()
         self.finished: asyncio.Future[None] = self._loop.create_future()
         self.socket_closed: asyncio.Future[None] = self._loop.create_future()
@@ -177,6 +178,7 @@ class PeerConnection(asyncio.Protocol):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         tls: ssl.SSLObject = transport.get_extra_info("ssl_object")
         self.cert_names = cert_names(tls.getpeercert() or {})
+        self.cas = trusted_cas(tls.context)
         self._peers.on_connection_made(self)
         if isinstance(self._handshake, ClientHandshake):
             fingerprint = cert_fingerprint(tls.getpeercert(binary_form=True) or b"")
@@ -263,7 +265,7 @@ class PeerConnection(asyncio.Protocol):
 
     @property
     def is_same_cluster(self) -> bool:
-        """Whether both ends are members of the same cluster."""
+        """Whether both ends claim to be members of the same cluster."""
         return self.local.is_member and self.peer.is_member and self.local.cluster == self.peer.cluster
 
     @property

@@ -11,7 +11,7 @@ connection is open, messages are sent on the inbound one.
 An RPC to an address, for an instance that is not a member yet, uses a separate connection.
 
 This module does not interpret messages or decide membership. The `rejection_reason` callback decides which
-peers are accepted.
+peers are accepted, and with certificates, the `Directory` decides which of them are members.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ import os
 import random
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from lb.cluster.transport.connection import (
     CallRefused,
@@ -80,6 +81,7 @@ MALFORMED_REPLY: Final = "malformed-reply"  # The code of the error for a reply 
 CONNECT_TIMEOUT_S: Final = 2.0  # Covers connecting and the whole handshake.
 CALLERS_MAX: Final = 64  # Maximum inbound RPC-only connections.
 INBOUND_CALLS_MAX: Final = 256  # Maximum concurrent inbound RPCs.
+NON_MEMBER_CALLS_MAX: Final = 128  # At this many, the remaining capacity is reserved for members.
 HANDLER_TIMEOUT_S: Final = 60.0
 LOGGED_MAX: Final = 1024  # Maximum entries in the table that deduplicates log messages.
 CHECK_INTERVAL_S: Final = 0.25  # Seconds between checks of all connections.
@@ -94,6 +96,16 @@ RETRY_MAX_S: Final = 1.0
 STABLE_AFTER_S: Final = 5.0  # A connection that lasts this many seconds resets the reconnect backoff.
 CERT_CHECK_INTERVAL_S: Final = 2.0  # Seconds between checks of the certificate files.
 CERT_FAILURES_MAX: Final = 5  # Consecutive failed checks before a warning is logged.
+
+
+class Directory(Protocol):
+    """The source of the name that belongs to each member ID."""
+
+    def name_of(self, member: int) -> str | None:
+        """Return the name of the member with this ID, or None if there is no such member."""
+
+    def on_unknown_peer(self, peer: PeerIdentity) -> None:
+        """Report that a peer was refused because `name_of` does not know its ID."""
 
 
 @dataclass(slots=True)
@@ -120,9 +132,11 @@ class PeerTransport:
         handlers: The calls that this instance serves.
         rejection_reason: Returns the reason to reject a peer, or an empty string.
         on_gone: Receives the ID of a member whose address refuses connections.
+        directory: Ties member IDs to the names in certificates. Without it, a peer's claim is believed,
+            which suits a shared secret, because that proves no name.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # Each collaborator is independent of the others.
         self,
         claim: Callable[[], PeerIdentity],
         security: PeerCredentials,
@@ -130,9 +144,12 @@ class PeerTransport:
         handlers: Iterable[RpcHandler],
         rejection_reason: Callable[[PeerIdentity], str],
         on_gone: Callable[[int], None] = lambda _: None,
+        *,
         rng: random.Random | None = None,
+        directory: Directory | None = None,
     ) -> None:
         self._claim = claim
+        self._directory = directory
         self._security = security
         self._on_message = on_message
         self._handlers = {each.call.method: each for each in handlers}
@@ -233,9 +250,10 @@ class PeerTransport:
         try:
             async with asyncio.timeout(seconds):
                 if isinstance(to, str):
-                    body = await self._call_over_temporary_connection(to, addresses, method, body)
+                    async with self._temporary_connection(to, addresses) as temporary:
+                        responder, body = temporary.peer, await temporary.call(method, body)
                 elif conn := self._send_conns.get(to):
-                    body = await conn.call(method, body)
+                    responder, body = conn.peer, await conn.call(method, body)
                 else:
                     raise PeerUnreachable(f"no connection to cluster member {peer}")
             reply: R = decode_message(request.reply_type, body)
@@ -245,7 +263,18 @@ class PeerTransport:
             detail = f"{peer} sent a malformed reply to the {method} call: {error.message}"
             self._log_once(MALFORMED_REPLY, peer, f"{detail} ({UPGRADE_HINT})")
             raise PeerRefused(MALFORMED_REPLY, detail, UPGRADE_HINT) from None
+        if self._is_other_name(request.responder_name(reply), responder):
+            raise PeerRefused("wrong-name", f"{responder.name} at {peer} replied in another instance's name")
         return reply
+
+    async def identify(self, address: str, seconds: float) -> PeerIdentity:
+        """Return the identity that the instance at `address` presents. Raises the same errors as `call`."""
+        addresses = await self._resolve(address)
+        try:
+            async with asyncio.timeout(seconds), self._temporary_connection(address, addresses) as connection:
+                return connection.peer
+        except TimeoutError:
+            raise PeerTimeout(f"{address} did not respond within {seconds:g} s") from None
 
     # Callbacks from connections
 
@@ -267,8 +296,8 @@ class PeerTransport:
                 f"{connection.address} is member {peer.name} (ID {peer.member:x}), but {name} (ID "
                 f"{member:x}) was expected",
             )
-        if reason := self._rejection_reason(peer):
-            raise Refusal("not-admitted", reason)
+        if refusal := self._membership_refusal(connection):
+            raise refusal
         if connection.purpose is ConnectionPurpose.LINK and not connection.is_same_cluster:
             if local.is_member and peer.is_member:
                 raise Refusal(
@@ -296,9 +325,41 @@ class PeerTransport:
                 f"too many connections from instances that are not cluster members (limit {CALLERS_MAX})",
             )
 
+    def _membership_refusal(self, connection: PeerConnection) -> Refusal | None:
+        """Return the reason why the current membership rules out a connection, if it does."""
+        peer, local = connection.peer, connection.local
+        if reason := self._rejection_reason(peer):
+            return Refusal("not-admitted", reason)
+        if self._directory is None:
+            return None
+        name = self._directory.name_of(peer.member)
+        if name not in (None, peer.name):
+            return Refusal(
+                "wrong-member-id",
+                f"{peer.name} claims the member ID {peer.member:x}, which belongs to {name}",
+                f"if node.name was changed, change it back, or run `lb cluster remove {name}`, remove "
+                "raft/ from the instance's data_dir, and let it join again",
+            )
+        if name is None and connection.purpose is ConnectionPurpose.LINK and connection.is_same_cluster:
+            self._directory.on_unknown_peer(peer)
+            # This is normal just after a join, so it has the code that neither side logs.
+            return Refusal("not-joined", f"{local.name} does not know {peer.name} as a member")
+        return None
+
+    def _is_member(self, connection: PeerConnection) -> bool:
+        """Return whether the peer is, at this moment, the member that it claims to be."""
+        if not connection.authenticated or not connection.is_same_cluster:
+            return False
+        peer = connection.peer
+        return self._directory is None or self._directory.name_of(peer.member) == peer.name
+
+    def _is_other_name(self, name: str, peer: PeerIdentity) -> bool:
+        """Return whether a name in a message from `peer` contradicts its certificate."""
+        return self._security.mode is AuthMode.CERTIFICATES and name not in ("", peer.name)
+
     def _is_duplicate_member(self, connection: PeerConnection) -> bool:
         """Return whether an inbound peer duplicates a member that is alive in another process."""
-        link = self._links.get(connection.peer.member)
+        link = self._links.get(connection.peer.member) if self._is_member(connection) else None
         conn = None if link is None or connection.is_outbound else link.connection
         alive = conn is not None and self._loop.time() - conn.last_byte_at < 2 * PING_INTERVAL_S
         return alive and conn is not None and conn.boot_id != connection.boot_id
@@ -339,15 +400,16 @@ class PeerTransport:
         self._on_message(connection.peer.member, data)
 
     def on_call(self, connection: PeerConnection, call_id: int, method: str, body: bytes) -> None:
-        handler = self._handlers.get(method)
+        handler, is_member = self._handlers.get(method), self._is_member(connection)
+        limit = INBOUND_CALLS_MAX if is_member else NON_MEMBER_CALLS_MAX
         if handler is None:
             detail = f"{connection.local.name} does not support the call {method[:64]!r}"
             connection.send_call_error(call_id, CallRefused("unknown-method", detail))
-        elif handler.call.members_only and not connection.is_same_cluster:
+        elif handler.call.members_only and not is_member:
             detail = f"only cluster members may call {method}"
             connection.send_call_error(call_id, CallRefused("not-a-member", detail))
-        elif self._running >= INBOUND_CALLS_MAX:
-            detail = f"too many calls are in progress between cluster members (limit {INBOUND_CALLS_MAX})"
+        elif self._running >= limit:
+            detail = f"too many calls are in progress between cluster members (limit {limit})"
             connection.send_call_error(call_id, CallRefused("busy", detail, "try again"))
         else:
             self._running += 1
@@ -358,7 +420,7 @@ class PeerTransport:
         """Stop using a connection, and log and record the reason."""
         if reason is not None:
             self._log_refusal(connection, reason)
-            if reason.from_peer and connection.authenticated and connection.peer.member in self._links:
+            if reason.from_peer and self._is_member(connection) and connection.peer.member in self._links:
                 why = PeerRefused(reason.code, reason.message, reason.hint)
                 self._refusals[connection.peer.member] = why
         if not connection.is_peer_known:
@@ -494,12 +556,13 @@ class PeerTransport:
             )
         return found
 
-    async def _call_over_temporary_connection(
-        self, address: str, addresses: Sequence[tuple[str, int]], method: str, body: bytes
-    ) -> bytes:
+    @asynccontextmanager
+    async def _temporary_connection(
+        self, address: str, addresses: Sequence[tuple[str, int]]
+    ) -> AsyncIterator[PeerConnection]:
         connection = await self._dial(address, addresses, ConnectionPurpose.CALLS)
         try:
-            return await connection.call(method, body)
+            yield connection
         finally:
             connection.close()
 
@@ -522,8 +585,13 @@ class PeerTransport:
     ) -> None:
         method = handler.call.method
         try:
+            request, caller = decode_message(handler.call, body), connection.peer
+            if self._is_other_name(request.caller_name(), caller):
+                raise CallRefused(
+                    "wrong-name", f"{caller.name} cannot call {method} in another member's name"
+                )
             async with asyncio.timeout(HANDLER_TIMEOUT_S):
-                reply = await handler.run(decode_message(handler.call, body), connection.peer)
+                reply = await handler.run(request, caller)
         except MalformedMessageError as error:
             detail = f"{connection.local.name} received a malformed {method} call: {error.message}"
             connection.send_call_error(call_id, CallRefused("bad-request", detail, UPGRADE_HINT))
@@ -592,13 +660,15 @@ class PeerTransport:
         elif connection.write_stall_s(now) > WRITE_STALL_TIMEOUT_S:
             self._log_once("stuck", name, f"{name} is not reading the data sent to it")
             connection.abort()
-        elif (local.cluster, local.member) != (claim.cluster, claim.member) or (
-            connection.secret is not None and connection.secret not in self._security.secrets
+        elif (
+            (local.cluster, local.member) != (claim.cluster, claim.member)
+            or (connection.secret is not None and connection.secret not in self._security.secrets)
+            or not connection.cas <= self._security.contexts.cas
         ):
-            connection.close()  # Our ID or secret changed, so the initiator must reconnect.
+            connection.close()  # Our ID, secret or CA changed, so the initiator must reconnect.
 
     async def _watch_certificates(self) -> None:
-        """Reload changed certificate files periodically. Open connections are unaffected."""
+        """Reload changed certificate files periodically. Only the removal of a CA closes connections."""
         failures = 0
         while True:
             await asyncio.sleep(CERT_CHECK_INTERVAL_S)
@@ -617,8 +687,8 @@ class PeerTransport:
 
     def _recheck_admission(self, connection: PeerConnection) -> None:
         """Repeat the admission check for a connection after a membership change."""
-        if connection.authenticated and (reason := self._rejection_reason(connection.peer)):
-            connection.refuse(Refusal("not-admitted", reason))
+        if connection.authenticated and (refusal := self._membership_refusal(connection)):
+            connection.refuse(refusal)
 
     # Helpers
 

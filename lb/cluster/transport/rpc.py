@@ -52,6 +52,14 @@ class Call(Generic[R]):
         """Return a handler for this call that does not depend on the caller's identity."""
         return RpcHandler(cls, lambda request, _: handle(request))
 
+    def caller_name(self) -> str:
+        """Return the name that the request gives for its caller, if any. It must match the certificate."""
+        return ""
+
+    def responder_name(self, reply: R) -> str:
+        """Return the name that `reply` gives for its sender, if any. It must match the certificate."""
+        return ""
+
 
 @dataclass(frozen=True, slots=True)
 class RpcHandler:

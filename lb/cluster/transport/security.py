@@ -69,11 +69,12 @@ class TlsFiles:
 
 @dataclass(frozen=True, slots=True)
 class TlsContexts:
-    """The TLS contexts, and the fingerprint of the certificate that `server` presents."""
+    """The TLS contexts, the fingerprint of the certificate that `server` presents, and the trusted CAs."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
     fingerprint: bytes
+    cas: frozenset[bytes] = frozenset()
 
 
 @dataclass(slots=True)
@@ -144,6 +145,11 @@ def cert_names(certificate: dict[str, Any]) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*common, *others]))
 
 
+def trusted_cas(context: ssl.SSLContext) -> frozenset[bytes]:
+    """Return the DER-encoded CA certificates that `context` trusts."""
+    return frozenset(context.get_ca_certs(binary_form=True))
+
+
 def _validate_secrets(secrets: tuple[bytes, ...]) -> None:
     if not secrets or not all(secrets):
         raise OperatorError("the cluster secret is empty", "generate one with `openssl rand -hex 32`")
@@ -193,7 +199,7 @@ def _mutual_tls_contexts(pair: CertKeyPair, ca: CaBundle) -> TlsContexts:
     except ssl.SSLError as error:
         raise BadCertificateError(f"cluster TLS error: {error.reason or error}") from None
     der = x509.load_pem_x509_certificate(pair.pem).public_bytes(serialization.Encoding.DER)
-    return TlsContexts(server, client, cert_fingerprint(der))
+    return TlsContexts(server, client, cert_fingerprint(der), trusted_cas(server))
 
 
 def _new_tls_context(side: int) -> ssl.SSLContext:
