@@ -14,6 +14,7 @@ CRASH = re.compile(
     | Fatal\ Python\ error:.*(?:\n(?:[ \t].*|Current.*|Thread.*|))*   # written by faulthandler
     | (?:worker\ \d+|controller)\ (?:\(pid\ (?P<pid>\d+)\)\ )?was\ killed\ by\ (?P<signal>SIG\w+).*
     | (?:worker\ \d+|controller)\ \(pid\ \d+\)\ exited\ with\ status.*
+    | log\ entry\ \d+\ \(\S+\)\ is\ refused:.*                         # an exception in the state machine
     | process\ died:.*                                                # the controller's helpers
     """,
     re.VERBOSE,

@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from lb import __version__
-from lb.cluster.member_directory import MemberDirectory, speaks_for_another_member
 from lb.cluster.bootstrap import Bootstrap, choose_peer_address, registry_for_new_cluster
 from lb.cluster.calls import InstanceReport
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.last_known_good import ActiveRegistry
 from lb.cluster.leader_logging import LeaderChangeLogger
 from lb.cluster.leader_tasks import LeaderTasks
+from lb.cluster.member_directory import MemberDirectory, speaks_for_another_member
 from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.member_monitor import REMOVED, MemberMonitor
 from lb.cluster.member_state import HaltReason

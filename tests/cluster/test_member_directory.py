@@ -24,9 +24,9 @@ from cluster.transport.harness import (
 )
 from cluster.transport.test_security import CA, OTHER_CA, Files
 from lb.cluster import calls, member_directory, store_bootstrap
-from lb.cluster.member_directory import has_majority, speaks_for_another_member, trusted_seeds
 from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, leader_claim_item
 from lb.cluster.member import ClusterMember
+from lb.cluster.member_directory import has_majority, speaks_for_another_member, trusted_seeds
 from lb.cluster.member_monitor import REMOVED
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.raft_replica import RaftReplica

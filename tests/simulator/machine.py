@@ -120,6 +120,7 @@ class Machine:
         if data.startswith(b"R"):
             self.command = decode_command(data[1:])
             registry, self.reply = apply(self.registry, self.command, term)
+            assert not self.reply.failed, self.reply.refusal  # An exception must not pass for a refusal.
             self._hold(registry)
             return None
         parts = data.split(b" ")
