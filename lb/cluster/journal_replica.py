@@ -298,6 +298,16 @@ class JournalReplica:
         if not self.running:
             raise self._unavailable_error()
 
+    async def catch_up(self) -> None:
+        """Like `read_barrier`, but wait for as long as the replay advances, because a long log takes time."""
+        while True:
+            before = self._replay.position
+            try:
+                return await self.read_barrier()
+            except NoQuorum:
+                if not self.running or self._replay.position == before:
+                    raise
+
     async def _fetch_last_position(self) -> int:
         """
         Return the store's last position, as read after this call began.

@@ -74,7 +74,7 @@ class StoreBootstrap(Bootstrap):
             )
             await replica.open()
             replica.start()
-            await replica.read_barrier()
+            await replica.catch_up()
             self._require_store_not_behind_local(replica)
             await self._require_store_not_behind_peers(replica)
             await self._add_self_as_member(replica, identity)

@@ -31,6 +31,7 @@ class Store:
         self.position = 0
         self.away = self.full = self.deaf = self.silent = self.twice = False
         self.takes = 0.0  # Seconds for each write.
+        self.read_takes = 0.0  # If set, entries are read one by one, and each takes this many seconds.
         self.boxes: dict[int, Any] = {}  # The most recently started instance of each member.
 
     def restore(self, count: int) -> None:
@@ -81,6 +82,11 @@ class MemoryJournal:
             found = [each for each in self._store.entries if each.position >= start]
             if start and (not found or found[0].position != start):
                 raise EntriesCompacted
+            if self._store.read_takes and len(found) > 2:
+                await pass_time(self._store.read_takes)
+                yield found[:2]  # The first may be the entry at `start`.
+                start = found[1].position
+                continue
             if found and not self._store.silent:
                 yield found
                 start = found[-1].position

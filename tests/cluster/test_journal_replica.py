@@ -14,7 +14,7 @@ from cluster.fake_stores import MemoryJournal, Store
 from lb.cluster import journal_replica, journal_snapshots
 from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, JournalState, decode_batch
 from lb.cluster.journal_replica import JournalReplica
-from lb.cluster.raft_replica import ReplicaCallbacks
+from lb.cluster.raft_replica import REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.cluster.stores.journal import StoreUnavailable
@@ -120,6 +120,24 @@ async def test_all_members_converge() -> None:
         assert a.replica.registry == c.replica.registry
         with pytest.raises(RefusedError, match="bytes in the store"):
             await a.write("x" * 5_000)
+
+
+async def test_new_member_catches_up_with_a_log_that_takes_longer_than_a_request_may() -> None:
+    store = Store()
+    async with boxes(store, 1) as (writer,):
+        for number in range(20):
+            await writer.write(f"u{number}")
+    store.read_takes = REQUEST_TIMEOUT_S / 5
+    newcomer = ReplicaHost(store, 2)
+    replica = await newcomer.start()
+
+    await replica.catch_up()
+
+    assert len(newcomer.upstreams) == 20
+    store.away = True
+    with pytest.raises(NoQuorum):
+        await replica.catch_up()
+    await replica.close()
 
 
 def test_continuous_writers_share_each_entry() -> None:
