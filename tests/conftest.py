@@ -28,6 +28,7 @@ from hypothesis import HealthCheck, settings
 from lb.ipc.event_loop import EventLoop
 from lb.net.quic_support import missing_http3_reason
 from suites import INTEGRATION, may_have_tests_of
+from tested_build import SCRIPT_PYTHON
 
 pytest_plugins = ["crashes", "suites"]
 
@@ -162,8 +163,7 @@ def http3_problem() -> str:
     if reason := missing_http3_reason():
         return f"{reason}; run `make http3`"
     binding = str(import_module("lb.net.quic").__file__)
-    # -E ignores PYTHONSAFEPATH, which would keep the script from importing the module next to it.
-    command = [sys.executable, "-E", str(HERE.parent / "packaging/build_http3.py"), "--check", binding]
+    command = [*SCRIPT_PYTHON, str(HERE.parent / "packaging/build_http3.py"), "--check", binding]
     return subprocess.run(command, capture_output=True, text=True, check=False).stderr
 
 

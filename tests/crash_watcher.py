@@ -42,6 +42,8 @@ class CrashWatcher:
     def record_signal(self, pid: int, number: int) -> None:
         """Record that the test sends a signal, from which the process may die."""
         self._sent.add((pid, number))
+        if number == signal.SIGSTOP:  # The supervisor kills a child that stays unresponsive.
+            self._sent.add((pid, signal.SIGKILL))
 
     def read_logs(self) -> None:
         """Read the new lines of each file. Call this before a file is removed."""

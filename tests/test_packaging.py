@@ -21,6 +21,7 @@ import pytest
 from lb import __version__
 from lb.config.load import load
 from lb.config.schema import Config
+from tested_build import SCRIPT_PYTHON
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGING = ROOT / "packaging"
@@ -94,7 +95,7 @@ def test_emulated_program_can_execute_another_one(tmp_path: Path) -> None:
     program = tmp_path / "program"
     subprocess.run(["aarch64-linux-gnu-gcc", "-xc", "-o", program, "-"], input=source, text=True, check=True)
 
-    command = [sys.executable, str(PACKAGING / "emulate.py"), "aarch64", str(program), "again"]
+    command = [*SCRIPT_PYTHON, str(PACKAGING / "emulate.py"), "aarch64", str(program), "again"]
 
     assert subprocess.run(command, check=False, timeout=60).returncode == 42
 
@@ -102,7 +103,7 @@ def test_emulated_program_can_execute_another_one(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_cluster_smoke_test_passes_only_if_every_member_runs() -> None:
     lb = str(Path(sys.executable).with_name("lb"))
-    script = [sys.executable, str(PACKAGING / "cluster_smoke_test.py")]
+    script = [*SCRIPT_PYTHON, str(PACKAGING / "cluster_smoke_test.py")]
 
     working, broken = (
         subprocess.run([*script, lb, lb, last], capture_output=True, text=True, check=False)
@@ -115,7 +116,7 @@ def test_cluster_smoke_test_passes_only_if_every_member_runs() -> None:
 
 
 def test_sbom_lists_installed_and_declared_packages() -> None:
-    words = [sys.executable, str(PACKAGING / "sbom.py"), "deb/debian/libc6@2.36-9"]
+    words = [*SCRIPT_PYTHON, str(PACKAGING / "sbom.py"), "deb/debian/libc6@2.36-9"]
     sbom = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
     versions = {each["name"]: each["version"] for each in sbom["components"]}
 
@@ -193,7 +194,7 @@ def test_packages_include_the_optional_libraries() -> None:
 
 @pytest.mark.slow
 def test_man_page_lists_every_command_and_is_valid_troff() -> None:
-    words = [sys.executable, str(PACKAGING / "man_page.py")]
+    words = [*SCRIPT_PYTHON, str(PACKAGING / "man_page.py")]
     page = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT).stdout
 
     for command in ("lb run", "lb backend drain", "lb top", "lb explain"):
@@ -219,7 +220,7 @@ def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
 
     def tag() -> str:
         environ = {**os.environ, "GIT_COMMITTER_NAME": "a", "GIT_COMMITTER_EMAIL": "a@example.com"}
-        words = [sys.executable, str(tmp_path / "packaging/tag.py")]
+        words = [*SCRIPT_PYTHON, str(tmp_path / "packaging/tag.py")]
         return subprocess.run(words, capture_output=True, text=True, check=False, env=environ).stderr
 
     git("init", "--quiet")

@@ -1,8 +1,7 @@
 """
 Test a cluster under faults, and check that two deliberately broken setups are detected.
 
-`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED. `make test` leaves
-out the broken setups, because `test_checkers.py` tests the same checks on handwritten histories.
+`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED.
 """
 
 from __future__ import annotations
@@ -24,18 +23,16 @@ from versions.record import program_of, versions
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 SECONDS_MAX = 300.0  # A run normally takes 60 s, but the machine may be busy or slow.
-GOAL = Goal(completed=2_500, leader_changes=3, seconds_max=SECONDS_MAX)
 COMPLETED_MIN = 1_000  # The most that a slow, busy machine completes in that time.
-# `make test` also injects every fault, but does not wait for further calls. It polls less often,
-# because a status request costs more CPU than a client's call.
-SHORT_GOAL = Goal(completed=COMPLETED_MIN, leader_changes=3, seconds_max=SECONDS_MAX, poll_seconds=0.2)
+# A run injects every fault. It polls slowly, because a status request costs more CPU than a client's call.
+GOAL = Goal(completed=COMPLETED_MIN, leader_changes=3, seconds_max=SECONDS_MAX, poll_seconds=0.2)
 LIARS_CALLS = 400
 AGAIN_SECONDS = 60.0  # Time for disconnected clients to succeed again, given their timeouts.
 
 
 @pytest.mark.timeout(max(2 * SECONDS_MAX, 2 * SECONDS))
 def test_cluster_stays_consistent_under_faults(tmp_path: Path) -> None:
-    goal = SHORT_GOAL
+    goal = GOAL
     if SECONDS:
         goal = Goal(1 << 40, 3, SECONDS)
 

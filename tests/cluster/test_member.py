@@ -51,6 +51,7 @@ from lb.registry import (
     Restore,
 )
 from lb.support.tasks import RestartingTasks
+from tested_build import IMPORT_PATH
 from waiting import async_until
 
 BY = Actor(member="a", source="api")
@@ -277,7 +278,7 @@ asyncio.run(main())
 async def test_acknowledged_writes_survive_a_kill_at_any_moment(tmp_path: Path) -> None:
     directory = tmp_path / "d"
     tests = Path(__file__).parents[1]
-    command = [sys.executable, "-c", CHILD, str(directory), str(tests), str(tests.parent)]
+    command = [sys.executable, "-c", CHILD, str(directory), str(tests), str(IMPORT_PATH)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: ASYNC220
         assert process.stdout
         acknowledged = [int(process.stdout.readline()) for _ in range(20)]

@@ -81,6 +81,7 @@ async def test_bug_in_apply_is_reported_and_halts_the_member(
     await replica_host.stop()
 
 
+@pytest.mark.pure_only("a compiled method cannot be replaced")
 async def test_possibly_applied_write_is_never_reported_as_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

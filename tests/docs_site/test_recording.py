@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -34,7 +35,9 @@ def test_commands_drain_deploy_and_add_a_domain_on_all_instances(tmp_path: Path)
     """Each command runs on another instance. The recording fails if a command or a request does."""
     image = tmp_path / "recording.svg"
 
-    subprocess.run(["make", "recording", f"SVG={image}"], cwd=ROOT, check=True)
+    environment = (f"VENV={sys.prefix}", "-o", f"{sys.prefix}/.installed-dev")  # It has the build to test.
+
+    subprocess.run(["make", "recording", f"SVG={image}", *environment], cwd=ROOT, check=True)
 
     rows = rows_of(image)
     assert "10.0.0.11:8000 has no requests left" in rows

@@ -6,13 +6,13 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from e2e.harness import ROOT
+from tested_build import SCRIPT_PYTHON
 
 ONE_SHORT_ROUND = ("--rounds", "1", "--seconds", "1")
 # The benchmarks pin each process to one core, so they cannot avoid a core that other tests keep busy.
@@ -21,7 +21,7 @@ TIMEOUT_S = 280
 
 def run_benchmark(directory: Path, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run a script in `bench/`. If it times out, also stop the servers that it started."""
-    command = [sys.executable, str(ROOT / "bench" / script), *arguments]
+    command = [*SCRIPT_PYTHON, str(ROOT / "bench" / script), *arguments]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=directory, process_group=0
     ) as process:
@@ -57,7 +57,7 @@ def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], option
 
 @pytest.mark.long("runs a benchmark")
 def test_tcp_table_has_a_row_for_each_workload(tmp_path: Path) -> None:
-    command = [sys.executable, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "3"]
+    command = [*SCRIPT_PYTHON, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "3"]
 
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=150, check=False)
 

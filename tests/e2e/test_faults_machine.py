@@ -178,6 +178,7 @@ def address_space(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[0]) * os.sysconf("SC_PAGE_SIZE")
 
 
+@pytest.mark.expects_crash("Traceback", "Fatal Python error", "worker")  # Anything can fail without memory.
 def test_workers_with_little_memory(tmp_path: Path, daemon: Make) -> None:
     """Fault 43: bodies are streamed, and a worker that runs out of memory affects no other."""
     server = nginx(tmp_path / "nginx", "a")

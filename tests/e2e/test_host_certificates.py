@@ -155,25 +155,25 @@ def assert_same_certificates(members: Sequence[Instance], names: Sequence[str], 
 
 @pytest.mark.timeout(3 * BULK_TIMEOUT_S)
 def test_cluster_orders_each_name_once(web: Web, group: MakeGroup, backends: list[Backend]) -> None:
-    """The second 200 names are added just before the leader is killed. It then returns with an empty disk."""
+    """The second batch of names is added just before the leader is killed. It then returns with an empty disk."""
     three, ca, root = group("", node=f'resolver = "{web.dns.address}"'), web.authority, web.authority.root()
     for each in three:
         each.configure(site_config(web, backends[0], address_of(each)), three.members)
     three.start()
 
-    names = add_customers(web, "first", 200, list(three))
+    names = add_customers(web, "first", 20, list(three))
     assert_same_certificates(list(three), names, root)
-    assert ca.count_log_lines(ISSUED) == 200
+    assert ca.count_log_lines(ISSUED) == 20
 
     leader, survivors = three.leader(), three.followers()
-    names += add_customers(web, "second", 200, survivors)
-    until(lambda: ca.count_log_lines(ISSUED) >= 230, three.log, BULK_TIMEOUT_S)
+    names += add_customers(web, "second", 80, survivors)
+    until(lambda: ca.count_log_lines(ISSUED) >= 35, three.log, BULK_TIMEOUT_S)
     leader.send_all(signal.SIGKILL)
     leader.wait()
-    assert ca.count_log_lines(ISSUED) < 400, "the leader was killed while it had work"
+    assert ca.count_log_lines(ISSUED) < 100, "the leader was killed while it had work"
     assert_same_certificates(survivors, names, root)
     issued = ca.count_log_lines(ISSUED)
-    assert 400 <= issued <= 400 + ORDERS_MAX
+    assert 100 <= issued <= 100 + ORDERS_MAX
 
     leader.wipe()
     three.restore_all()

@@ -455,6 +455,7 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
 # --- A package replaced on disk -------------------------------------------------------------------
 
 
+@pytest.mark.expects_crash("was killed by SIGKILL")  # The supervisor rejects children of another build.
 def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     daemon: Make, plain: str, package: Path
 ) -> None:
@@ -478,6 +479,7 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     assert len(one.workers()) == 2
 
 
+@pytest.mark.expects_crash("was killed by SIGKILL")  # The supervisor rejects children of another build.
 def test_upgrade_is_automatic_when_no_worker_would_be_left(daemon: Make, plain: str, package: Path) -> None:
     one = daemon(plain, workers=1, environ=of(package)).start()
     build = status(one)["build"]

@@ -9,6 +9,7 @@ SIMULATOR_SECONDS.
 from __future__ import annotations
 
 import gc
+import math
 import os
 import subprocess
 import sys
@@ -20,7 +21,6 @@ from pathlib import Path
 import pytest
 
 from lb.model import ElectionAlgorithm
-from lb.raft import node
 from simulator.__main__ import explain, explore
 from simulator.mutants import MUTANTS, Mutant, catch
 from simulator.plan import LAGGING_SEEDS, LOCK_SEEDS, ROLLOUT_SEEDS, Plan, draw
@@ -28,10 +28,11 @@ from simulator.run_mutants import HUNTS
 from simulator.shrink import shrink
 from simulator.stats import FAULTS
 from simulator.world import run
+from tested_build import IMPORT_PATH
 
 SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # Time limit for each exploration.
 ALL_FIRED = 150  # By seed 132, every fault but one has been injected.
-SEEDS = 50 if node.__file__.endswith(".py") else 300  # The compiled core is fast enough for 300.
+CORE_SEEDS = 20
 ONCE_IN_A_THOUSAND = "torn write cut off"  # `raft.test_wal` tests this at every byte.
 SOAK = "SIMULATOR_SECONDS" in os.environ
 LONG_SEEDS = range(1_000_000, 1_000_010 if SOAK else 1_000_004)
@@ -48,14 +49,24 @@ def quick_garbage() -> Iterator[None]:
     gc.collect()
 
 
-def test_invariants_hold_and_every_fault_is_injected() -> None:
-    deadline = time.monotonic() + SECONDS
+@pytest.mark.core
+@pytest.mark.pure_only("the next test runs these seeds on the compiled build")
+def test_invariants_hold_for_the_first_seeds() -> None:
+    total, failures = explore(range(CORE_SEEDS), False, math.inf, 1)
 
-    total, failures = explore(range(SEEDS if not SOAK else 1 << 40), False, deadline, 1)
+    assert not failures, explain(failures[0], False, shrinks=True)
+    assert total.runs == CORE_SEEDS
+
+
+@pytest.mark.timeout(SECONDS + 900)
+def test_invariants_hold_and_every_fault_is_injected() -> None:
+    seeds, deadline = (1 << 40, time.monotonic() + SECONDS) if SOAK else (ALL_FIRED, math.inf)
+
+    total, failures = explore(range(seeds), False, deadline, 1)
 
     assert not failures, explain(failures[0], False, shrinks=True)
     print(f"{total.runs} runs, {total.events} events")
-    if total.runs >= ALL_FIRED:  # A busy machine may run too few seeds for the rare faults.
+    if total.runs >= ALL_FIRED:  # A short soak run may have too few seeds for the rare faults.
         assert {fault for fault in FAULTS if not total.fired[fault]} <= {ONCE_IN_A_THOUSAND}
 
 
@@ -106,7 +117,7 @@ def test_seed_is_deterministic_across_processes(seed: int) -> None:
         "from simulator.plan import draw; from simulator.world import run;"
         f"print('\\n'.join(run(draw({seed}), trace=True).trace))"
     )
-    here = os.environ | {"PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent)])}
+    here = os.environ | {"PYTHONPATH": os.pathsep.join([str(TESTS), str(IMPORT_PATH)])}
 
     traces = {
         subprocess.run(
@@ -166,6 +177,7 @@ def test_failing_plan_is_minimised() -> None:
     assert (small.clients, small.links.loss) == (1, 0.0)
 
 
+@pytest.mark.pure_only("mutants patch the source code")
 def test_failure_report_includes_the_command_to_reproduce_it() -> None:
     mutant = MUTANTS[0]
     caught = catch(mutant)
