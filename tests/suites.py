@@ -87,7 +87,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the tests of other suites, and require a reason from each test that opts out."""
     suite = config.getoption("suite")
-    selected, others = [], []
+    selected: list[pytest.Item] = []
+    others: list[pytest.Item] = []
     for item in items:
         markers = {each.name: each for each in item.iter_markers()}
         for name in {"long", "needs", "pure_only"} & markers.keys():

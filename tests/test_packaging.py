@@ -205,6 +205,7 @@ def test_man_page_lists_every_command_and_is_valid_troff() -> None:
         assert read.stderr == ""
 
 
+@pytest.mark.needs("git")
 def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
     """Runs in a copy, because the checkout may have uncommitted changes."""
     for name in ("packaging/release_tools.py", "packaging/tag.py", "lb/__init__.py", "CHANGELOG.md"):

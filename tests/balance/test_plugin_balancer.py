@@ -118,13 +118,13 @@ def test_policy_state_survives_a_swap() -> None:
 
 
 class ReturnsItself(Last):
-    def set_candidates(self, *arguments: Any) -> Any:  # type: ignore[override]
+    def set_candidates(self, *arguments: Any) -> Any:
         super().set_candidates(*arguments)
         return self
 
 
 class HasItsOwnBackups(Last):
-    def set_candidates(self, *arguments: Any) -> None:  # type: ignore[override]
+    def set_candidates(self, *arguments: Any) -> None:
         super().set_candidates(*arguments)
         self._backups = [each for each in self.candidates if each.backup]
 

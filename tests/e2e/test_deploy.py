@@ -427,6 +427,7 @@ def test_a_deploy_token_is_limited_to_its_upstreams_and_networks(
     assert serving(instance) == {"b"}
 
 
+@pytest.mark.slow
 def test_a_broken_release_is_rolled_back_within_15_seconds_at_20_requests_per_second(
     daemon: Make, backends: list[Backend]
 ) -> None:

@@ -155,7 +155,7 @@ def assert_same_certificates(members: Sequence[Instance], names: Sequence[str], 
 
 @pytest.mark.timeout(3 * BULK_TIMEOUT_S)
 def test_cluster_orders_each_name_once(web: Web, group: MakeGroup, backends: list[Backend]) -> None:
-    """The second batch of names is added just before the leader is killed. It then returns with an empty disk."""
+    """The leader is killed while it orders the second batch. It then returns with an empty disk."""
     three, ca, root = group("", node=f'resolver = "{web.dns.address}"'), web.authority, web.authority.root()
     for each in three:
         each.configure(site_config(web, backends[0], address_of(each)), three.members)

@@ -217,6 +217,7 @@ def test_undone_watched_file_is_not_reapplied(daemon: Make, backends: list[Backe
     assert config()["generation"] == 4, "start, the wrong one, back, the right one"
 
 
+@pytest.mark.slow
 def test_a_watched_file_goes_live_once_its_port_is_free(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("", node="watch = true")
     kept_on = upstream(backends) + listener(one.port)

@@ -47,6 +47,7 @@ def test_unix_socket_is_recognised_through_links(tmp_path: Path) -> None:
         assert table.owner_of(f"unix:{tmp_path}/missing") is None
 
 
+@pytest.mark.needs("ip")
 def test_secondary_and_floating_addresses_are_local_only_while_assigned() -> None:
     if subprocess.run(["unshare", "-rn", "true"], check=False, capture_output=True).returncode:
         pytest.skip("network namespaces are not available")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -73,7 +72,7 @@ lb_config_on_disk{state="invalid"}                       0x30
 lb_alarm{alarm="client-errors"}                          0x30
 """
 
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool here")
+needs_promtool = pytest.mark.needs("promtool")
 
 
 def promtool(*words: str | Path) -> None:

@@ -354,7 +354,7 @@ def trusted_keys() -> str:
     return ",".join(hashes)
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="no chromium")
+@pytest.mark.needs("chromium")
 def test_chromium_reaches_a_passthrough_host_after_a_coalesced_request() -> None:
     """Chromium sends its large ClientHello, and first tries the HTTP/2 connection that it already has."""
     options = ["--no-sandbox", "--host-resolver-rules=MAP *.wild.example 127.0.0.1", "--no-proxy-server"]
