@@ -20,8 +20,10 @@ from lb.support.lazy_import import LazyModule
 
 if TYPE_CHECKING:
     from lb import registry
+    from lb.cluster import proposal_checks
 else:
     registry = LazyModule("lb.registry")  # The other `lb cluster` commands start faster without it.
+    proposal_checks = LazyModule("lb.cluster.proposal_checks")
 
 RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
 INVALID_BACKUP_HINT = "use a file written by `lb cluster backup`"
@@ -85,8 +87,11 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     saved = _read_backup(file)
     current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
     try:
-        registry.parse_new_backup({name: value for name, value in saved.items() if name != "format"})
+        content = {name: value for name, value in saved.items() if name != "format"}
+        proposal_checks.check_backup_backends(registry.parse_new_backup(content))
         changes = list(diff_backup(current, saved))
+    except registry.RefusalError as error:
+        raise UsageError(f"{file}: {error}", error.refusal.hint) from None
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
     for line in () if wants_json() else changes:

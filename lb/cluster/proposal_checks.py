@@ -181,10 +181,17 @@ def _check_restore(command: Restore, registry: Registry) -> None:
         raise invalid_backup_error(str(error)) from None
 
 
-def _try_restore(command: Restore, registry: Registry) -> None:
-    for upstream in registry_from_dict(command.content).upstreams.values():
+def check_backup_backends(saved: Registry) -> None:
+    """Raise `RefusalError` if a backend in the backup `saved` is invalid."""
+    for upstream in saved.upstreams.values():
         _check_addresses(upstream.backends.values())
         _check_addresses(upstream.last_applied.declared.values() if upstream.last_applied else ())
+        for entry in upstream.backends.values():
+            check_backend_entry(entry)
+
+
+def _try_restore(command: Restore, registry: Registry) -> None:
+    check_backup_backends(registry_from_dict(command.content))
     # The guards depend on the latest state, so they must not end the trial early.
     refusal = _try_on_copy(replace(command, force=True), registry).refusal
     if refusal is not None and refusal.code in (RefusalCode.INVALID, RefusalCode.TOO_MANY):

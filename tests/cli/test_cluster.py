@@ -430,6 +430,21 @@ def test_backup_with_a_malformed_value_is_not_sent(
     assert [each.method for each in fake.asked] == ["GET"]
 
 
+@pytest.mark.parametrize(
+    ("backend", "problem"), [(entry("10.0.0.1"), "has no port"), (entry("x:1", weight=10**9), "weight")]
+)
+def test_dry_run_rejects_a_backend_that_the_restore_would_reject(
+    fake: FakeAdmin, tmp_path: Path, backend: dict[str, Any], problem: str
+) -> None:
+    fake.says("GET /v1/cluster/backup", kept(app={}))
+    tmp_path.joinpath("there.json").write_text(json.dumps(kept(app={"edited": backend})))
+
+    result = run(fake, "cluster", "restore", "there.json", "--dry-run")
+
+    assert result.exit_code == 2
+    assert problem in result.stderr
+
+
 @pytest.mark.parametrize("text", ["nonsense", "[]", '{"upstreams": 1}'])
 def test_invalid_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: str) -> None:
     tmp_path.joinpath("there.json").write_text(text)
