@@ -224,7 +224,9 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     head = request_head(request, body)
     certificate = None
     if client_cert is not None or client_cert_subject or client_cert_sans:
-        certificate = ClientCertificate(client_cert or b"", client_cert_subject.encode(), client_cert_sans)
+        certificate = ClientCertificate(
+            client_cert or b"", client_cert_subject.encode(), tuple(client_cert_sans)
+        )
     source = FakeRequestSource(
         head,
         direct_client(client, scheme.encode(), certificate),

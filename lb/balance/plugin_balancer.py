@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from lb.balance.balancer import Balancer, C
 from lb.balance.round_robin import RoundRobin
@@ -51,7 +51,7 @@ class PluginBalancer(RoundRobin[C]):
             try:
                 self._delegate = policy(candidates, rng, last if type(last) is policy else None)
             except (Exception, SystemExit) as error:  # A plugin error, as in `pick`.
-                self._fall_back_to_round_robin(error)
+                self._fall_back_to_round_robin(policy, error)
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
         if self._delegate is not None:
@@ -59,9 +59,9 @@ class PluginBalancer(RoundRobin[C]):
                 found = self._delegate.pick(tried, key, now)
                 # A plugin with sticky sessions may return a backend that has been removed.
                 if found is None or (found in self._members and found not in tried):
-                    return found
+                    return cast("C | None", found)
             except (Exception, SystemExit) as error:  # A plugin error must not fail the request.
-                self._fall_back_to_round_robin(error)
+                self._fall_back_to_round_robin(type(self._delegate), error)
         return RoundRobin.pick(self, tried, key, now)
 
     def on_request_start(self, candidate: C) -> None:
@@ -78,9 +78,9 @@ class PluginBalancer(RoundRobin[C]):
             try:
                 getattr(self._delegate, method)(*arguments)
             except (Exception, SystemExit) as error:  # As in `pick`.
-                self._fall_back_to_round_robin(error)
+                self._fall_back_to_round_robin(type(self._delegate), error)
 
-    def _fall_back_to_round_robin(self, error: BaseException) -> None:
-        name = type(self._delegate).__name__ if self._delegate is not None else "a plugin's balancer"
+    def _fall_back_to_round_robin(self, policy: Any, error: BaseException) -> None:
+        name = getattr(policy, "__name__", "a plugin's balancer")
         log.error("%s failed, falling back to round robin: %s: %s", name, type(error).__name__, error)
         self._delegate = None

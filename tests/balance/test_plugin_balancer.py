@@ -140,3 +140,17 @@ class HasNoBaseClass:
 @pytest.mark.parametrize("policy", [ReturnsItself, HasItsOwnBackups, HasNoBaseClass])
 def test_compiled_build_accepts_what_python_accepts(policy: type[Balancer[Any]]) -> None:
     assert picks(policy) == "ccc"
+
+
+class TakesNoArguments(Last):
+    def set_candidates(self) -> None:  # type: ignore[override]
+        pass
+
+
+@pytest.mark.parametrize("policy", [Fails, TakesNoArguments])
+def test_log_names_the_policy_that_failed(
+    policy: type[Balancer[Any]], caplog: pytest.LogCaptureFixture
+) -> None:
+    picks(policy)
+
+    assert caplog.messages[0].startswith(f"{policy.__name__} failed, falling back to round robin")

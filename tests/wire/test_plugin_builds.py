@@ -15,6 +15,7 @@ import pytest
 from lb.model import Route, RouteCache
 from lb.plugin import Headers, Networks, Plugin, Reply, reply
 from lb.plugin.loader import PluginError, dry_run_plugin
+from lb.testing import call
 from wire.harness import Origin, response, response_script
 from wire.plugin_harness import proxy_with_hooks
 
@@ -166,3 +167,15 @@ def test_names_that_are_not_strings_are_rejected_when_the_config_is_loaded(value
 
     with pytest.raises(PluginError, match=r"session_headers is .*, but must be a tuple or list of strings"):
         dry_run_plugin(Session, {}, "session.py")
+
+
+def test_certificate_names_of_a_test_request_can_be_a_list() -> None:
+    class Names(Plugin[None]):
+        name = "names"
+
+        def on_request(self, req: Any) -> None:
+            req.state["names"] = req.client_cert_sans
+
+    names: Any = ["DNS:a"]
+
+    assert call(Names, client_cert_sans=names).state["names"] == ("DNS:a",)
