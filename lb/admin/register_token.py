@@ -67,7 +67,7 @@ def check_register_ttl_and_weight(caller: Caller, fields: BackendFields) -> None
     if not fields.ttl:
         raise insufficient_role_error(
             'a token with the role "register" must set a ttl (time to live) on the backend',
-            'add "ttl": "15s"',
+            'add --ttl 15s to the command, or "ttl": "15s" to the request body',
         )
     if fields.weight is not None and fields.weight > caller.weight_max:
         raise insufficient_role_error(
