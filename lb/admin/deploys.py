@@ -27,7 +27,7 @@ from lb.admin.register_token import insufficient_role_error
 from lb.admin.write_endpoints import WriteHandlers, parse_address
 from lb.config.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
-from lb.ipc.dial_policy import is_endpoint_allowed
+from lb.ipc.dial_policy import UNIX, is_endpoint_allowed
 from lb.ipc.worker_config import has_health_check
 from lb.registry import BackendEntry, ChangeStamp, to_full_dict
 from lb.registry.deploys import (
@@ -42,6 +42,7 @@ from lb.registry.validate import EDITS_MAX
 
 PATH: Final = "/v1/deploys/{upstream}"
 FIELDS: Final = ("addresses", "label", "expect", "steps", "step_time", "health_timeout", "by")
+ANY_NETWORK: Final = ("0.0.0.0/0", "::/0", UNIX)
 
 
 class DeployHandlers:
@@ -156,17 +157,19 @@ class DeployHandlers:
 
     def _check_addresses(self, command: StartDeploy) -> None:
         """Raise ApiProblem if Accord must not send requests to one of the new addresses."""
-        instance, name = self._instance, command.upstream
         for address in command.settings.addresses:
             if command.networks is not None and not is_endpoint_allowed(address, command.networks):
                 raise insufficient_role_error(
                     f"{address} is outside this token's allowed networks",
                     "add the address to the token's `networks`",
                 )
-            stamp = ChangeStamp(command.by, 0, command.at)
-            denial = instance.barred_endpoints(name, BackendEntry(address, stamp, networks=command.networks))
-            if denial.all:
-                raise ApiProblem("conflict", f"the backend would be {denial.reason}", "use another address")
+            self._check_not_barred(command, address, command.networks)
+
+    def _check_not_barred(self, command: StartDeploy, address: str, networks: tuple[str, ...] | None) -> None:
+        backend = BackendEntry(address, ChangeStamp(command.by, 0, command.at), networks=networks)
+        denial = self._instance.barred_endpoints(command.upstream, backend)
+        if denial.all:
+            raise ApiProblem("conflict", f"the backend would be {denial.reason}", "use another address")
 
     async def _check_for_loops(self, command: StartDeploy) -> None:
         """Raise ApiProblem for a member's listener, which passes health checks until the old backends go."""
@@ -183,7 +186,7 @@ class DeployHandlers:
                 )
 
     def _check_labelled_backends(self, command: StartDeploy) -> None:
-        """Raise ApiProblem if a label would let a token enable an operator's backend outside its networks."""
+        """Raise ApiProblem if a label would let a token enable an operator's backend that it may not use."""
         if command.networks is None:
             return
         backends = upstream_entry(self._instance, command.upstream).backends.values()
@@ -194,6 +197,8 @@ class DeployHandlers:
                     "the label selects a permanent backend outside this token's allowed networks",
                     "add its address to the token's `networks`, or remove that backend",
                 )
+            if backend.networks is None and not backend.backup:  # No later check applies to this backend.
+                self._check_not_barred(command, backend.address, ANY_NETWORK)
 
 
 def _parse_settings(body: Mapping[str, Any]) -> DeploySettings:

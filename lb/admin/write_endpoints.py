@@ -8,6 +8,7 @@ import secrets
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from difflib import get_close_matches
 from typing import Any
 
@@ -73,7 +74,7 @@ from lb.registry import (
     restorable_parts,
     split_restore,
 )
-from lb.registry.commands import BackendCommand
+from lb.registry.commands import LEASE_ACTOR, BackendCommand
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
 from lb.registry.type_check import INTEGER_MAX
@@ -130,6 +131,8 @@ class WriteHandlers:
                 "bad-request", "If-None-Match must be *, which creates the backend only if it does not exist"
             )
         common = self.common_command_fields(request)
+        if caller.role == "register" and fields.address is None:
+            common["by"] = _renewal_actor(common["by"], key)
         entry = self._instance.store.registry.upstreams.get(common["upstream"])
         existing = entry.backends.get(key) if entry and not none_match else None
         if existing is not None and is_lease_renewal(existing, fields, networks):
@@ -209,7 +212,7 @@ class WriteHandlers:
         """Renew a backend's lease for its full TTL; on 404, register the backend again."""
         reject_unknown_fields(await read_json_body(request))
         key = self._backend_key_from_path(request)
-        by = request_actor(request, self._instance)
+        by = _renewal_actor(request_actor(request, self._instance), key)
         lease = await self._instance.cluster.call_leader(
             RenewBackendLease(request.match_info["upstream"], key, by)
         )
@@ -329,6 +332,16 @@ def request_actor(request: web.Request, instance: ControllerApi) -> Actor:
     """Return the author of a write: the caller, this member and the optional note."""
     note = request.query.get("note", "")
     return Actor(token=caller_name(request), member=instance.name, source="api", note=note)
+
+
+def _renewal_actor(by: Actor, key: str) -> Actor:
+    """
+    Return the actor of a request that keeps a backend's address, whatever it is.
+
+    If `key` is a name, another token may have chosen that address, and it must not gain the caller's
+    scope. See `lb.discovery.endpoint_claims.TokenScopes`.
+    """
+    return replace(by, source=LEASE_ACTOR.source) if NAME.fullmatch(key) else by
 
 
 async def propose_command(instance: ControllerApi, command: Command) -> Reply:

@@ -10,7 +10,7 @@ from lb.control.publisher import POLL_S
 from lb.discovery.admin_address_guard import AdminEndpointTracker
 from lb.discovery.endpoint_guard import EndpointGuard, GuardInputs
 from lb.discovery.resolver import Resolver, names_to_resolve
-from lb.ipc.backend_endpoints import EndpointDenial, Withheld, explain_endpoint_denial
+from lb.ipc.backend_endpoints import EndpointDenial, Withheld, declared_backend, explain_endpoint_denial
 from lb.registry import BackendEntry
 from lb.support.aligned_timers import sleep_aligned
 
@@ -55,4 +55,7 @@ class EndpointPolicy:
         """Implement `ControllerApi.barred_endpoints`."""
         guard, entry = self._guard, self._member.registry.upstreams.get(upstream)
         withheld = guard.withheld.get(upstream, {}) if backend.revision else guard.preview(upstream, backend)
-        return explain_endpoint_denial(entry, backend, self._resolver.resolved, self.admins.current, withheld)
+        declared = declared_backend(self._get_config().upstream.get(upstream), entry, backend)
+        return explain_endpoint_denial(
+            declared, backend, self._resolver.resolved, self.admins.current, withheld
+        )

@@ -8,7 +8,7 @@ it. An endpoint that a scoped token has chosen is a *claim*. A claim never displ
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from lb.config.routes import Route
 from lb.config.schema import Config
 from lb.discovery.endpoint_aliases import Aliases
 from lb.registry import BackendEntry
+from lb.registry.commands import LEASE_ACTOR
 
 
 class Reservation(NamedTuple):
@@ -73,10 +74,11 @@ class TokenScopes:
         """
         Return the scope of a backend whose `networks` is set.
 
-        The registry records only a backend's last writer. If that is not its author, as after a drain
-        or a restore, the scope is what all of its possible authors have in common.
+        The registry records only a backend's last writer. If that is not its author, as after a drain,
+        a restore or a renewal, the scope is what all of its possible authors have in common.
         """
-        key = backend.changed.by.token, backend.networks, backend.ttl is None
+        by = backend.changed.by
+        key = by.token, by.source, backend.networks, backend.ttl is None
         if key not in self._known:
             self._known[key] = self._find(backend)
         return self._known[key]
@@ -85,7 +87,7 @@ class TokenScopes:
         writer = backend.changed.by.token_name
         authors = [each for each in self._tokens if backend.ttl is None or each.role == "register"]
         for token in authors:
-            if token.name == writer:
+            if token.name == writer and backend.changed.by.source != LEASE_ACTOR.source:
                 return Scope(frozenset(token.upstreams), writer)
         is_known = writer in self._other_names or any(each.name == writer for each in self._tokens)
         if writer and not is_known:  # The token was revoked, or only other members have it.
@@ -130,12 +132,12 @@ class Exposure:
 def upstream_exposures(config: Config, in_maintenance: Collection[str]) -> dict[str, Exposure]:
     """Return the exposure of each configured upstream. `in_maintenance` lists sites."""
     exposures = {name: Exposure() for name in config.upstream}
-    refusing = [each for each in config.route.values() if each.respond and each.respond.status >= 400]
+    # A protected route also hides its paths from the backends of the other routes for its hosts.
+    refusing = filter(_refuses_requests, config.route.values())
     denied = {name for route in refusing for name in _site_or_hosts(route)}
     for route in config.route.values():
         is_protected = (
-            bool(access_control(route.plugins) or route.allow or route.internal)
-            or route.client_auth == "require"
+            bool(route.allow or route.internal)
             or route.site in in_maintenance
             or not denied.isdisjoint(_site_or_hosts(route))
         )
@@ -153,24 +155,32 @@ def upstream_exposures(config: Config, in_maintenance: Collection[str]) -> dict[
     return exposures
 
 
+def _refuses_requests(route: Route) -> bool:
+    is_denied = route.respond is not None and route.respond.status >= 400
+    return is_denied or route.client_auth == "require" or bool(access_control(route.plugins))
+
+
 def _site_or_hosts(route: Route) -> Sequence[str]:
     return [f"site {route.site}"] if route.site else route.host or [""]
 
 
 def claim_conflicts(
-    claims: Iterable[Claim], exposures: Mapping[str, Exposure]
+    claims: Iterable[Claim], exposures: Mapping[str, Exposure], in_use: Container[tuple[str, str]]
 ) -> Iterator[tuple[Claim, str]]:
     """
     Yield the claims that must give way to another token's claim, each with the reason.
 
     A protected upstream precedes an unprotected one, so that claiming an address early gains nothing.
-    Otherwise the older claim wins. A claim gives way only if it would bypass a protection, so tokens
-    cannot take backends from each other's public upstreams.
+    Otherwise the claim whose upstream and endpoint are `in_use` wins, and only then the older one,
+    because any edit renews a revision, and an old name can resolve to a new endpoint.
+    A claim gives way only if it would bypass a protection, so tokens cannot take backends from each
+    other's public upstreams.
     """
     unknown = Exposure(is_protected=True)  # Only other members have this upstream.
 
-    def precedence(claim: Claim) -> tuple[bool, int, str]:
-        return not exposures.get(claim.upstream, unknown).is_protected, claim.revision, claim.upstream
+    def precedence(claim: Claim) -> tuple[bool, bool, int, str]:
+        is_public = not exposures.get(claim.upstream, unknown).is_protected
+        return is_public, (claim.upstream, claim.endpoint) not in in_use, claim.revision, claim.upstream
 
     holders: dict[str, dict[str, str]] = {}  # The token's name, by alias and upstream.
     for claim in sorted(claims, key=precedence):

@@ -34,6 +34,7 @@ from lb.discovery.endpoint_claims import (
 from lb.ipc.backend_endpoints import (
     Resolved,
     Withheld,
+    declared_backend,
     is_from_file,
     is_service_address,
     needs_resolving,
@@ -334,12 +335,24 @@ class EndpointGuard:
             if not reasons.get(claim) and claim.own[0] not in self._reserved
         }
         if rivals:
-            reasons.update(claim_conflicts(rivals, facts.exposures(registry)))
+            in_use = {
+                (name, each.endpoint)
+                for name in {rival.upstream for rival in rivals}
+                for each in self._used_claims(name, before)
+            }
+            reasons.update(claim_conflicts(rivals, facts.exposures(registry), in_use))
         found: dict[str, dict[str, dict[str, str]]] = {}
         for claim, reason in (*self._unverifiable_claims(before), *reasons.items()):
             if reason:
                 found.setdefault(claim.upstream, {}).setdefault(claim.backend, {})[claim.endpoint] = reason
         return found
+
+    def _used_claims(self, upstream: str, before: Mapping[str, _Uses]) -> Iterator[Claim]:
+        """Yield the claims of an upstream that the previous update did not withhold."""
+        withheld = self.withheld.get(upstream, {})
+        for claim in before.get(upstream, _Uses()).all_claims():
+            if claim.endpoint not in withheld.get(claim.backend, ()):
+                yield claim
 
     def _unverifiable_claims(self, before: Mapping[str, _Uses]) -> Iterator[tuple[Claim, str]]:
         """
@@ -353,12 +366,7 @@ class EndpointGuard:
             for port, name in uses.unknown.items():
                 unknown.setdefault(port, []).append(name)
         for upstream, uses in self._uses.items() if unknown else ():
-            withheld = self.withheld.get(upstream, {})
-            in_use = {
-                (each.endpoint, each.scope)
-                for each in before.get(upstream, _Uses()).all_claims()
-                if each.endpoint not in withheld.get(each.backend, ())
-            }
+            in_use = {(each.endpoint, each.scope) for each in self._used_claims(upstream, before)}
             for claim in uses.all_claims():
                 if (claim.endpoint, claim.scope) in in_use or claim.endpoint.startswith(UNIX_PREFIX):
                     continue
@@ -377,12 +385,11 @@ def _collect_upstream(
     entry: UpstreamEntry | None,
     facts: _ConfigFacts,
 ) -> None:
-    declared = entry.last_applied.declared if entry and entry.last_applied else {}
     # The file counts even if the registry has not caught up, or a backend was removed at runtime.
     reserved = [each.address for each in (section and section.backends) or ()]
     scopes, health_port = facts.scopes(name), _health_port(facts.config, name)
-    for key, backend in entry.backends.items() if entry else ():
-        if backend.networks is None or is_from_file(backend, declared.get(key)):
+    for backend in entry.backends.values() if entry else ():
+        if backend.networks is None or is_from_file(backend, declared_backend(section, entry, backend)):
             reserved.append(backend.address)
         else:
             collector.claim(name, backend, scopes, health_port)

@@ -114,15 +114,13 @@ NONE_DENIED: Final = EndpointDenial("", all=False)
 
 
 def explain_endpoint_denial(
-    entry: UpstreamEntry | None,
+    declared: FileBackend | None,
     backend: BackendEntry,
     resolved: Resolved,
     admins: Container[str],
     withheld: Withheld = NONE_WITHHELD,
 ) -> EndpointDenial:
     """Explain why endpoints of a backend that was registered through the API are not allowed."""
-    applied = entry.last_applied if entry is not None else None
-    declared = applied.declared.get(backend.key) if applied else None
     if is_from_file(backend, declared):
         return NONE_DENIED
     row = make_backend_row(backend.key, backend, declared)
@@ -165,6 +163,22 @@ def endpoint_ids_of(address: str, resolved: Resolved, discovered_tls: bool, serv
     return [endpoint_id(each, host, serves) for each in endpoints_of(address, resolved, discovered_tls)]
 
 
+def declared_backend(
+    upstream: schema.Upstream | None, entry: UpstreamEntry | None, backend: BackendEntry
+) -> FileBackend | None:
+    """
+    Return the last-applied config of a backend, or None if it has none.
+
+    The registry remembers a file's list after `backends` is omitted. That list does not vouch for the
+    backends of scoped tokens, because the operator may have given its addresses to others.
+    """
+    if entry is None or entry.last_applied is None:
+        return None
+    if backend.networks is not None and upstream is not None and upstream.backends is None:
+        return None
+    return entry.last_applied.declared.get(backend.key)
+
+
 def is_from_file(backend: BackendEntry, declared: FileBackend | None) -> bool:
     """Whether a config file has chosen a backend's address. `declared` is its last-applied config."""
     return declared is not None and declared.address == backend.address
@@ -184,9 +198,9 @@ def backend_rows(
     """Return an upstream's backends from the registry, or from the file if `entry` is None."""
     tls = upstream.tls.discovered
     if entry is not None:
-        declared = {} if entry.last_applied is None else entry.last_applied.declared
         return [
-            make_backend_row(key, backend, declared.get(key), tls) for key, backend in entry.backends.items()
+            make_backend_row(key, backend, declared_backend(upstream, entry, backend), tls)
+            for key, backend in entry.backends.items()
         ]
     return [
         BackendSettingsRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup, discovered_tls=tls)

@@ -197,6 +197,7 @@ class _EncodedUpstream:
     bodies: dict[str, bytes]
     admins: Container[str]
     withheld: Withheld | None
+    is_listed: bool  # The config file has the key `backends`; see `declared_backend`.
     discovered_tls: bool
 
 
@@ -327,6 +328,7 @@ class SnapshotBuilder:
             and last.source is source
             and source is not None
             and last.forced == forced
+            and last.is_listed == (upstream.backends is not None)
             and last.discovered_tls == upstream.tls.discovered
             and (not last.names or _dns_results(last.names, sources) == last.resolutions)
         ):
@@ -349,6 +351,7 @@ class SnapshotBuilder:
             bodies,
             sources.admins,
             withheld,
+            upstream.backends is not None,
             upstream.tls.discovered,
         )
 

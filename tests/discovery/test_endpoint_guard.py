@@ -17,6 +17,7 @@ from lb.health.prober import ProbeTargetCollector
 from lb.ipc.backend_endpoints import Resolved, backend_rows, explain_endpoint_denial
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.registry import Actor, BackendEntry, ChangeStamp, Member, Registry, UpstreamEntry
+from lb.registry.values import AppliedConfig, FileBackend
 
 ANYWHERE = ("0.0.0.0/0", "::/0", "unix")
 OWN_IP = "10.9.9.9"
@@ -100,7 +101,7 @@ class Instance:
 
     def reason(self, address: str) -> str:
         entry, withheld = self.registry.upstreams["app"], self.inputs().withheld.get("app", {})
-        return explain_endpoint_denial(entry, entry.backends[address], self.resolved, (), withheld).reason
+        return explain_endpoint_denial(None, entry.backends[address], self.resolved, (), withheld).reason
 
 
 @pytest.mark.parametrize(
@@ -222,6 +223,11 @@ def test_claiming_first_takes_nothing_from_a_protected_upstream(source: str) -> 
         ("blog", {"client_auth": "require"}, []),
         ("blog", {"listener": "private"}, []),
         ("deny", {"host": "blog.example", "path": "/admin", "respond": {"status": 403}}, []),
+        (
+            "login",
+            {"host": "blog.example", "path": "/admin", "upstream": "staff", "plugins": "basic_auth"},
+            [],
+        ),
     ],
 )
 def test_a_claim_gives_way_only_to_a_protection(route: str, changes: dict[str, Any], used: list[str]) -> None:
@@ -230,6 +236,33 @@ def test_a_claim_gives_way_only_to_a_protection(route: str, changes: dict[str, A
     one.add("blog", STAFF)
     one.add("app", STAFF)
     assert (one.used("blog"), one.used()) == ([STAFF], used)
+
+
+def test_a_protected_upstream_keeps_the_endpoint_that_it_uses() -> None:
+    one = Instance()
+    one.configure("route", "app", plugins="basic_auth")
+    one.add("app", "early.example:8000")
+    one.add("staff", STAFF)
+    one.add("app", STAFF)
+    assert (one.used("staff"), one.used()) == ([STAFF], [])
+    one.add("staff", STAFF, by="ops", networks=ANYWHERE, ttl=60.0, weight=2)
+    assert (one.used("staff"), one.used()) == ([STAFF], [])
+    one.resolved = {"early.example:8000": (STAFF,)}
+    assert (one.used("staff"), one.used()) == ([STAFF], [])
+
+
+@pytest.mark.parametrize("networks", [ANYWHERE, ("10.1.0.0/16",)])
+def test_an_omitted_backend_list_vouches_for_no_token(networks: tuple[str, ...]) -> None:
+    one, builder = Instance(STAFF), SnapshotBuilder("a", "lb-0")
+    one.add("app", STAFF, networks=networks)
+    applied = AppliedConfig({STAFF: FileBackend(STAFF)}, ChangeStamp(Actor(), 1, 1.0))
+    entry = replace(one.registry.upstreams["app"], last_applied=applied)
+    one.registry = replace(one.registry, upstreams={"app": entry})
+    assert not one.used()
+    withheld = builder.build(one.inputs(), 1).parts["upstream/app/0"]
+    one.configure("upstream", "app", backends=[STAFF])
+    assert one.used() == [STAFF]
+    assert builder.build(one.inputs(), 2).parts["upstream/app/0"] != withheld
 
 
 def test_a_claim_that_is_not_used_displaces_nothing() -> None:

@@ -132,3 +132,27 @@ def test_a_token_loses_an_endpoint_that_another_upstream_resolves_to(
 
     dns.records = {("staff.test.", "A"): ["192.0.2.1"]}
     until(lambda: one.ask().text == first.name, "the token's backend is served again")
+
+
+def test_a_token_gains_no_scope_from_a_renewal_or_a_label(daemon: Make, backends: list[Backend]) -> None:
+    [staff, _] = backends
+    tokens = TOKENS.replace("127.0.0.2", "127.0.0.0/8") + (
+        '[[admin.tokens]]\nname = "both"\ntoken = "both-0123456789abcdef"\nrole = "register"\n'
+        'upstreams = ["app", "staff"]\nnetworks = "127.0.0.0/8"\n'
+    )
+    both, ci = ({"Authorization": f"Bearer {who}-0123456789abcdef"} for who in ("both", "ci"))
+    one = daemon(CONFIG).start()
+    one.write(tokens + SHARED_NETWORK.replace("STAFF", staff.address))
+    assert one.admin("/v1/config/reload", "POST", body={}).status == 200
+
+    path, body = "/v1/upstreams/app/backends/web", {"address": staff.address, "ttl": "60s"}
+    assert one.admin(path, "PUT", body=body, fields=NEAR).status == 201
+    assert one.admin(path, "PUT", body={"ttl": "90s"}, fields=both).status == 200
+    assert "is a backend of upstream staff" in one.admin(path, fields=DEPLOY).json()["reason"]
+    assert one.admin(path, "PUT", body=body, fields=both).status == 200
+    until(lambda: one.ask().text == staff.name, "the token that names the address may share it")
+
+    drained = {"address": staff.address, "state": "draining", "labels": {"v": "1"}}
+    assert one.admin("/v1/upstreams/app/backends/old", "PUT", body=drained, fields=DEPLOY).status == 201
+    refused = one.admin("/v1/deploys/app", "POST", body={"label": "v=1", "expect": 1}, fields=ci)
+    assert (refused.status, "is a backend of upstream staff" in refused.text) == (409, True)
