@@ -82,6 +82,7 @@ _PATH_BLIND_PLUGINS: Final = NON_AUTH_PLUGINS | {"basic_auth", "ip_filter", "jwt
 _SIMPLE_PATH: Final = re.compile(r"(?://?[\w~-][\w.~-]*+(?<!\.))++/?|(?:/(?:\.\.?|[\w.~-]++(?<!\.)))++/?")
 _UNNAMED_PATH: Final = "/%01"  # Only a route for all paths matches it.
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
+_ENCODED_SLASH: Final = re.compile(r"%(?:25)*+(?:2F|5C)", re.IGNORECASE)
 
 
 class MatchKind(Enum):
@@ -404,8 +405,9 @@ class Router:
             for each in {reading, decode_punctuation(reading)} if "%" in reading else {reading}:
                 other = self.find(listener, host, each, method, values)
                 if other is not match and self._bypasses(match, other):
-                    # `disambiguate_path` has judged the route of `path`, which a parameter can change.
-                    judged = [path, *_deliberate_readings(match)]
+                    judged = [*_deliberate_readings(match, path, reading)]
+                    if ";" in reading:  # `disambiguate_path` has judged the route of `path` with parameters.
+                        judged.append(path)
                     if other.is_denied or not any(
                         other.is_equivalent(self.find(listener, host, known, method, values))
                         for known in judged
@@ -494,13 +496,26 @@ def pick_split_upstream(route: Route, key: bytes) -> str:
     return route.split[-1][0]  # Rounding can make the shares sum to slightly less than 1.
 
 
-def _deliberate_readings(match: Match) -> Sequence[str]:
-    """Return the paths to which a route is a deliberate exception: `/a%2Fb` to `/a/b`, not to `/a/b/c`."""
+def _deliberate_readings(match: Match, path: str, reading: str) -> Sequence[str]:
+    """
+    Return the paths to which a route is a deliberate exception: `/a%2Fb` to `/a/b`, not to `/a/b/c`.
+
+    `match` is the route of `path`, and `reading` is the reading of `path` that needs the exception.
+    """
     normal = normalise_path_pattern(match.route.path if match.route is not None else None)
     if normal is None or not match.route_has_ambiguous_chars:
         return ()
-    # A regular expression is an exception only to the route for all paths.
-    return (_UNNAMED_PATH,) if normal[0] == "~" else path_readings(normal.removeprefix("="))
+    if normal[0] != "~":
+        return path_readings(normal.removeprefix("="))
+    # A regular expression is an exception only to the route for all paths, and only for the encoded slashes
+    # that it names. The client chooses the rest, so it could otherwise cut the path short at any point.
+    is_whole = _segments(reading) == _segments(path)
+    return (_UNNAMED_PATH,) if is_whole and _ENCODED_SLASH.search(normal) else ()
+
+
+def _segments(path: str) -> list[str]:
+    """Return the segments of a path that are not empty, however the slashes between them are spelled."""
+    return [each for each in _ENCODED_SLASH.sub("/", path).replace("\\", "/").split("/") if each]
 
 
 def _outranks(route: Route | None, other: Route | None) -> bool:

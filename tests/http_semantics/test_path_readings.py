@@ -229,6 +229,32 @@ def test_a_route_with_an_encoded_slash_is_an_exception_only_for_its_own_path() -
         assert forwarded_path(each, "/a%2Fb/c") is None
 
 
+@pytest.mark.parametrize("path", ["/a%3F.css;x", "/a;x/b.css;x"])
+def test_a_parameter_does_not_excuse_other_readings(path: str) -> None:
+    router = router_for(route("open", r"~\.css$"), Route("closed", path="/", respond=Respond(403)))
+
+    assert forwarded_path(router, path) is None
+    assert forwarded_path(router, "/a.css;jsessionid=1") == "/a.css;jsessionid=1"
+
+
+@pytest.mark.parametrize(
+    ("pattern", "allowed", "refused"),
+    [
+        (r"~\.css(;.*)?$", "/a.css;jsessionid=1", "/a;.css"),
+        (r"~\.css(;.*)?$", "/a%2Fb.css", "/a%3F.css"),
+        ("~^/a/[^/;]+$", "/a/b", "/a/b%2Fc"),
+        ("~^/a/[^/]+%2Fb$", "/a/x%2Fb", "/a/x%3F%2Fb"),
+    ],
+)
+def test_a_regular_expression_is_an_exception_only_for_the_slashes_that_it_names(
+    pattern: str, allowed: str, refused: str
+) -> None:
+    router = router_for(route("open", pattern), route("staff", None, login=True))
+
+    assert forwarded_path(router, allowed) == allowed
+    assert forwarded_path(router, refused) is None
+
+
 @pytest.mark.parametrize(
     ("pattern", "path"),
     [("/%40a", "/@a/x"), ("/[id]", "/%5Bid%5D/x"), ("=/a%7Cb%7Cc", "/a|b%7cc"), ("~/café", "/caf%C3%A9")],
