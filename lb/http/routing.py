@@ -270,12 +270,14 @@ class Router:
         Otherwise `?action=view&action=delete` could select a public route for `view`, although the
         backend runs `delete`. Only a reading that leads to a protected route causes a ClientError,
         because browsers do repeat cookies. The exception is a request in which both the host and a
-        value are ambiguous, which no browser sends.
+        value or the path are ambiguous, which no browser sends.
         """
         match = self.route(listener, host, path, method, values.get)
         if match.kind is not MatchKind.FORWARD:
             return match
         other_hosts = other_host_readings(host)
+        if len(other_hosts) > 1 and is_ambiguous_path(path) and self._has_protection():
+            raise ClientError(400, AMBIGUOUS_HOST)  # Every host would be tried with every reading.
         for other_host in other_hosts:
             other = self.route(listener, other_host, path, method, values.get)
             if other.site not in ("", match.site) or self._bypasses(match, other):

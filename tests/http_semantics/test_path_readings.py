@@ -23,6 +23,7 @@ from lb.errors import ClientError
 from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import READINGS_MAX, normalise_path, path_readings
 from lb.http.routing import Router
+from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.model import DENIED, Listener, PluginUse, Respond, Route
 
 Step = Callable[[str], str]
@@ -273,3 +274,12 @@ def test_the_number_of_readings_is_limited() -> None:
     assert len(path_readings("/a%2Fb%5Cc")) == 4 < READINGS_MAX
     assert forwarded_path(RULES["exact"][0], path) is None
     assert forwarded_path(router_for(OPEN), path) == path
+
+
+def test_the_readings_of_a_host_do_not_multiply_those_of_a_path() -> None:
+    router, values = RULES["exact"][0], HeaderCookieQueryLookup(b"\r\n", b"/")
+
+    for host, path in (("one,two", "/x"), ("[0::1]", "/x%2Fy")):
+        assert router.route_request("web", host, path, "GET", values).route == OPEN
+    with pytest.raises(ClientError, match="the host is ambiguous"):
+        router.route_request("web", "one,two", "/x%2Fy", "GET", values)
