@@ -46,6 +46,7 @@ _ENCODED_DOT_SEGMENT: Final = re.compile(r"/(?:%2[Ee](?:\.|%2[Ee])?|\.%2[Ee])(?!
 # A dot segment next to a backslash or a parameter, after encoded separators became backslashes.
 _HIDDEN_DOTS: Final = re.compile(r"\.(?:(?<=\\\.)\.?[/\\;]|(?<=/\.)\.?[\\;])")
 _MAY_HIDE_PARENT: Final = re.compile(r"\.[.%]|%(?:25|[CE]0%[8A])")
+_PLAIN_SEGMENTS: Final = re.compile(r"(?:/[\w.~-]++(?<!\.)(?=/))*+", re.ASCII)
 # These two apply to the result of `_reveal_separators`.
 _PARENT_SEGMENT: Final = re.compile(rb"/\.\.(?![^/;?])")
 _NAMELESS_SEGMENT: Final = re.compile(rb"/\.*+(?![^/;])")
@@ -229,6 +230,18 @@ def is_ambiguous_path(path: str) -> bool:
     if "%" in path and _AMBIGUOUS_ESCAPE.search(path):
         return True  # Escapes of ordinary non-ASCII letters do not match.
     return ";" in path or "\\" in path or "./" in path or path[-1:] == "."
+
+
+def shared_prefix(path: str) -> str:
+    """
+    Return the leading segments that all readings of a path share, or "" if there are none.
+
+    The path need not be normalised, but `normalise_path` must accept it.
+    """
+    if "/../" in path.replace("%2e", ".").replace("%2E", ".") + "/":
+        return ""
+    plain = _PLAIN_SEGMENTS.match(path)
+    return plain[0] if plain else ""
 
 
 def path_readings(path: str) -> tuple[str, ...]:

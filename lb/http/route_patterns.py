@@ -43,6 +43,14 @@ def has_second_spelling(normal: str | None) -> bool:
     return _OPTIONALLY_ENCODED.search(normal) is not None
 
 
+def parent_paths(normal: str | None) -> list[str]:
+    """Return the paths above a normalised exact or prefix pattern: `/a/b` gives the empty path and `/a`."""
+    if normal is None or normal == "/" or normal[0] == "~":
+        return []
+    path = normal.removeprefix("=")
+    return [path[:end] for end, char in enumerate(path) if char == "/"]
+
+
 def path_matches(pattern: str | None, path: str) -> bool:
     """Whether a normalised path matches a route's path pattern."""
     return normal_path_matches(normalise_path_pattern(pattern), path)

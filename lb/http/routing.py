@@ -41,6 +41,7 @@ from lb.http.paths import (
     normalise_aggressively,
     normalise_path,
     path_readings,
+    shared_prefix,
     strip_path_params,
     unmerged_readings,
 )
@@ -53,6 +54,7 @@ from lb.http.route_patterns import (
     header_cookie_query_patterns,
     host_matches,
     normalise_path_pattern,
+    parent_paths,
 )
 from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.value_patterns import (
@@ -324,7 +326,7 @@ class Router:
         restructured = is_restructured(received)
         if restructured and not _PATH_BLIND_PLUGINS.issuperset(plugins):
             return True
-        if not self._has_protection():
+        if not self._depends_on_reading(self._tables[listener], host, received):
             return False
         if restructured and _SIMPLE_PATH.fullmatch(received) is None:
             return True  # Its readings would depend on the order of too many steps.
@@ -339,6 +341,15 @@ class Router:
 
     def _has_protection(self) -> bool:
         return self._has_protected_routes or not self.maintenance.is_empty
+
+    def _depends_on_reading(self, table: _HostTable, host: str, path: str) -> bool:
+        """Whether two readings of a path could select different protection among the routes of its host."""
+        if not self._has_protection():
+            return False
+        tables, prefix = table.tables_for_host(host), shared_prefix(path)
+        if self.maintenance.is_empty and not any(each.has_protected_routes for each in tables):
+            return False
+        return any(each.may_have_route_below(prefix) for each in tables)
 
     def _bypasses(self, match: Match, other: Match) -> bool:
         """Whether `match` would forward a request that `other` rejects or checks access for."""
@@ -384,7 +395,7 @@ class Router:
             upper = method.upper()
             if not match.is_equivalent(self.find(listener, host, path, upper, values)):
                 raise ClientError(400, f"method names are case-sensitive: use {upper}")
-        if is_ambiguous and match.may_reach_backend and self._has_protection():
+        if is_ambiguous and match.may_reach_backend:
             self._check_readings(listener, host, normal, method.upper(), values, match)
         if listener in self._decoded_tables and match.may_reach_backend:
             self._check_decoded(self._decoded_tables[listener], host, normal, method.upper(), values, match)
@@ -394,6 +405,8 @@ class Router:
         self, table: _HostTable, host: str, path: str, method: str, values: ValueLookup, match: Match
     ) -> None:
         """Raise ClientError if a path avoids a protected route by encoding other characters than it does."""
+        if not self._depends_on_reading(table, host, path):
+            return
         for reading in path_readings(path):
             other = table.find(host, decode_path(reading), method, values)
             if other is not None and other.is_bypassed_by(match) and _outranks(other.route, match.route):
@@ -403,6 +416,8 @@ class Router:
         self, listener: str, host: str, path: str, method: str, values: ValueLookup, match: Match
     ) -> None:
         """Raise ClientError if a reading of a normalised path selects protection that `match` lacks."""
+        if not self._depends_on_reading(self._tables[listener], host, path):
+            return
         for reading in unmerged_readings(path)[1:]:
             for each in {reading, decode_punctuation(reading)} if "%" in reading else {reading}:
                 other = self.find(listener, host, each, method, values)
@@ -580,9 +595,11 @@ class _PathTable:
         "_denied_starts",
         "_exact",
         "_lengths",
+        "_parents",
         "_pattern_sets",
         "_patterns",
         "_prefixes",
+        "has_protected_routes",
     )
 
     def __init__(self) -> None:
@@ -595,8 +612,11 @@ class _PathTable:
         self._any: _Rules = []
         self._denied: _PathTable | None = None
         self._denied_starts: tuple[str, ...] = ()  # Only paths with one of these starts need that lookup.
+        self._parents: set[str] = set()  # The paths that have an exact or a prefix route below them.
+        self.has_protected_routes = False
 
     def add(self, rule: _RouteConditions) -> None:
+        self.has_protected_routes |= rule.match.is_bypassed_by(_UNPROTECTED)
         if rule.match.is_denied:
             if self._denied is None:
                 self._denied = _PathTable()
@@ -608,6 +628,7 @@ class _PathTable:
 
     def _insert(self, rule: _RouteConditions) -> None:
         path = rule.path
+        self._parents.update(parent_paths(path))
         if path is None or path == "/":
             insort(self._any, rule, key=lambda each: (each.path is None, each.rank))
         elif path[0] == "~":
@@ -642,6 +663,12 @@ class _PathTable:
             if pattern.search(path) and rule.matches(method, values):
                 return rule.match
         return _first_match(self._any, method, values) if self._any else None
+
+    def may_have_route_below(self, prefix: str) -> bool:
+        """Whether two paths below `prefix` could match different routes. The root is empty."""
+        if self._patterns or prefix in self._parents:
+            return True
+        return self._denied is not None and self._denied.may_have_route_below(prefix)
 
     def _find_in_either_spelling(self, path: str, method: str, values: ValueLookup) -> Match | None:
         match = self.find(path, method, values)
@@ -752,15 +779,18 @@ class _HostTable:
 
     def allowed_methods(self, host: str, path: str, values: ValueLookup) -> tuple[str, ...]:
         """Return the methods of all routes whose other conditions match, for the Allow header."""
-        name = host.removesuffix(".")
-        tables = [self._exact.get(self._runtime.pattern_for(name)), *self._wildcard_tables(name), self._any]
         methods: set[str] = set()
-        for paths in tables:
-            if paths is not None:
-                for rule in paths.rules_for_path(path):
-                    if rule.matches_values(values):
-                        methods |= rule.methods
+        for paths in self.tables_for_host(host):
+            for rule in paths.rules_for_path(path):
+                if rule.matches_values(values):
+                    methods |= rule.methods
         return tuple(sorted(methods))
+
+    def tables_for_host(self, host: str) -> list[_PathTable]:
+        """Return the path tables that `find` searches for a host."""
+        name = host.removesuffix(".")
+        exact = self._exact.get(name) or self._exact.get(self._runtime.pattern_for(name))
+        return [each for each in (exact, *self._wildcard_tables(name), self._any) if each is not None]
 
     def _wildcard_tables(self, host: str) -> Iterator[_PathTable]:
         """Yield the path tables of the wildcards that match `host`, longest first."""

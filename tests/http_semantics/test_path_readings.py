@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from typing import Final
@@ -283,3 +284,25 @@ def test_the_readings_of_a_host_do_not_multiply_those_of_a_path() -> None:
         assert router.route_request("web", host, path, "GET", values).route == OPEN
     with pytest.raises(ClientError, match="the host is ambiguous"):
         router.route_request("web", "one,two", "/x%2Fy", "GET", values)
+
+
+MANY_READINGS: Final = "/resize/https%3A%2F%2Fa.example%2Fi%3Fu%3Db%252Fc%253Fv%26amp%3Bw%3D3%23top"
+
+
+@pytest.mark.parametrize("path", [MANY_READINGS, "/bucket/./my%20file.txt", "/bucket/./a//b"])
+def test_protection_that_no_reading_can_reach_does_not_affect_a_path(path: str) -> None:
+    other_site = [
+        replace(route("staff", each, login=True), hosts=("other.example",)) for each in ("~/b$", "/[id]")
+    ]
+
+    assert forwarded_path(router_for(OPEN, route("images", "~png$"), *other_site), path) == path
+    for name in ("deny", "prefix", "exact"):
+        assert forwarded_path(RULES[name][0], path) == path
+    for name in ("skip", "maintenance"):
+        assert forwarded_path(RULES[name][0], "/a" + path) == "/a" + path
+
+
+@pytest.mark.parametrize("pattern", ["/resize/a", "=/resize/", "/resize/a/b", "~/b$"])
+def test_the_readings_are_checked_if_a_protected_route_may_lie_below_their_prefix(pattern: str) -> None:
+    for protected in (deny(pattern), route("staff", pattern, login=True)):
+        assert forwarded_path(router_for(OPEN, protected), MANY_READINGS) is None
