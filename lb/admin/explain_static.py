@@ -29,7 +29,7 @@ async def add_static_file_explanation(
         return result | {"reason": f"route {route.name} is internal, so only X-Accel-Redirect can reach it"}
     if route is None or route.files is None or result["action"] != "forward":
         return result
-    table = await asyncio.to_thread(FileGuardFactory, config.routes, config.plugins, config.listeners)
+    table = await asyncio.to_thread(FileGuardFactory, config.routes, config, config.listeners)
     mount = Mount(route.mount_path, route.files, table.plugins_of(result["listener"], route))
     name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
     accept, destination = ([each.encode() for each in values(key)] for key in ("accept", "sec-fetch-dest"))

@@ -24,6 +24,7 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
+from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import normalise_path
 from lb.http.route_patterns import host_matches, path_matches
 from lb.http.routing import NON_AUTH_PLUGINS, Router, routed_host
@@ -31,7 +32,7 @@ from lb.http.static_mounts import ANY_NAME, Mount
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix
 from lb.http.target import split_absolute_target
 from lb.http.value_patterns import ValueLookup
-from lb.model import Files, Listener, PluginUse, Route
+from lb.model import MAINTENANCE, Files, Listener, PluginUse, Route, WorkerConfig
 
 _LITERAL: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).
 
@@ -81,10 +82,10 @@ class RoutingInputs:
 class FileGuardFactory:
     """The routes of one config, with paths in the one spelling that file URLs are given here."""
 
-    def __init__(
-        self, routes: Sequence[Route], plugins: Sequence[PluginUse], listeners: Sequence[Listener]
-    ) -> None:
-        """Start with `routes`. `plugins` are those that apply to every request."""
+    def __init__(self, routes: Sequence[Route], config: WorkerConfig, listeners: Sequence[Listener]) -> None:
+        """Start with `routes`. `config` gives the global plugins and the sites in maintenance mode."""
+        plugins = config.plugins
+        self._maintenance = SitesInMaintenance(config.maintenance)
         self._routes: list[Route] = []
         self._router = Router((), listeners, ())
         self._plugins = {each.name: (*plugins, *each.plugins) for each in listeners}
@@ -94,9 +95,15 @@ class FileGuardFactory:
 
     def add(self, route: Route) -> None:
         """Add a route. All routes must be added before any guards are requested."""
-        canonical = _with_canonical_path(route)
+        canonical = _with_canonical_path(self._with_maintenance_check(route))
         self._routes.append(canonical)
         self._router.add(canonical)
+
+    def _with_maintenance_check(self, route: Route) -> Route:
+        """Return a route in which maintenance mode counts as one more plugin that controls access."""
+        if not self._maintenance.applies_to(route):
+            return route
+        return replace(route, plugins=(*route.plugins, PluginUse(MAINTENANCE, "", "closed", route.site)))
 
     def plugins_of(self, listener: str, route: Route) -> tuple[PluginUse, ...]:
         """Return all plugins that run for a route on a listener, in order."""
@@ -104,7 +111,7 @@ class FileGuardFactory:
 
     def for_route(self, listener: str, route: Route) -> FileAccessChecker | None:
         """Return the guards of a route's files on a listener, or None if there can be none."""
-        routes = self._routes_on(listener)
+        routes, route = self._routes_on(listener), self._with_maintenance_check(route)
         if not any(each.files is None or _has_extra_auth_plugin(each, route) for each in routes):
             return None
         mounts, plugins = self._mounts_on(listener), self.plugins_of(listener, route)
@@ -115,7 +122,7 @@ class FileGuardFactory:
         route = replace(
             _with_canonical_path(internal),
             files=internal.internal_files,
-            plugins=source.plugins,
+            plugins=self._with_maintenance_check(source).plugins,
             requires_client_cert=source.requires_client_cert,
         )
         mounts = [*_directory_urls(route, ()), *self._mounts_on(listener)]

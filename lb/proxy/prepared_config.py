@@ -68,7 +68,7 @@ class PreparedConfig:
         config = self.config
         router = self.router = Router((), self._listeners, self._upstreams, self._runtime)
         if any(route.files or route.internal_files for route in config.routes):
-            self.guards = FileGuardFactory((), config.plugins, self._listeners)
+            self.guards = FileGuardFactory((), config, self._listeners)
         for route in chain(config.routes, self._refusals):
             router.add(route)
             if self.guards is not None:
@@ -106,7 +106,7 @@ class PreparedConfig:
 
     def _route_context(self) -> object:
         listeners = [(each.name, each.protocol, each.upstream, each.plugins) for each in self._listeners]
-        return listeners, self.config.plugins, list(self._upstreams)
+        return listeners, self.config.plugins, self.config.maintenance, list(self._upstreams)
 
 
 def _may_protect(route: Route) -> bool:

@@ -57,6 +57,14 @@ fallback = "/index.html"
 plugins = OFFICE
 route.public = { path = ["/public/", "=/index.html"], skip = "ip_filter" }
 
+[site.closed]
+host = "closed.test"
+tls = false
+listener = "web"
+files = "site"
+fallback = "/index.html"
+route.public = { path = "/public/", skip = "maintenance" }
+
 [site.checked]
 host = "checked.test"
 tls = false
@@ -137,6 +145,19 @@ def test_files_that_the_config_publishes_stay_public(site: Daemon, url: str) -> 
     response = get(site, url)
 
     assert response.text == "public"  # For the report, this is the page for 403.
+
+
+def test_maintenance_protects_files_while_it_is_on(site: Daemon) -> None:
+    def statuses() -> list[int]:
+        return [get(site, f"closed/{path}").status for path in ("", "public/a.txt", "public/missing")]
+
+    assert statuses() == [200, 200, 200]
+    site.admin("/v1/sites/closed/maintenance", "PUT")
+    until(lambda: statuses() == [503, 200, 404], lambda: str(statuses()))
+    site.admin("/v1/sites/closed/maintenance", "PUT", body={"allow": ["127.0.0.1"]})
+    until(lambda: get(site, "closed/missing").text == SECRET, "the fallback for an allowed client")
+    site.admin("/v1/sites/closed/maintenance", "DELETE")
+    until(lambda: statuses() == [200, 200, 200], lambda: str(statuses()))
 
 
 def test_explain_names_the_route_that_protects_the_fallback_page(site: Daemon) -> None:
