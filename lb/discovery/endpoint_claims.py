@@ -17,6 +17,7 @@ from lb.config.route_overlap import access_control
 from lb.config.routes import Route
 from lb.config.schema import Config
 from lb.discovery.endpoint_aliases import Aliases
+from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.registry import BackendEntry
 from lb.registry.commands import LEASE_ACTOR
 
@@ -30,10 +31,21 @@ class Reservation(NamedTuple):
 
 
 class Scope(NamedTuple):
-    """The upstreams that the author of a backend may use, and its token's name if that is known."""
+    """
+    What the author of a backend may use.
+
+    Attributes:
+        token: The name of the author's token, if that is known.
+        networks: The current `networks` of each token that may be the author. It is empty if there is none.
+    """
 
     upstreams: frozenset[str]
     token: str = ""
+    networks: tuple[tuple[str, ...], ...] = ()
+
+    def allows(self, endpoint: str) -> bool:
+        """Whether the author could still add an endpoint. The config may have narrowed its `networks`."""
+        return not self.networks or any(is_endpoint_allowed(endpoint, each) for each in self.networks)
 
 
 class Claim(NamedTuple):
@@ -88,12 +100,14 @@ class TokenScopes:
         authors = [each for each in self._tokens if backend.ttl is None or each.role == "register"]
         for token in authors:
             if token.name == writer and backend.changed.by.source != LEASE_ACTOR.source:
-                return Scope(frozenset(token.upstreams), writer)
+                return Scope(frozenset(token.upstreams), writer, (tuple(token.networks),))
         is_known = writer in self._other_names or any(each.name == writer for each in self._tokens)
         if writer and not is_known:  # The token was revoked, or only other members have it.
             return Scope(frozenset([self._upstream]), writer)
         scopes = [frozenset(each.upstreams) for each in authors if tuple(each.networks) == backend.networks]
-        return Scope(frozenset.intersection(*scopes) if scopes else frozenset([self._upstream]))
+        if not scopes or backend.changed.by == LEASE_ACTOR:  # A revoked token's leases become overdue.
+            scopes = [frozenset([self._upstream])]
+        return Scope(frozenset.intersection(*scopes), "", tuple(tuple(each.networks) for each in authors))
 
 
 def reservation_conflict(claim: Claim, reserved: Reserved) -> str:

@@ -48,6 +48,7 @@ from lb.support.host_port import join_host_port
 SERVICE_PLUGINS: Final = ("forward_auth", "mirror")
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 ANY_PORT: Final = ""
+OUTSIDE_NETWORKS: Final = "is no longer in the networks of the token that added it"
 OWN_LISTENER: Final = Reservation("", "a listener of Accord")
 CLUSTER_PORT: Final = Reservation("", "the cluster port of a member")
 STORE: Final = Reservation("", "the cluster's external store")
@@ -73,6 +74,7 @@ class _Uses:
         answers: The resolver's results for each name that they depend on.
         unknown: For each port, a reserved name whose endpoints are not known yet.
         claims: The claims, by each of their aliases.
+        outside: The claims that their token's `networks` no longer include.
     """
 
     source: tuple[object, ...] = ()
@@ -80,6 +82,7 @@ class _Uses:
     reserved: dict[str, Reservation] = field(default_factory=dict)
     unknown: dict[str, tuple[str, Reservation]] = field(default_factory=dict)
     claims: dict[str, list[Claim]] = field(default_factory=dict)
+    outside: list[Claim] = field(default_factory=list)
 
     def all_claims(self) -> Iterator[Claim]:
         return (each for alias, claims in self.claims.items() for each in claims if each.own[0] == alias)
@@ -151,6 +154,9 @@ class _Collector:
                 aliases.reached_by(endpoint),
                 aliases.of(probed) if probed else (),
             )
+            if not claim.scope.allows(endpoint):
+                self._uses.outside.append(claim)
+                continue
             for alias in claim.reached + claim.probed:
                 claims.setdefault(alias, []).append(claim)
 
@@ -341,6 +347,7 @@ class EndpointGuard:
                 for each in self._used_claims(name, before)
             }
             reasons.update(claim_conflicts(rivals, facts.exposures(registry), in_use))
+        reasons.update((claim, OUTSIDE_NETWORKS) for each in self._uses.values() for claim in each.outside)
         found: dict[str, dict[str, dict[str, str]]] = {}
         for claim, reason in (*self._unverifiable_claims(before), *reasons.items()):
             if reason:

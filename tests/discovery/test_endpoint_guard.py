@@ -17,6 +17,7 @@ from lb.health.prober import ProbeTargetCollector
 from lb.ipc.backend_endpoints import Resolved, backend_rows, explain_endpoint_denial
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.registry import Actor, BackendEntry, ChangeStamp, Member, Registry, UpstreamEntry
+from lb.registry.commands import LEASE_ACTOR
 from lb.registry.values import AppliedConfig, FileBackend
 
 ANYWHERE = ("0.0.0.0/0", "::/0", "unix")
@@ -305,6 +306,33 @@ def test_sharing_survives_an_edit_if_the_author_is_certain() -> None:
     assert one.used() == [STAFF]
     one.configure("admin", tokens=[])
     assert not one.used()
+
+
+def test_overdue_lease_does_not_pass_to_a_broader_token_when_its_own_is_revoked() -> None:
+    one = Instance(STAFF)
+    one.add("app", STAFF)
+    entry = one.registry.upstreams["app"]
+    overdue = replace(entry.backends[STAFF], changed=ChangeStamp(LEASE_ACTOR, 9, 1.0))
+    one.registry = replace(one.registry, upstreams={"app": replace(entry, backends={STAFF: overdue})})
+
+    one.configure("admin", tokens=[each for each in one.tree["admin"]["tokens"] if each["name"] != "app"])
+
+    assert not one.used()
+
+
+@pytest.mark.parametrize("writer", ["app", "ops"])
+def test_narrower_networks_apply_to_existing_backends(writer: str) -> None:
+    one = Instance()
+    for address in ("10.1.0.1:80", "10.2.0.1:80"):
+        one.add("app", address, by=writer, ttl=60.0, networks=ANYWHERE)
+    assert len(one.used()) == 2
+
+    tokens = one.tree["admin"]["tokens"]
+    narrowed = [each | {"networks": ["10.1.0.0/16"]} if "networks" in each else each for each in tokens]
+    one.configure("admin", tokens=narrowed)
+
+    assert one.used() == ["10.1.0.1:80"]
+    assert "no longer in the networks" in one.reason("10.2.0.1:80")
 
 
 def test_health_check_ports() -> None:
