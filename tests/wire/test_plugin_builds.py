@@ -16,7 +16,7 @@ from lb.model import Route, RouteCache
 from lb.plugin import Headers, Networks, Plugin, Reply, reply
 from lb.plugin.loader import PluginError, dry_run_plugin
 from lb.testing import call
-from wire.harness import Origin, response, response_script
+from wire.harness import Origin, Proxy, response, response_script
 from wire.plugin_harness import proxy_with_hooks
 
 pytestmark = pytest.mark.core
@@ -50,6 +50,15 @@ def test_networks_and_replies_can_be_copied(copier: Callable[[Any], Any]) -> Non
 
     assert "10.1.2.3" in copier(Networks(["10.0.0.0/8"]))
     assert copier(denial) == denial
+
+
+def test_balancer_can_copy_a_candidate() -> None:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
+        [candidate] = proxy.server.config.upstreams["app"]._endpoints.values()
+
+        copied = copy.copy(candidate)
+
+        assert (copied.address, copied.weight) == (candidate.address, candidate.weight)
 
 
 def test_networks_accept_parsed_networks() -> None:

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from types import SimpleNamespace
 from typing import Final, Protocol
 
 from lb.balance.failure_penalty import FailurePenalty
@@ -110,6 +111,11 @@ class LiveEndpoint:
         self.next_report_at = 0.0  # rate limit for reports to the controller
         self.has_metrics = False
         self.apply_config(endpoint)
+
+    def __copy__(self) -> object:
+        """Give a plugin's balancer the current values of the `Candidate` attributes, in every build."""
+        names = ("key", "address", "weight", "backup", "in_flight", "latency")
+        return SimpleNamespace(**{name: getattr(self, name) for name in names})
 
     def init_metrics(self, upstream: str, meters: MetricsWriter) -> None:
         """Allocate the endpoint's metric series, unless that has been done."""
