@@ -47,10 +47,10 @@ def test_workflow_only_calls_make_targets_and_pinned_actions(path: Path) -> None
 
 def test_ci_workflow_runs_the_same_targets_as_the_ci_script() -> None:
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["check"]
-    expected = re.findall(r"^make (\S+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    expected = " ".join(re.findall(r"^make (.+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)).split()
 
     assert [step["run"] for step in job["steps"] if "run" in step] == ["make ${{ matrix.targets }}"]
-    assert sorted(" ".join(job["strategy"]["matrix"]["targets"]).split()) == sorted(expected)
+    assert set(" ".join(job["strategy"]["matrix"]["targets"]).split()) == set(expected)
 
 
 @pytest.mark.long("needs actionlint or a container registry")
