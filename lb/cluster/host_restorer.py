@@ -21,7 +21,7 @@ from lb.cluster.registry_store import (
     WriteNotStored,
 )
 from lb.errors import error_reason
-from lb.registry import RefusalCode, Reply, Restore, RestoreHosts, from_dict, to_dict
+from lb.registry import HostTable, RefusalCode, Reply, Restore, RestoreHosts, from_dict, to_dict
 from lb.registry.host_backends import ExpireHosts
 from lb.registry.pending_restore import PendingRestore
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
@@ -57,7 +57,10 @@ class HostRestorer:
         async with self._lock:
             try:
                 await self._resume()  # This restore may be refused, so it cannot replace an earlier one.
-                self._pending = pending = await asyncio.to_thread(self._save, first, batches)
+                # A write without effect brings this member's copy of the host names up to date.
+                await self._store.propose(ExpireHosts(names=(), by=first.by, at=first.at))
+                before = self._store.registry.hosts
+                self._pending = pending = await asyncio.to_thread(self._save, first, batches, before)
                 try:
                     reply = await self._store.propose(first)
                 except (NoQuorum, WriteNotStored, RefusedError):
@@ -124,8 +127,8 @@ class HostRestorer:
             raise WriteNotStored(reply.refusal.detail, reply.refusal.hint)  # The migration may be undone.
         return reply
 
-    def _save(self, first: Restore, batches: list[RestoreHosts]) -> PendingRestore:
-        pending = PendingRestore.of(first, batches)
+    def _save(self, first: Restore, batches: list[RestoreHosts], before: HostTable) -> PendingRestore:
+        pending = PendingRestore.of(first, batches, before)
         try:
             self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, to_dict(pending)))
         except (OSError, NotDurableError) as error:

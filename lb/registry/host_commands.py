@@ -11,6 +11,7 @@ import dataclasses
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import sha256
+from itertools import islice
 from typing import Any, ClassVar, Final
 
 from lb.registry.commands import (
@@ -302,18 +303,30 @@ def host_batches(saved: HostTable, restore: Command) -> Iterator[RestoreHosts]:
         yield dataclasses.replace(batch, idempotency_key=key and f"{key}-{index * HOSTS_PER_COMMAND_MAX}")
 
 
-def keep_newer_hosts(batch: RestoreHosts, hosts: HostTable) -> list[RestoreHosts]:
+def keep_newer_hosts(batch: RestoreHosts, before: HostTable, hosts: HostTable) -> list[RestoreHosts]:
     """
-    Return commands that apply a batch, but keep the names that were added after its restore began.
+    Return commands that apply a batch, but keep the changes that were made after its restore began.
+
+    `before` is the table when the restore began, and `hosts` is the current one. A name that has been
+    added, moved or removed in between stays as it is.
 
     Only the last command has the batch's idempotency key, because that key marks the batch as complete.
     """
-    current = ((name, hosts[name]) for name in batch.names_in_range(hosts))
-    newer = [
-        SavedHost(name, row.site, row.owner, row.added_at) for name, row in current if row.added_at > batch.at
-    ]
-    *others, last = _split_range(batch, [*batch.saved, *newer])
-    return [*(dataclasses.replace(each, idempotency_key=None) for each in others), last]
+    wanted, present = {each.name: each for each in batch.saved}, set(batch.names_in_range(hosts))
+    for name in present.union(batch.names_in_range(before)):
+        if name not in present:
+            wanted.pop(name, None)
+        elif name not in before or _saved_host(name, before) != _saved_host(name, hosts):
+            wanted[name] = _saved_host(name, hosts)
+    # A command cannot be empty, so one that only removes names repeats a name from another range.
+    unchanged = (_saved_host(name, hosts) for name in hosts if name not in present)
+    commands = list(_split_range(batch, wanted.values() or islice(unchanged, 1)))
+    return [*(dataclasses.replace(each, idempotency_key=None) for each in commands[:-1]), *commands[-1:]]
+
+
+def _saved_host(name: str, hosts: HostTable) -> SavedHost:
+    host = hosts[name]
+    return SavedHost(name, host.site, host.owner, host.added_at)
 
 
 def _split_range(whole: RestoreHosts, names: Iterable[SavedHost]) -> Iterator[RestoreHosts]:

@@ -14,6 +14,7 @@ from typing import Final
 
 from lb.registry.commands import Outcome, Refusal, RefusalCode, Reply, Restore, command_digest
 from lb.registry.host_commands import RestoreHosts, keep_newer_hosts
+from lb.registry.hosts import HostTable
 from lb.registry.revision_bump import REVISION_BUMP
 from lb.registry.state import Registry
 
@@ -22,17 +23,22 @@ _FIRST_BATCH_KEY: Final = re.compile(r".*/[0-9a-f]{64}-0")  # See `host_batches`
 
 @dataclass(frozen=True, slots=True)
 class PendingRestore:
-    """The batches that must follow the `Restore` command with this idempotency cache key and digest."""
+    """
+    The batches that must follow the `Restore` command with this idempotency cache key and digest.
+
+    `before` has the host names from just before that command, which reveal any later changes.
+    """
 
     key: str
     digest: str
     batches: tuple[RestoreHosts, ...]
+    before: HostTable
 
     @staticmethod
-    def of(first: Restore, batches: list[RestoreHosts]) -> PendingRestore:
+    def of(first: Restore, batches: list[RestoreHosts], before: HostTable) -> PendingRestore:
         """Describe the result of `split_restore`, whose commands must have idempotency keys."""
         assert first.idempotency_key, "internal error: a restore in batches has no idempotency key"
-        return PendingRestore(first.idempotency_cache_key, command_digest(first), tuple(batches))
+        return PendingRestore(first.idempotency_cache_key, command_digest(first), tuple(batches), before)
 
     def begun_at(self, registry: Registry) -> int | None:
         """Return the revision after the first command, or None if its success is not on record."""
@@ -44,7 +50,7 @@ class PendingRestore:
         for batch in self.batches:
             registry = latest()
             if batch.idempotency_cache_key not in registry.idempotency_results:
-                yield from keep_newer_hosts(batch, registry.hosts)
+                yield from keep_newer_hosts(batch, self.before, registry.hosts)
 
     def is_superseded(self, registry: Registry, begun_at: int) -> bool:
         """Whether another restore or a recovery has followed, whose names the batches must not replace."""

@@ -17,6 +17,7 @@ from lb.registry import (
     Host,
     HostTable,
     PutHosts,
+    RemoveHosts,
     Reply,
     Restore,
     RestoreHosts,
@@ -40,7 +41,7 @@ class InterruptedStore(MemoryStore):
     def __init__(self, writes_left: int, *, commits_anyway: bool = False) -> None:
         super().__init__()
         self.registry = replace(self.registry, hosts=OLD)
-        self.writes_left = writes_left
+        self.writes_left = writes_left + 1  # A restore starts with a write that has no effect.
         self._commits_anyway = commits_anyway
 
     async def propose(self, command: Command) -> Reply:
@@ -103,11 +104,26 @@ async def test_restore_resumes_when_the_quorum_returns(
 async def test_names_that_are_added_during_the_interruption_stay(tmp_path: Path) -> None:
     store = InterruptedStore(1)
     restorer, added = await interrupt(store, tmp_path), names("new", 30)
-    await store.propose(PutHosts(site="s", names=tuple(added), by=BY, at=200.0))
+    await store.propose(PutHosts(site="s", names=tuple(added), by=BY, at=99.0))  # Its clock is slow.
 
     await resume(restorer, tmp_path)
 
     assert set(store.registry.hosts) == {*SAVED, *added}
+
+
+async def test_names_that_are_removed_or_moved_during_the_interruption_stay_so(tmp_path: Path) -> None:
+    store = InterruptedStore(1)
+    store.registry = replace(store.registry, hosts=OLD.with_edits(SAVED))
+    _, (first, *_, last) = store.split(SAVED)
+    moved, removed = first.saved[0].name, tuple(each.name for each in (first.saved[1], *last.saved))
+    assert set(last.names_in_range(OLD)), "the batch that loses all its names must still remove others"
+    restorer = await interrupt(store, tmp_path)
+    await store.propose(RemoveHosts(site="s", names=removed, by=BY, at=200.0))
+    await store.propose(PutHosts(site="t", names=(moved,), force=True, by=BY, at=200.0))
+
+    await resume(restorer, tmp_path)
+
+    assert store.registry.hosts == SAVED.with_edits({moved: Host("t", "", 1), **dict.fromkeys(removed)})
 
 
 @pytest.mark.parametrize("count", [10, 1_100])
