@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin, g
 import pytest
 
 from cluster.test_raft_replica import backends, file, group_of, put
-from lb.cluster.last_known_good import LastGoodFile
+from lb.cluster.last_known_good import ActiveRegistry, LastGoodFile
 from lb.cluster.proposal_checks import find_refusal
 from lb.cluster.registry_store import RefusedError
 from lb.cluster.state_machine import decode_state, encode_state
@@ -212,6 +212,20 @@ def test_malformed_entry_that_an_earlier_version_applied_is_still_applied(path: 
 
     assert find_refusal(encode_command(command), EMPTY) is not None
     assert apply(EMPTY, command)[1].refusal is None
+
+
+async def test_named_backend_that_an_earlier_version_restored_without_an_address_is_ignored(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    restored, _ = apply(EMPTY, edited_restore("upstreams.app.backends.1.address", None))
+    active = ActiveRegistry(tmp_path, lambda: 0.0, lambda: 0.0)
+
+    for registry in (EMPTY, restored, replace(restored, revision=restored.revision + 1)):
+        active.update(registry)
+    await active.close()
+
+    assert set(active.registry.upstreams["app"].backends) == set(restored.upstreams["app"].backends) - {"web"}
+    assert caplog.text.count("ignoring backend web of upstream app") == 1
 
 
 def test_workers_get_no_block_that_they_cannot_parse() -> None:
