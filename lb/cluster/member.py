@@ -148,6 +148,7 @@ class ClusterMember:
                 raise
             await self._salvage_log_and_halt(f"{error.message}; {error.hint}, and restart this instance")
         await self._wait_for_self_election()
+        await self.monitor.bump_revision_if_behind()  # A standalone instance has no polls that would do it.
         await self._bootstrap_again_if_renamed()
 
     async def _wait_for_self_election(self) -> None:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from lb.cluster.bootstrap import Bootstrap
-from lb.cluster.calls import GetStatus, StatusReport
+from lb.cluster.calls import GetStatus, RegistryVersion, StatusReport
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.feature_level import common_feature_level
 from lb.cluster.leader_tasks import MemberReport
@@ -193,7 +193,8 @@ class MemberMonitor:
         On the leader, bump the revision if a member has seen a higher one than the log holds.
 
         This happens after a disk, machine or store is restored to an older state. Without the bump,
-        revisions issued since then would be reused.
+        revisions issued since then would be reused. It also happens if this version refuses an entry that
+        an earlier one applied. Members would then route by their last good registry, and ignore new writes.
         """
         cluster, replica = self._cluster, self._cluster.replica
         if (
@@ -214,10 +215,12 @@ class MemberMonitor:
                 await cluster.propose(BumpRevision(by=by, at=cluster.wall(), highest_known=known))
 
     def _highest_reported_revision(self) -> int:
-        """Return the highest revision of this cluster that another member has reported."""
-        seen = [each.identity.last_good for each in self.reports.values()]
+        """Return the highest revision of this cluster that this or another member routes by."""
+        own = self._cluster.registry
+        seen = [RegistryVersion(own.id, own.revision)]
+        seen += [each.identity.last_good for each in self.reports.values()]
         seen += [diagnosis.last_seen for diagnosis in self.diagnoses.values()]
-        return max((each.revision for each in seen if each.cluster == self._cluster.registry.id), default=0)
+        return max(each.revision for each in seen if each.cluster == own.id)
 
     async def update_election_algorithm(self) -> None:
         """On the leader, switch the election algorithm once all members' config files agree."""

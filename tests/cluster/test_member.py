@@ -25,6 +25,7 @@ from lb.admin.middleware import error_to_api_problem
 from lb.cluster import leader_logging, store_bootstrap
 from lb.cluster.calls import GetStatus, IdentityReport, RegistryVersion, RenewBackendLease, StatusReport
 from lb.cluster.divergence import DivergenceCheck
+from lb.cluster.last_known_good import LastGoodFile
 from lb.cluster.member import SELF_ELECTION_TIMEOUT_S, ClusterMember
 from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.migration import migrate_registry
@@ -98,6 +99,20 @@ def put(address: str, weight: int = 2) -> PutBackend:
 
 def backends(member: ClusterMember) -> set[str]:
     return set(member.registry.upstreams["app"].backends)
+
+
+async def test_writes_take_effect_if_the_replayed_log_ends_below_the_last_good_revision(
+    tmp_path: Path,
+) -> None:
+    async with alone(tmp_path) as member:
+        await member.propose(file("10.0.0.1:80"))
+    # An earlier version applied a restore that this one refuses.
+    LastGoodFile(tmp_path).write(replace(member.registry, revision=1_000_002), member.active.position)
+
+    async with alone(tmp_path) as member:
+        await member.propose(put("10.0.0.2:80"))
+
+        assert backends(member) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
 async def test_single_instance_is_a_cluster_that_commits_immediately(tmp_path: Path) -> None:
