@@ -168,7 +168,8 @@ class MemberDirectory:
     async def _ask_configured_addresses(self, peers: PeerTransport, registry: Registry, own_id: int) -> None:
         config, before = self._cluster.config(), self.names()
         assert config is not None, "internal error: asking for members without [cluster]"
-        seeds = trusted_seeds(config.members, config.join, registry, own_id)
+        others = {name: address for name, address in config.members.items() if name != self._cluster.name}
+        seeds = trusted_seeds(others, config.join, registry, own_id)
         await asyncio.gather(*(self._accept_member_at(peers, registry.id, *each) for each in seeds.items()))
         if self.names() == before and not self._has_warned:
             self._has_warned = True

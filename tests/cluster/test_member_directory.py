@@ -281,6 +281,7 @@ async def test_removed_machine_cannot_lead_a_follower(
             await until(lambda: b.id in old.peers.refusals)
             if is_isolated:
                 await until(lambda: "no reachable member confirms" in caplog.text)
+                assert "belongs to this instance itself" not in caplog.text
             else:
                 await b.member.propose(replace(file("10.0.0.1:80"), by=b.by))
             assert b.member.directory.name_of(INVENTED_ID) is None
