@@ -5,7 +5,8 @@ A certificate proves only a name. A peer is a member if its member ID is recorde
 and `MemberDirectory` is the one source of these records. They come from the registry and the log.
 
 A member that is joining or has been offline may need a leader, or a candidate, that it has no
-record of yet. It then asks the peers that it already trusts, and never the unknown peer itself.
+record of yet. It then asks the peers that it already trusts. Only if too few of them are left
+does it accept the unknown peer's certificate, which would also suffice to join the cluster.
 The rules are specified in docs/reference/peer-protocol.md, under "Membership".
 """
 
@@ -59,7 +60,7 @@ class MemberDirectory:
         self._cluster = cluster
         self._vouched: dict[int, str] = {}  # The members that trusted peers have reported.
         self._vouched_in = ""  # The ID of the cluster that `_vouched` belongs to.
-        self._unknown_peer = ""  # The name of the last peer that was refused as unknown.
+        self._unknown_peer: MemberContact | None = None  # The last peer that was refused as unknown.
         self._ask_due = asyncio.Event()
         self._isolated_since: float | None = None
         self._has_warned = False
@@ -89,7 +90,7 @@ class MemberDirectory:
 
     def on_unknown_peer(self, peer: PeerIdentity) -> None:
         """Find out whether this member has missed a change, because `peer` was refused as unknown."""
-        self._unknown_peer = peer.name
+        self._unknown_peer = MemberContact(peer.member, peer.name, peer.address)
         self._ask_due.set()
 
     def forget_if_current(self) -> None:
@@ -171,13 +172,25 @@ class MemberDirectory:
         others = {name: address for name, address in config.members.items() if name != self._cluster.name}
         seeds = trusted_seeds(others, config.join, registry, own_id)
         await asyncio.gather(*(self._accept_member_at(peers, registry.id, *each) for each in seeds.items()))
-        if self.names() == before and not self._has_warned:
+        peer = self._unknown_peer
+        if self.names() != before or peer is None or self.name_of(peer.id) is not None:
+            return
+        # The members that knew this one may all have been replaced, so that no witness is left.
+        is_former_member = peer.name in config.members and config.members[peer.name] not in seeds
+        if not is_former_member and peer.id not in registry.removed_members:
+            log.warning(
+                "accepting %s as a cluster member because of its certificate alone: this instance has "
+                "no leader, and cannot reach enough of the members that it knows",
+                peer.name,
+            )
+            self.vouch(registry.id, [peer])
+        elif not self._has_warned:
             self._has_warned = True
             log.warning(
-                "%s claims to be a cluster member, but no reachable member confirms that, so it is "
-                "refused; if the members changed while this instance was offline, add the address "
-                "of a current member to cluster.join, and restart this instance",
-                self._unknown_peer,
+                "%s may have been removed from the cluster, and no reachable member confirms that it has "
+                "joined again, so it is refused; if it is a member, add its address to cluster.join, and "
+                "restart this instance",
+                peer.name,
             )
 
     async def _accept_member_at(

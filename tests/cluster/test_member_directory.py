@@ -289,7 +289,7 @@ async def test_removed_machine_cannot_lead_a_follower(
             assert b.member.leader != INVENTED_ID
 
 
-@pytest.mark.parametrize("witness", ["member", "rc6 member", "configured address"])
+@pytest.mark.parametrize("witness", ["member", "rc6 member", "configured address", "none"])
 async def test_lagging_member_follows_a_leader_that_joined_in_its_absence(
     witness: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,10 +300,10 @@ async def test_lagging_member_follows_a_leader_that_joined_in_its_absence(
         await late.stop()
         d = await site.joined("d", a)
         await a.hand_over_to(d)
-        if witness == "configured address":
+        if witness in ("configured address", "none"):
             await d.operations.remove_member("a", d.by, force=False)
             await a.stop()
-        await late.start(join=[(a if a.is_running else d).address], voter=False)
+        await late.start(join=[(d if witness == "configured address" else a).address], voter=False)
         await until(lambda: late.lists(d) and late.member.leader == d.id)
         await late.member.propose(replace(file("10.0.0.1:80"), by=late.by))
 
