@@ -122,7 +122,8 @@ async def test_all_members_converge() -> None:
             await a.write("x" * 5_000)
 
 
-async def test_new_member_catches_up_with_a_log_that_takes_longer_than_a_request_may() -> None:
+async def test_new_member_reads_a_log_for_longer_than_a_request_may(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_replica, "STORE_CHECK_INTERVAL_S", REQUEST_TIMEOUT_S)
     store = Store()
     async with boxes(store, 1) as (writer,):
         for number in range(20):
