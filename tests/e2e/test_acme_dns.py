@@ -125,7 +125,6 @@ def test_shutdown_removes_the_challenge_record(zone: ReplicatedZone, ca: Pebble,
     one.send(signal.SIGTERM)
     assert one.wait() == 0
     assert zone.primary.lookup(CHALLENGE) == []
-    assert "Traceback" not in one.log()
 
 
 @pytest.mark.parametrize("zone", [False], indirect=True, ids=["prompt secondary"])

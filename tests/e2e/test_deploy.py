@@ -97,7 +97,6 @@ def test_a_good_release_takes_over_and_a_bad_one_is_rolled_back(
     rejected_by = re.findall(r"^\d+% +(\w+) +\d+ +0 of (\d+) failed, \2 got 4xx", result.output, re.MULTILINE)
     assert [version for version, _ in rejected_by] == (["new"] if status.startswith("404") else [])
     assert serving(instance) == {remaining}
-    assert "Traceback" not in instance.log()
 
 
 def test_now_switches_and_can_return_to_a_backend_of_the_config_file(

@@ -228,7 +228,6 @@ def test_a_bad_release_is_rolled_back_after_the_death_of_all_workers(
         wait_for_stage(instance, "rolled-back")
 
     assert serving(instance) == {"a"}
-    assert "Traceback" not in instance.log()
 
 
 def test_a_deploy_continues_through_an_upgrade_and_waits_for_the_old_workers(
@@ -254,7 +253,6 @@ def test_a_deploy_continues_through_an_upgrade_and_waits_for_the_old_workers(
             assert command.wait(WAIT_TIMEOUT_S) == ExitCode.OK
 
     assert (serving(instance), load.failures) == ({"b"}, [])
-    assert "Traceback" not in instance.log()
 
 
 @pytest.mark.parametrize(

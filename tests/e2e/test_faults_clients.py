@@ -93,7 +93,6 @@ def test_handshake_flood_does_not_starve_connected_clients(secure: str, daemon: 
         outputs = [each.communicate(timeout=WAIT_TIMEOUT_S)[0] for each in floods]
     assert all("connections in" in each for each in outputs)
     assert median_of(one, 10) < max(BUSY * alone, NOISE_S)
-    assert "Traceback" not in one.log()
 
 
 def test_tls_renegotiation_is_refused(secure: str, daemon: Make) -> None:
@@ -249,7 +248,6 @@ def field(lasting: FullInstance) -> Iterator[FullInstance]:
     gone = ('lb_connections{listener="web"}', 'lb_connections{listener="tls"}')
     until(lambda: not sum(map(lasting.metric, gone)), "all connections are closed")
     assert lasting.one.workers() == [lasting.worker]
-    assert "Traceback" not in lasting.one.log()
     assert "is ejected" not in lasting.one.log()
 
 

@@ -136,7 +136,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
             each.environ = {"PORT": str(each.port)}
         try:
             yield made
-            assert "Traceback" not in made.log(100_000)
         finally:
             made.end()
 

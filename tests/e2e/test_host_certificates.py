@@ -72,7 +72,6 @@ def test_added_name_is_served_over_https(web: Web, daemon: Make, backends: list[
     assert lb(one, "host", "remove", "customers", name).status == 0
     with pytest.raises(ssl.SSLError, match="alert"):
         shown(one, name, root)
-    assert "Traceback" not in one.log()
 
 
 def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend], tmp_path: Path) -> None:

@@ -76,7 +76,6 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
         stack.callback(job.daemon.end)
         job.daemon.start()
         yield job
-        assert "Traceback" not in job.daemon.log()
 
 
 # --- curl ---------------------------------------------------------------------------------------

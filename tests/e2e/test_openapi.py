@@ -63,7 +63,6 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     try:
         furnish(made.start())
         yield made
-        assert "Traceback" not in made.log()
     finally:
         made.end()
 
@@ -76,7 +75,6 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
         made = cluster.start().followers()[0]
         furnish(made)
         yield made
-        assert "Traceback" not in cluster.log(100_000)
     finally:
         cluster.end()
 

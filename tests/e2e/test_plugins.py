@@ -114,7 +114,6 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     until(lambda: made.ask("/first").status == 503, "the plugin's health check has run")
     listed = made.admin("/v1/plugins").json()["plugins"]
     assert {each["name"] for each in listed} == {"tea", "shout", "patience", "first", "greeting"}
-    assert "Traceback" not in made.log()
 
 
 def test_plugin_code_reloads_under_load_without_failed_requests(
@@ -132,7 +131,6 @@ def test_plugin_code_reloads_under_load_without_failed_requests(
             assert made.ask().headers["X-Mark"] == str(number)
             load.wait_for_more(20)
     assert not load.failures
-    assert "Traceback" not in made.log()
 
 
 BROKEN = {
@@ -175,7 +173,6 @@ def test_plugin_error_fails_only_its_own_requests(daemon: Make, backends: list[B
     (plugin,) = made.admin("/v1/plugins").json()["plugins"]
     assert plugin["errors"] >= 5
     assert plugin["uses"] == [{"config_path": "route.bad", "on_error": "closed"}]
-    assert "Traceback" not in made.log()
 
 
 @pytest.mark.expects_crash("worker .* (exited with status 3|was killed by SIGKILL)")

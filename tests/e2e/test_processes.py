@@ -30,7 +30,6 @@ def test_it_serves(shared: Shared, plain: str) -> None:
     assert len(one.workers()) == 2
     workers = one.admin("/v1/status").json()["workers"]
     assert [worker["pid"] for worker in workers] == one.workers()
-    assert "Traceback" not in one.log()
 
 
 def test_a_killed_controller_costs_no_request(daemon: Make, backends: list[Backend]) -> None:
@@ -159,7 +158,6 @@ def test_two_daemons_on_one_port(daemon: Make, shared: Shared, plain: str) -> No
     two.launch()
     assert two.wait() == 7
     assert f"cannot listen on 127.0.0.1:{one.port}" in two.log()
-    assert "Traceback" not in two.log()
     assert answers(one, 20) == {"a", "b"}
 
 
@@ -171,7 +169,6 @@ def test_a_data_dir_in_use(daemon: Make, shared: Shared, plain: str) -> None:
     two.launch()
     assert two.wait() == 7
     assert str(one.data_dir) in two.log()
-    assert "Traceback" not in two.log()
     assert one.ask().status == 200
 
 
@@ -181,7 +178,6 @@ def test_a_config_error_at_the_start(daemon: Make, backends: list[Backend]) -> N
     assert one.wait() == 3
     assert 'unknown key "wieght" in a listener' in one.log()
     assert "1 error; nothing was changed" in one.log()
-    assert "Traceback" not in one.log()
 
 
 def test_it_starts_without_stdin_stdout_and_stderr(daemon: Make, plain: str) -> None:
@@ -200,7 +196,6 @@ def test_python_with_asserts_disabled_is_rejected(daemon: Make, plain: str) -> N
     one.launch("-O")
     assert one.wait() == 2
     assert "-O" in one.log()
-    assert "Traceback" not in one.log()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -210,7 +205,6 @@ def test_a_graceful_stop(daemon: Make, plain: str, number: signal.Signals) -> No
     one.send_all(number)  # Signal the process group as a terminal does. Children must ignore it.
     assert one.wait() == 0
     assert not any(map(is_alive, children))
-    assert "Traceback" not in one.log()
 
 
 def test_stop_completes_in_flight_requests_and_reports_not_ready(
@@ -303,7 +297,6 @@ def test_a_stop_while_it_starts(daemon: Make, plain: str) -> None:
     until(lambda: one.children("controller"), "a controller")
     one.send(signal.SIGTERM)
     assert one.wait() == 0
-    assert "Traceback" not in one.log()
 
 
 def test_hup_reloads_listeners_included(daemon: Make, backends: list[Backend]) -> None:

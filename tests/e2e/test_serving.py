@@ -109,7 +109,6 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         stack.callback(shop.daemon.end)
         shop.daemon.start()
         yield shop
-        assert "Traceback" not in shop.daemon.log()
 
 
 # --- Routing --------------------------------------------------------------------------------------

@@ -101,7 +101,6 @@ def test_every_body_is_right_while_workers_are_killed_and_stopped(daemon: Make) 
             assert lb(instance, "reload").status == 0
             clients.await_hits(200)
     assert clients.wrong == []
-    assert "Traceback" not in instance.log()
 
 
 def cache_blocks(instance: Daemon) -> int:

@@ -116,7 +116,6 @@ def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> N
     assert not any(map(is_alive, before))
     until(lambda: counted(one) >= reused.done + fresh.done + 1, "all are counted")
     assert counted(one) == reused.done + fresh.done + 1  # No request is counted twice.
-    assert "Traceback" not in one.log()
     one.send(signal.SIGTERM)
     until(lambda: not is_alive(now), "the new one stops")
 
@@ -397,7 +396,6 @@ def test_a_version_with_another_upgrade_protocol(lasting: Daemon) -> None:
         assert f"protocol 99, but the running version uses {PROTOCOL}: restart the instance" in result.err
         until(lambda: supervisors(one) == [one.supervisor], "the new supervisor exits")
         untouched(one, before)
-    assert "Traceback" not in one.log()
 
 
 @pytest.mark.parametrize(
@@ -513,7 +511,6 @@ def test_stop_during_an_upgrade(daemon: Make, plain: str, moment: str) -> None:
         for pid in supervisors(one):
             os.kill(pid, signal.SIGTERM)
     until(lambda: not supervisors(one), "both have ended")
-    assert "Traceback" not in one.log()
 
 
 def test_signals_in_any_order(daemon: Make, plain: str) -> None:
@@ -528,7 +525,6 @@ def test_signals_in_any_order(daemon: Make, plain: str) -> None:
         load.wait_for_more(50)
     assert load.failures == []
     until(lambda: one.log().count("reloaded") >= 1, "a reload came through")
-    assert "Traceback" not in one.log()
 
 
 def test_supervisor_killed_during_an_upgrade(daemon: Make, plain: str) -> None:

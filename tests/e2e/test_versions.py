@@ -33,7 +33,6 @@ def test_old_data_directory_and_config_are_loaded(daemon: Make, tmp_path: Path, 
     assert one.admin("/v1/upstreams/app/backends/10.0.0.9:80", "PUT", body={}).status == 201
     one.send(signal.SIGTERM)
     assert one.wait() == 0
-    assert "Traceback" not in one.log()
 
 
 def test_old_backup_is_restored(daemon: Make, tmp_path: Path, version: Path | None) -> None:

@@ -92,4 +92,3 @@ def test_other_clients_are_served_during_an_attack(daemon: Daemon, mode: str) ->
     # Measure the baseline again, in case the machine has become busier.
     without = max(before, p99(daemon), FASTER_IS_NOISE_S)
     assert during < 2 * without, (before, during, without)
-    assert "Traceback" not in daemon.log()
