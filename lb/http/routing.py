@@ -47,6 +47,7 @@ from lb.http.paths import (
 )
 from lb.http.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
 from lb.http.route_explanation import MatchExplanation, explain_route
+from lb.http.route_order import outranks, rank_conditions, route_precedence
 from lb.http.route_patterns import (
     applies_to_listener,
     decode_pattern,
@@ -59,7 +60,6 @@ from lb.http.route_patterns import (
 from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.value_patterns import (
     HeaderCookieQueryLookup,
-    PatternKind,
     ValueLookup,
 )
 from lb.model import DENIED, TCP, Listener, Route
@@ -409,7 +409,7 @@ class Router:
             return
         for reading in path_readings(path):
             other = table.find(host, decode_path(reading), method, values)
-            if other is not None and other.is_bypassed_by(match) and _outranks(other.route, match.route):
+            if other is not None and other.is_bypassed_by(match) and outranks(other.route, match.route):
                 raise ClientError(400, AMBIGUOUS_ENCODING)
 
     def _check_readings(
@@ -535,23 +535,6 @@ def _segments(path: str) -> list[str]:
     return [each for each in _ENCODED_SLASH.sub("/", path).replace("\\", "/").split("/") if each]
 
 
-def _outranks(route: Route | None, other: Route | None) -> bool:
-    """Whether `route` has a more specific host or path than `other`, however the paths are encoded."""
-    if route is None or other is None:
-        return route is not None
-    return _decoded_precedence(route) < _decoded_precedence(other)
-
-
-def _decoded_precedence(route: Route) -> tuple[int, int, int, int]:
-    host_class, host_length, path_class, _, _ = route_precedence(route)
-    return (
-        host_class,
-        host_length,
-        path_class,
-        -len(decode_pattern(normalise_path_pattern(route.path)) or ""),
-    )
-
-
 # --- Tables -----------------------------------------------------------------------------------
 
 
@@ -567,7 +550,7 @@ class _RouteConditions:
         for _, pattern in self.patterns:
             pattern.compile()
         self.unconditional = not route.methods and not self.patterns
-        self.rank = _rank_conditions(route)
+        self.rank = rank_conditions(route)
         if route.respond is not None:
             self.match = Match(MatchKind.RESPOND, route)
         else:
@@ -815,36 +798,6 @@ def _rank_of(rule: _RouteConditions) -> tuple[int, int, int, int, str]:
 
 def _default_match(upstream: str | None) -> Match:
     return NOT_FOUND if upstream is None else Match(MatchKind.FORWARD, upstream=upstream)
-
-
-def _rank_conditions(route: Route) -> tuple[int, int, int, int, str]:
-    """Return the sort key for routes with the same host and path. The first route wins."""
-    patterns = [pattern for _, pattern in header_cookie_query_patterns(route)]
-    inexact = [each for each in patterns if each.kind is not PatternKind.EXACT]
-    return (
-        -(bool(route.listeners) + bool(route.methods) + len(patterns)),
-        len(inexact),
-        -sum(len(each.text) for each in inexact if each.kind is not PatternKind.REGEX),
-        sum(each.kind is PatternKind.PRESENT for each in inexact),
-        route.name,
-    )
-
-
-def route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int, int, int, str]]:
-    """Return a sort key for precedence, assuming that the route's most specific host matches."""
-    longest = max((len(host) for host in route.hosts if host[:2] == "*."), default=0)
-    exact = any(host[:2] != "*." for host in route.hosts)
-    host_class = 0 if exact else 1 if route.hosts else 2
-    path = normalise_path_pattern(route.path) or ""
-    path_class = 3 if path == "/" else {"=": 0, "/": 1, "~": 2, "": 3}[path[:1]]
-    length = -len(path)
-    return (
-        host_class,
-        -longest,
-        -1 if route.refusal == DENIED else path_class,
-        length,
-        _rank_conditions(route),
-    )
 
 
 def normalise_host(value: bytes | None) -> str:
