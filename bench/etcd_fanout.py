@@ -28,7 +28,7 @@ from cluster_fixtures import Etcd, cpu_of, running
 
 from lb.cluster.journal_replay import JournalState
 from lb.cluster.journal_replica import JournalReplica
-from lb.cluster.raft_replica import ReplicaCallbacks
+from lb.cluster.replica import ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.store_bootstrap import read_snapshot
 from lb.cluster.stores.factory import create_journal

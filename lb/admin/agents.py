@@ -16,9 +16,9 @@ from lb.admin.access import CALLER
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, read_json_body, reject_unknown_fields, respond
 from lb.admin.operation_decorator import Operation, Permission
-from lb.admin.read_endpoints import linearize_read
 from lb.admin.register_token import registration_dict
-from lb.admin.write_endpoints import request_actor
+from lb.admin.views import linearize_read
+from lb.admin.writes import request_actor
 from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import RefusedError
 from lb.ipc.worker_config import has_health_check

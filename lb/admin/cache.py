@@ -23,7 +23,7 @@ from lb.admin.middleware import (
 from lb.admin.operation_decorator import PURGE, Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.purge_request import parse_purge_request
-from lb.admin.write_endpoints import ROUTED_TIMEOUT_S, WriteHandlers, raise_if_refused
+from lb.admin.writes import ROUTED_TIMEOUT_S, RegistryWriter, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
 from lb.http.route_patterns import normalise_path_pattern
 from lb.registry import Outcome, PurgeCache, RefusalError, Reply
@@ -37,7 +37,7 @@ PURGE_FIELDS: Final = ("tag", "host", "path", "route")
 class CacheHandlers:
     """Handlers for cache purges."""
 
-    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         self._instance = instance
         self._writes = writes
 

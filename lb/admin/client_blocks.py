@@ -19,7 +19,7 @@ from lb.admin.middleware import JsonResponse, parse_seconds, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
-from lb.admin.write_endpoints import WriteHandlers
+from lb.admin.writes import RegistryWriter
 from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import ClientsQuery
 from lb.net.ip import unmap_ipv4_network
@@ -97,7 +97,7 @@ class ClientHandlers:
 class BlockHandlers:
     """Handlers that block and unblock clients."""
 
-    def __init__(self, writes: WriteHandlers) -> None:
+    def __init__(self, writes: RegistryWriter) -> None:
         self._writes = writes
 
     @Operation("PUT", "/v1/clients/{client}/block", Permission.WRITE, params="for note wait key")

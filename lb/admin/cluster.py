@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from dataclasses import asdict
 from functools import partial
 from typing import Any, Final, cast
 
@@ -28,9 +27,9 @@ from lb.admin.middleware import (
 )
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import cluster_summary_dict
 from lb.admin.untrusted_writes import check_rollout
-from lb.admin.write_endpoints import WriteHandlers, request_actor
+from lb.admin.views import cluster_status_dict
+from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, RegistryWriter, request_actor
 from lb.cluster.calls import TransferLeadership
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
@@ -42,7 +41,6 @@ from lb.storage.data_format import DATA_FORMAT, UnsupportedFormatError, require_
 from lb.support.json_types import JsonDict
 
 RESTORE_BYTES_MAX: Final = 64 << 20
-RESTORE_BODY_TIMEOUT_S: Final = 60.0
 ACTION_TIMEOUT_S: Final = 20.0
 LOST_MAX: Final = 16
 HALTED: Final = ("removed", "damaged", "halted")
@@ -51,7 +49,7 @@ HALTED: Final = ("removed", "damaged", "halted")
 class ClusterHandlers:
     """Handlers for `/v1/cluster`, its subpaths and `/v1/store/migrate`."""
 
-    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         self._instance = instance
         self._writes = writes
 
@@ -214,20 +212,6 @@ class ClusterHandlers:
 
     def _actor(self, request: web.Request) -> Any:
         return request_actor(request, self._instance)
-
-
-def cluster_status_dict(status: ClusterStatus) -> api.ClusterDetails:
-    """Return the cluster status in the admin API's JSON format."""
-    return {
-        **cluster_summary_dict(status),
-        "commit": status.commit,
-        "applied": status.applied,
-        "failure_tolerance": status.failure_tolerance,
-        "store": status.store,
-        "downgrade_window_s": round(status.downgrade_window_s),
-        "members": [cast("api.Member", asdict(each)) for each in status.members],
-        "non_members": dict(status.non_members),
-    }
 
 
 def check_ok_to_stop(status: ClusterStatus, own: str) -> api.OkToStop:

@@ -13,7 +13,7 @@ from pydantic import Field
 from lb.admin.backend_status import StatusReader
 from lb.admin.controller_api import ControllerApi
 from lb.admin.peer_calls import ask_all_members
-from lb.admin.read_endpoints import upstream_entry
+from lb.admin.views import upstream_entry
 from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, analyze, groups_for_percentage
 from lb.cluster.transport.rpc import Call
 from lb.ipc.backend_endpoints import needs_resolving

@@ -22,9 +22,9 @@ from lb.admin.middleware import (
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import deploy_summary_dict, require_upstream, upstream_entry
 from lb.admin.register_token import insufficient_role_error
-from lb.admin.write_endpoints import WriteHandlers, parse_address
+from lb.admin.views import deploy_summary_dict, require_upstream, upstream_entry
+from lb.admin.writes import RegistryWriter, parse_address
 from lb.config.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import UNIX, is_endpoint_allowed
@@ -48,7 +48,7 @@ ANY_NETWORK: Final = ("0.0.0.0/0", "::/0", UNIX)
 class DeployHandlers:
     """Handlers for `/v1/deploys`."""
 
-    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         self._instance = instance
         self._writes = writes
 

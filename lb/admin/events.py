@@ -31,7 +31,7 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import SECURITY_HEADERS
 from lb.admin.operation_decorator import EVENTS, Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import linearize_read
+from lb.admin.views import linearize_read
 from lb.cluster.state_machine import AppliedEntry
 from lb.registry import (
     BackendChange,

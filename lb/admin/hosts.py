@@ -27,10 +27,10 @@ from lb.admin.host_status import host_dict, host_state
 from lb.admin.middleware import JsonResponse, query_flag, read_json_body, reject_unknown_fields, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import linearize_read, upstream_entry
 from lb.admin.register_token import insufficient_role_error
 from lb.admin.tokens import Caller
-from lb.admin.write_endpoints import WriteHandlers
+from lb.admin.views import linearize_read, upstream_entry
+from lb.admin.writes import RegistryWriter
 from lb.http.runtime_hosts import HostRules
 from lb.registry import Host, HostState, HostTable, PutHosts, RemoveHosts, RetryHosts
 from lb.registry.host_commands import SiteHostCommand, canonical_host_name, check_site_and_names
@@ -71,7 +71,7 @@ class _Filter:
 class HostHandlers:
     """Handlers that list and change runtime host names."""
 
-    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         self._instance = instance
         self._writes = writes
 

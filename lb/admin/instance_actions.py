@@ -37,8 +37,8 @@ from lb.admin.middleware import (
 from lb.admin.operation_decorator import BACKEND, Operation, Permission
 from lb.admin.plugin_dry_run import dry_run_plugins
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import require_backend_key, require_upstream, upstream_entry
-from lb.admin.write_endpoints import request_actor
+from lb.admin.views import require_backend_key, require_upstream, upstream_entry
+from lb.admin.writes import request_actor
 from lb.health.overrides import FORCE_VALUES
 
 log = logging.getLogger("lb.audit")

@@ -32,8 +32,8 @@ from lb.admin.middleware import (
 )
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import linearize_read
-from lb.admin.write_endpoints import propose_command, raise_if_refused, request_actor
+from lb.admin.views import linearize_read
+from lb.admin.writes import propose_command, raise_if_refused, request_actor
 from lb.cluster.calls import RenewLock
 from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
 from lb.config.value_types import whole_float_to_int

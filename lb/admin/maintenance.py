@@ -9,7 +9,7 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, parse_config_value_or_400, read_json_body
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.write_endpoints import WriteHandlers
+from lb.admin.writes import RegistryWriter
 from lb.config.http_types import Network
 from lb.config.value_types import did_you_mean
 from lb.registry.maintenance import SetMaintenance
@@ -21,7 +21,7 @@ PARAMS = "note wait if_match key"
 class MaintenanceHandlers:
     """Handlers that turn maintenance mode on and off. `GET /v1/status` lists the current state."""
 
-    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         self._instance = instance
         self._writes = writes
 

@@ -21,7 +21,7 @@ from lb.admin.controller_api import ControllerApi, InstanceStatus, compute_from_
 from lb.admin.host_status import HostSummarizer
 from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operation_decorator import Operation, Permission
-from lb.admin.read_endpoints import upstream_entry
+from lb.admin.views import upstream_entry
 from lb.cluster.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import BackendEntry

@@ -21,7 +21,6 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import BackendStatus, StatusReader, primary_dict
-from lb.admin.cluster import cluster_status_dict
 from lb.admin.cluster_figures import ClusterFigures
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.figures import Figures
@@ -29,19 +28,20 @@ from lb.admin.middleware import JsonResponse, respond, respond_encoded_json
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import (
+from lb.admin.recent_stats import PROBLEMS_MAX, TrafficStats
+from lb.admin.traffic_rates import (
+    STATUS_CLASSES,
+    rates_by_status_class,
+    traffic_rates,
+)
+from lb.admin.views import (
+    cluster_status_dict,
     instance_status_dict,
     recent_deploys,
     removed_backends_in_flight,
     require_upstream,
     upstream_entry,
     upstream_names,
-)
-from lb.admin.recent_stats import PROBLEMS_MAX, TrafficStats
-from lb.admin.traffic_rates import (
-    STATUS_CLASSES,
-    rates_by_status_class,
-    traffic_rates,
 )
 from lb.cluster.status import ClusterStatus
 from lb.cluster.transport.rpc import Call

@@ -18,7 +18,7 @@ import orjson
 from lb.admin import api_types as api
 from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
-from lb.admin.read_endpoints import BackendViews, upstream_entry, upstream_names
+from lb.admin.views import BackendViews, upstream_entry, upstream_names
 from lb.cluster.calls import GetStatus
 from lb.cluster.transport.rpc import Call, Done, R, Replies, RpcHandler
 from lb.config.schema import Config

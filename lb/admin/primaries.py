@@ -9,14 +9,14 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, read_json_body, reject_unknown_fields
 from lb.admin.operation_decorator import UPSTREAM, Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import (
+from lb.admin.views import (
     canonical_backend_key,
     linearize_read,
     require_backend_key,
     require_upstream,
     upstream_entry,
 )
-from lb.admin.write_endpoints import WriteHandlers
+from lb.admin.writes import RegistryWriter
 from lb.ipc.backend_endpoints import endpoints_of
 from lb.registry.primaries import SetPrimary
 
@@ -24,7 +24,7 @@ from lb.registry.primaries import SetPrimary
 class PrimaryHandlers:
     """The handler that moves an upstream's primary."""
 
-    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         self._instance = instance
         self._writes = writes
 

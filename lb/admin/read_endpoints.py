@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 import orjson
 from aiohttp import web
 
-from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
-from lb.admin.backend_status import StatusReader, backend_status, primary_dict
+from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.figures import REQUEST, percentiles
 from lb.admin.host_status import HostSummarizer
@@ -22,14 +19,24 @@ from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encod
 from lb.admin.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.recent_stats import TrafficStats
-from lb.cluster.status import ClusterStatus
+from lb.admin.views import (
+    CHANGES_MAX,
+    BackendViews,
+    backend_dict,
+    cluster_summary_dict,
+    instance_status_dict,
+    linearize_read,
+    recent_deploys,
+    require_backend_key,
+    require_upstream,
+    upstream_dict,
+    upstream_entry,
+    upstream_names,
+)
 from lb.cluster.transport.rpc import Replies
-from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.plugin_sections import iter_plugin_entries
-from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.model import Health
-from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
-from lb.registry.deploys import Deploy
+from lb.registry import BackendEntry, UpstreamEntry
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -39,21 +46,8 @@ RECENT_MAX: Final = 2_000  # Maximum number of changes scanned for that.
 CONFIG_KINDS: Final = frozenset({"reload", "rollout", "apply-file", "sync-file"})
 # The status shows these elsewhere, and the `rollout` change reports the result of the vote.
 HIDDEN_KINDS: Final = frozenset({"propose-rollout", "vote-on-rollout", "start", "ready", "open-primary"})
-CHANGES_MAX: Final = 10_000  # Maximum changes per response.
-CONFIRM_TIMEOUT_S: Final = 5.0
 DIGITS_MAX: Final = 40  # Maximum length of a number in a query.
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class BackendViews:
-    """One member's view of the backends, by upstream and key, at the revision that its workers use."""
-
-    revision: int
-    upstreams: dict[str, dict[str, api.registry.BackendView]]
-
-
-DEPLOY_RECENT_S: Final = 3_600.0  # How long the status lists a deploy that has ended.
 
 
 Views = Replies[BackendViews]
@@ -240,24 +234,6 @@ def latest_change_per_kind(changes: Sequence[api.Change], now: float) -> list[ap
     return list(found.values())
 
 
-async def linearize_read(instance: ControllerApi) -> None:
-    """
-    Wait until the local registry has every write committed before the call (a linearizable read).
-
-    Raises:
-        ApiProblem: `no-quorum`, if that is not confirmed within `CONFIRM_TIMEOUT_S`.
-    """
-    try:
-        async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-            await instance.cluster.read_barrier()
-    except TimeoutError:
-        raise ApiProblem(
-            "no-quorum",
-            f"could not confirm within {CONFIRM_TIMEOUT_S:.0f} s that this instance is up to date",
-            "omit ?consistent to read this instance's local copy, which may be stale",
-        ) from None
-
-
 # Lookups
 
 
@@ -278,232 +254,7 @@ def _degraded_upstreams(
     }
 
 
-def upstream_names(instance: ControllerApi) -> list[str]:
-    """Return all upstream names: the config's in order, then those only in the registry."""
-    return list({**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registry_upstreams(instance))})
-
-
-def recent_deploys(instance: ControllerApi) -> list[api.DeploySummary]:
-    """Return the deploys that are running, or that ended recently."""
-    return [
-        deploy_summary_dict(name, each)
-        for name, each in instance.store.registry.deploys.items()
-        if each.is_running or wall_time() - each.changed.at < DEPLOY_RECENT_S
-    ]
-
-
-def deploy_summary_dict(upstream: str, deploy: Deploy) -> api.DeploySummary:
-    """Return the state of a deploy, without its figures."""
-    return {
-        "id": deploy.id,
-        "upstream": upstream,
-        "stage": deploy.stage.value,
-        "percentage": deploy.percentage,
-        "summary": deploy.summary,
-    }
-
-
-def require_upstream(instance: ControllerApi, name: str) -> str:
-    """Return `name`, or raise a `not-found` problem if there is no such upstream."""
-    if name not in instance.config.upstream and name not in _registry_upstreams(instance):
-        raise ApiProblem(
-            "not-found", f'there is no upstream "{name}"', "list the upstreams with `lb upstream list`"
-        )
-    return name
-
-
-def upstream_entry(instance: ControllerApi, name: str) -> UpstreamEntry:
-    """
-    Return an upstream's registry entry, or one built from the config if it has none yet.
-
-    A caller in a thread may pass an upstream that was just removed. Its entry has no backends.
-    """
-    entry = _registry_upstreams(instance).get(name)
-    if entry is not None:
-        return entry
-    unknown, configured = (ChangeStamp(Actor(source="file"), 0, 0.0), instance.config.upstream.get(name))
-    return UpstreamEntry(
-        0,
-        {
-            backend.key: BackendEntry(
-                backend.address,
-                unknown,
-                backend.name,
-                backend.weight,
-                backup=backend.backup,
-                source=Source.FILE,
-            )
-            for backend in (configured and configured.backends) or ()
-        },
-    )
-
-
-def require_backend_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
-    """Return the key of the backend with this name or address, or raise a `not-found` problem."""
-    for key in (text, canonical_backend_key(text)):
-        if key in entry.backends:
-            return key
-    raise ApiProblem(
-        "not-found",
-        f'upstream "{upstream}" has no backend "{text}"',
-        f"list its backends with `lb backend list {upstream}`",
-    )
-
-
-def canonical_backend_key(text: str) -> str:
-    """Return the canonical form of an address, or `text` unchanged if it is not an address."""
-    try:
-        return str(parse_backend_address(text))
-    except BadAddressError:
-        return text
-
-
-def _registry_upstreams(instance: ControllerApi) -> Mapping[str, UpstreamEntry]:
-    return instance.store.registry.upstreams
-
-
 # JSON representations
-
-
-def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api.InstanceSummary:
-    """Return the instance status, without the cluster and the traffic statistics."""
-    status = instance.status()
-    unready = instance.not_ready_reason()
-    return {
-        "name": status.name,
-        "version": __version__,
-        "pid": status.pid,
-        "compiled": is_compiled(),
-        "uptime_s": round(max(0.0, wall_time() - status.started), 1),
-        "ready": not unready,
-        "not_ready_reason": unready or None,
-        "stopping": status.stopping,
-        "build": BUILD_ID,
-        "upgrade": status.upgrade,
-        "config": {
-            "generation": status.generation,
-            "error": status.error,
-            "on_disk": status.on_disk,
-            "source": status.source,
-            "files": list(status.files),
-            "reloaded_at": status.reloaded,
-            "local_file_differs": status.local_file_differs,
-        },
-        "workers": [
-            {
-                "slot": worker.slot,
-                "pid": worker.pid,
-                "up": worker.up,
-                "snapshot": worker.snapshot,
-                "restarts": worker.restarts,
-            }
-            for worker in status.workers
-        ],
-        "member_problems": cluster.other_instances_problems(status.name),
-        "forced": [
-            {"upstream": upstream, "backend": key, "to": to}
-            for upstream, keys in instance.forced().items()
-            for key, to in keys.items()
-        ],
-        "certificates": list(status.certificates),
-        "splits": [
-            {"route": route, "shares": dict(split.shares), "changed": to_full_dict(split.changed)}
-            for route, split in instance.store.registry.splits.items()
-            if route in instance.config.route
-        ],
-        "maintenance": _sites_in_maintenance(instance),
-    }
-
-
-def _sites_in_maintenance(instance: ControllerApi) -> list[api.SiteMaintenance]:
-    rows = instance.store.registry.maintenance
-    sites = set(instance.config.site_names() if rows else ())
-    return [
-        {
-            "site": site,
-            "allow": list(row.allow),
-            "configured": site in sites,
-            "changed": to_full_dict(row.changed),
-        }
-        for site, row in rows.items()
-    ]
-
-
-def cluster_summary_dict(cluster: ClusterStatus) -> api.ClusterSummary:
-    """Return the cluster status, without the members and the log indexes."""
-    return {
-        "id": cluster.id,
-        "role": cluster.role,
-        "leader": cluster.leader,
-        "term": cluster.term,
-        "revision": cluster.revision,
-        "quorum": cluster.quorum,
-        "state": cluster.state,
-        "age_s": round(cluster.age_s, 3),
-        "waiting_for": list(cluster.waiting_for),
-        "detail": cluster.detail,
-    }
-
-
-def upstream_dict(
-    instance: ControllerApi, stats: TrafficStats, name: str, entry: UpstreamEntry
-) -> api.Upstream:
-    """Return an upstream in the admin API's JSON format."""
-    configured = instance.config.upstream.get(name)
-    return {
-        "name": name,
-        "revision": entry.revision,
-        "configured": configured is not None,
-        "balance": None if configured is None else configured.balance,
-        "own_backends": name in instance.snapshot.host_rules.divided,
-        "panic": stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
-        "primary": primary_dict(instance, name),
-        "backends": [backend_dict(instance, stats, name, backend) for backend in entry.backends.values()],
-        "leaving": list(removed_backends_in_flight(stats.figures.totals, name, entry)),
-    }
-
-
-def backend_dict(
-    instance: ControllerApi, stats: TrafficStats, upstream: str, backend: BackendEntry
-) -> api.Backend:
-    """Return a backend in the admin API's JSON format."""
-    reading = stats.figures.totals
-    problem = stats.problem_backends().get((upstream, backend.key), "")
-    statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
-    status = statuses.status(backend, problem)
-    labels = {"upstream": upstream, "backend": backend.key}
-    data: api.Backend = {
-        "address": backend.address,
-        "name": backend.name,
-        "weight": backend.weight,
-        "state": backend.state.value,
-        "until": backend.until,
-        "backup": backend.backup,
-        "ttl": backend.ttl,
-        "suspect": backend.suspect,
-        "source": backend.source.value,
-        "labels": dict(backend.labels),
-        "revision": backend.revision,
-        "usable": status.usable,
-        "reason": status.reason,
-        "health": status.health,
-        "ejected": status.ejected,
-        "forced": instance.forced().get(upstream, {}).get(backend.key),
-        "last_check": status.last_check,
-        "in_flight": int(reading.total("lb_backend_requests_in_flight", **labels)),
-        "requests": int(reading.total("lb_backend_requests_total", **labels)),
-        "errors": int(
-            reading.total("lb_backend_errors_total", **labels)
-            + reading.total("lb_backend_requests_total", **labels, code="5xx")
-        ),
-        "latency_ms": stats.figures.backend_latency(upstream, backend.key),
-        # At revision 0, the backend comes from the config file and is not in the registry yet.
-        "changed": to_full_dict(backend.changed) if backend.revision else None,
-        "endpoints": statuses.endpoint_dicts(backend),
-    }
-    if status.role:
-        data["role"] = status.role
-    return data
 
 
 def _is_number(text: str) -> bool:
@@ -525,16 +276,6 @@ def _views_for_backend(views: Views, upstream: str, key: str) -> dict[str, api.B
         fields = view.upstreams.get(upstream, {}).get(key) or {"health": None, "in_flight": 0}
         shown[member] = {"revision": view.revision, **fields}
     return shown | {member: {"error": error} for member, error in views.errors.items()}
-
-
-def removed_backends_in_flight(
-    reading: MetricsSnapshot, upstream: str, entry: UpstreamEntry
-) -> Iterator[api.LeavingBackend]:
-    """Yield the backends that were removed from the registry but still have in-flight requests."""
-    active = reading.sum_by_label("lb_backend_requests_in_flight", "backend", upstream=upstream)
-    for key, count in active.items():
-        if count > 0 and key not in entry.backends:
-            yield {"address": key, "in_flight": int(count)}
 
 
 class PluginHandlers:

@@ -14,8 +14,8 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.middleware import query_flag
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import canonical_backend_key
 from lb.admin.tokens import Caller
+from lb.admin.views import canonical_backend_key
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.registry import BackendEntry, BackendFields, Registry

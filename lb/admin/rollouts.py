@@ -10,7 +10,6 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import is_anonymous
-from lb.admin.cluster import RESTORE_BODY_TIMEOUT_S
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
     JsonResponse,
@@ -23,9 +22,9 @@ from lb.admin.middleware import (
 )
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import CHANGES_MAX
 from lb.admin.untrusted_writes import check_rollout
-from lb.admin.write_endpoints import request_actor
+from lb.admin.views import CHANGES_MAX
+from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, request_actor
 from lb.config.rollout import describe_toml_error, strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutState, to_full_dict

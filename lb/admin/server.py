@@ -54,7 +54,8 @@ from lb.admin.request_lists import RequestListHandlers
 from lb.admin.rollouts import RolloutHandlers
 from lb.admin.splits import SplitHandlers
 from lb.admin.traffic_rates import TrafficHistory
-from lb.admin.write_endpoints import WriteHandlers
+from lb.admin.write_endpoints import BackendHandlers
+from lb.admin.writes import RegistryWriter
 from lb.support.tasks import RestartingTasks
 
 METHODS: Final = ("GET", "PUT", "PATCH", "POST", "DELETE", PURGE)  # In documentation order.
@@ -136,11 +137,12 @@ class AdminServer(Server):
         app.on_response_prepare.append(revision_header_hook(instance))
         view = functools.partial(backend_statuses_by_member, instance)
         reads = ReadHandlers(instance, self.figures.fresh_stats, self.alarms, view)
-        writes = WriteHandlers(instance, self._recent)
+        writes = RegistryWriter(instance, self._recent)
         handlers = (
             *(self._access, self.overview, self.events, self._locks, self.clients, self.requests),
             self.request_lists,
-            *(reads, writes, ActionHandlers(instance), PluginHandlers(instance), BlockHandlers(writes)),
+            *(reads, BackendHandlers(instance, writes), ActionHandlers(instance)),
+            *(PluginHandlers(instance), BlockHandlers(writes)),
             *(
                 CacheHandlers(instance, writes),
                 AgentHandlers(instance),

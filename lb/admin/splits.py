@@ -9,7 +9,7 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, parse_config_value_or_400, read_json_body, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.write_endpoints import WriteHandlers
+from lb.admin.writes import RegistryWriter
 from lb.config.value_types import Percentage
 from lb.registry import SetSplits, Shares, to_full_dict
 
@@ -17,7 +17,7 @@ from lb.registry import SetSplits, Shares, to_full_dict
 class SplitHandlers:
     """Handlers for `/v1/splits`."""
 
-    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         self._instance = instance
         self._writes = writes
 

@@ -21,8 +21,8 @@ from lb.cli.admin_client import (
 )
 from lb.cli.completion import backend_names, upstream_names
 from lb.cli.coverage import missing_member_warnings
-from lb.cli.events import format_admin_state
-from lb.cli.lifecycle import poll_until
+from lb.cli.formats import format_admin_state, format_backend_health_on_member
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import (
     ALL_INSTANCES,
     admin_options,
@@ -34,7 +34,8 @@ from lb.cli.options import (
 )
 from lb.cli.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
 from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
-from lb.cli.root import SuggestingCommandGroup
+from lb.cli.polling import poll_until
+from lb.cli.writes import print_write_result, wait_option
 from lb.errors import OperatorError, UsageError
 from lb.model import HOST_LABEL
 
@@ -120,11 +121,6 @@ read_options = combine_options(
             " requires a quorum."
         ),
     ),
-)
-wait_option = query_param_option(
-    "--wait",
-    type=click.Choice(["all"]),
-    help="With 'all', wait until all live members have applied the change, and report any that have not.",
 )
 for_option = query_param_option(
     "--for", type=DURATION, help="Revert the change automatically after this duration, such as 30m."
@@ -560,26 +556,6 @@ def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiRes
         raise
 
 
-def print_write_result(response: ApiResponse[api.WriteResult], message: str) -> None:
-    """Print the result of a write, and report instances that have not applied it yet."""
-    data = response.data
-    print_result(data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data))
-
-
-def _warn_if_not_applied(data: api.WriteResult) -> None:
-    if behind := data.get("behind"):
-        echo_err(f"committed, but not yet applied by all workers of these instances: {', '.join(behind)}")
-    if unreachable := data.get("unreachable"):
-        echo_err(f"committed, but these instances are unreachable: {', '.join(unreachable)}")
-    if behind or unreachable:
-        return
-    entry = data.get("backend")
-    if entry and "expires" in entry and entry["reason"]:  # The response format for register tokens.
-        echo_err(f"the backend receives no traffic: {entry['reason']}")
-    elif not data["routed"]:
-        echo_err("committed, but not yet applied by all workers; run `lb status` to see why")
-
-
 def _wait_drained(
     instance: AdminClient, upstream: str, address: str, timeout_s: float, revision: int
 ) -> None:
@@ -687,14 +663,6 @@ def _print_backend_health_by_member(data: api.Upstream) -> None:
                 f"{name} is still at revision {view['revision']}; this listing is from revision"
                 f" {data['revision']}"
             )
-
-
-def format_backend_health_on_member(view: api.BackendView | None) -> str:
-    """Format one member's view of a backend."""
-    if not view or not view.get("health"):
-        return "-"
-    health = str(view.get("role", view["health"])) if view["usable"] else f"unusable: {view['reason']}"
-    return f"{health}, {view['in_flight']} in flight" if view["in_flight"] else health
 
 
 def _toml_key(name: str) -> str:

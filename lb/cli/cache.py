@@ -6,11 +6,10 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import send_write_request
-from lb.cli.backends import print_write_result
 from lb.cli.completion import route_names
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import query_param_option
-from lb.cli.root import SuggestingCommandGroup
-from lb.cli.split import write_options
+from lb.cli.writes import print_write_result, write_options
 from lb.errors import UsageError
 
 

@@ -6,13 +6,12 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import api_path, resolve_admin_client, send_write_request
-from lb.cli.backends import print_write_result
-from lb.cli.events import format_actor
+from lb.cli.formats import format_actor
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import admin_options, output_option, query_param_option
 from lb.cli.output import echo_err, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION
-from lb.cli.root import SuggestingCommandGroup
-from lb.cli.split import write_options
+from lb.cli.writes import print_write_result, write_options
 
 
 @click.group(cls=SuggestingCommandGroup)

@@ -10,9 +10,9 @@ from lb.admin import api_types as api
 from lb.cli.admin_client import T, api_path, resolve_admin_client, send_write_request
 from lb.cli.cluster_status import describe_cluster
 from lb.cli.completion import member_names
+from lb.cli.groups import LazyGroup
 from lb.cli.options import admin_options, note_option, output_option, query_param_option, yes_option
 from lb.cli.output import colourize_state, confirm, echo, format_short_duration, print_result, print_table
-from lb.cli.root import LazyGroup
 
 CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
 HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")

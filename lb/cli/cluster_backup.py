@@ -10,7 +10,7 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client, send_write_request
-from lb.cli.events import now
+from lb.cli.formats import now
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo, echo_err, print_json, print_result, wants_json
 from lb.errors import OperatorError, UsageError

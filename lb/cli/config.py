@@ -9,10 +9,10 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import resolve_admin_client, send_write_request
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.lifecycle import print_config_diff, print_reload_result
 from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, echo_text, print_json, print_result, wants_json
-from lb.cli.root import SuggestingCommandGroup
 from lb.config import toml_writer
 from lb.config.diff import diff as compare
 from lb.config.drift import find_backend_drift

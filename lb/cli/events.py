@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from typing import cast
 
 import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
+from lb.cli.formats import format_change, now
 from lb.cli.options import admin_options, output_option
-from lb.cli.output import echo, echo_err, format_short_duration, format_utc, wants_json
+from lb.cli.output import echo, echo_err, format_utc, wants_json
 from lb.cli.param_types import DURATION
 from lb.cli.sse import ServerSentEvent, StreamEndedError, read_events
 from lb.errors import UsageError
@@ -20,7 +20,6 @@ from lb.support.sanitize import to_safe_json
 
 READ_TIMEOUT_S = 60.0  # Read timeout. The server sends bookmarks more often than this.
 RECONNECT_DELAYS_S = (0.2, 1.0, 2.0, 5.0)  # Reconnection backoff.
-STALE_STATE_S = 86_400.0  # Flag states older than this that were set without --for.
 CHANGES_MAX = 10_000
 CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events are revisions.
 
@@ -82,16 +81,6 @@ def _show_changes(instance: AdminClient, since: float | None) -> None:
     for change in instance.get(api.Changes, "/v1/changes", **query)["changes"]:
         line = f"{format_utc(change['at'])}  {format_change(change)}"
         echo(to_safe_json(change) if wants_json() else line)
-
-
-def now() -> float:
-    """Return the Unix time, the clock that change timestamps use."""
-    return datetime.now(UTC).timestamp()
-
-
-def format_change(change: api.Change | api.Event) -> str:
-    """Format a change and its author."""
-    return f"{change['text']}  {format_actor(change['by'])}".rstrip()
 
 
 def _follow_events(instance: AdminClient, first: int | None) -> None:
@@ -193,24 +182,3 @@ def print_event(event: ServerSentEvent) -> None:
     data = cast("api.Event", event.data)
     line = f"{data['revision']:>6}  {format_utc(data['at'])}  {format_change(data)}"
     echo(to_safe_json(data) if wants_json() else line)
-
-
-def format_admin_state(state: str, changed: api.ChangeStamp | None, until: float | None = None) -> str:
-    """Describe an administrative state, such as a backend's: its age, author, note and expiry."""
-    if changed is None:
-        return state
-    age = now() - changed["at"]
-    text = f"{state} for {format_short_duration(age)} {format_actor(changed['by'])}".rstrip()
-    if until:
-        return f"{text}, until {format_utc(until)}"
-    return f"{text}; is this still intended?" if age > STALE_STATE_S else text
-
-
-def format_actor(by: api.Actor | None) -> str:
-    """Format the author of a write, for example `(ops via a: more load)`."""
-    if by is None:
-        return ""
-    actor = by["token"] or by["source"]
-    via = f" via {by['member']}" if by["member"] else ""
-    note = f": {by['note']}" if by["note"] else ""
-    return f"({actor}{via}{note})" if actor or via or note else ""

@@ -9,14 +9,13 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, api_path, resolve_admin_client, send_write_request
-from lb.cli.backends import print_write_result
 from lb.cli.completion import site_names
-from lb.cli.lifecycle import poll_until
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import admin_options, note_option, output_option, query_param_option
 from lb.cli.output import colourize_state, echo, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION
-from lb.cli.root import SuggestingCommandGroup
-from lb.cli.split import write_options
+from lb.cli.polling import poll_until
+from lb.cli.writes import print_write_result, write_options
 from lb.errors import OperatorError
 from lb.registry.commands import RefusalError
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX, canonical_host_name, check_host_name

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,7 +22,7 @@ from lb.cli.admin_client import (
 )
 from lb.cli.cluster_status import cluster_warnings, format_cluster_summary
 from lb.cli.coverage import format_scope, missing_member_warnings
-from lb.cli.events import format_admin_state, format_change, now
+from lb.cli.formats import format_admin_state, format_change, now
 from lb.cli.options import (
     ALL_INSTANCES,
     admin_options,
@@ -42,9 +41,9 @@ from lb.cli.output import (
     wants_json,
 )
 from lb.cli.param_types import DURATION, to_api_duration
+from lb.cli.polling import poll_until
 from lb.errors import AccordError, OperatorError, UsageError
 
-POLL_INTERVAL_S = 0.1  # Polling interval.
 POLL_TIMEOUT_S = 2.0  # Timeout of one polling request.
 STOP_MARGIN_S = 10.0  # Extra seconds allowed for a stop, beyond the grace and drain periods.
 READY_TIMEOUT_S = 60.0
@@ -191,16 +190,6 @@ def wait_until_ready(instance: AdminClient, timeout_s: float) -> None:
         if unreachable:
             raise unreachable[0]
         raise OperatorError(f"not ready after {timeout_s:g} s: {last[0]}")
-
-
-def poll_until(condition: Callable[[], bool], timeout_s: float) -> bool:
-    """Poll until `condition` returns True. Return False on timeout."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(POLL_INTERVAL_S)
-    return True
 
 
 def print_config_diff(data: api.ConfigChanges) -> None:

@@ -32,10 +32,10 @@ from lb.cli.admin_client import (
     send_write_request,
 )
 from lb.cli.completion import lock_names
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION, to_api_duration
-from lb.cli.root import SuggestingCommandGroup
 from lb.errors import AccordError, OperatorError
 
 RENEW_FRACTION = 1 / 3  # The renewal interval. All four values are fractions of the TTL.

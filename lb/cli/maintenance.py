@@ -6,10 +6,9 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import api_path, send_write_request
-from lb.cli.backends import print_write_result
 from lb.cli.completion import site_names
-from lb.cli.root import SuggestingCommandGroup
-from lb.cli.split import write_options
+from lb.cli.groups import SuggestingCommandGroup
+from lb.cli.writes import print_write_result, write_options
 
 
 @click.group(cls=SuggestingCommandGroup)

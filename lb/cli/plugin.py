@@ -13,9 +13,9 @@ from typing import Any
 
 import click
 
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import CONFIG_HELP, output_option
 from lb.cli.output import echo, echo_err, print_json, print_result, print_table, wants_json
-from lb.cli.root import SuggestingCommandGroup
 from lb.config.diagnostics import ConfigErrors
 from lb.config.find_file import find_config
 from lb.config.load import load

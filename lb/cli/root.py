@@ -4,91 +4,18 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 import sys
-from importlib import import_module
 from typing import Any, ClassVar
 
 import click
 
 from lb import __version__
+from lb.cli.groups import LEADING_OPTIONS_KEY, LazyGroup
 from lb.cli.output import print_error
 from lb.errors import AccordError, OperatorError, error_reason
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
-LEADING_OPTIONS_KEY = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
 WRITE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
-
-
-class SuggestingCommandGroup(click.Group):
-    """A command group that suggests a replacement for an unknown or renamed command."""
-
-    SUGGESTIONS: ClassVar[dict[str, str]] = {}  # Commonly tried names -> the real command.
-    NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset()  # Too dangerous to suggest for a typo.
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        """
-        Return the command names in definition order, which suits new users, instead of sorted.
-        """
-        return list(self.commands)
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve the subcommand in `args`, or fail with a suggestion."""
-        name, names = args[0], self.list_commands(ctx)
-        if not name.startswith("-") and self.get_command(ctx, name) is None:
-            from difflib import get_close_matches  # noqa: PLC0415  # takes 10 ms; only for errors
-
-            known = [each for each in names if each not in self.NEVER_SUGGESTED]
-            close = get_close_matches(name, known, n=1, cutoff=0.65)
-            hint = f"; see {ctx.command_path} --help"
-            if name in self.SUGGESTIONS:
-                hint = f'; use "lb {self.SUGGESTIONS[name]}"'
-            elif close:
-                hint = f'; did you mean "{close[0]}"?'
-            ctx.fail(f'unknown command "{name}"{hint}')
-        found, command, rest = super().resolve_command(ctx, args)
-        if not isinstance(command, click.Group):
-            rest = [*ctx.meta.pop(LEADING_OPTIONS_KEY, ()), *rest]
-        return found, command, rest
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands, each with the first clause of its help."""
-        help_texts = {name: each.get_short_help_str(1000) for name, each in self.commands.items()}
-        rows = [(name, re.split(r";|\.$", text)[0] + ".") for name, text in help_texts.items()]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
-
-
-class LazyGroup(SuggestingCommandGroup):
-    """
-    A group that imports commands on demand. `LAZY_COMMANDS` maps names to ("module:name", help).
-    """
-
-    LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {}
-    HIDDEN: ClassVar[dict[str, str]] = {}  # Internal commands, omitted from the help.
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the command names in the order of `LAZY_COMMANDS`."""
-        return list(self.LAZY_COMMANDS)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return a command, or None if the name is unknown."""
-        target = (
-            self.LAZY_COMMANDS[cmd_name][0] if cmd_name in self.LAZY_COMMANDS else self.HIDDEN.get(cmd_name)
-        )
-        if target is None:
-            return None
-        module, _, attribute = target.partition(":")
-        command = getattr(import_module(f"lb.cli.{module}"), attribute)
-        assert isinstance(command, click.Command)
-        return command
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List commands without loading them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in self.LAZY_COMMANDS.items()])
 
 
 class RootGroup(LazyGroup):

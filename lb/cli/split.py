@@ -6,12 +6,12 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import resolve_admin_client, send_write_request
-from lb.cli.backends import print_write_result, wait_option
 from lb.cli.completion import route_names
-from lb.cli.events import format_actor
-from lb.cli.options import admin_options, combine_options, note_option, output_option
+from lb.cli.formats import format_actor
+from lb.cli.groups import SuggestingCommandGroup
+from lb.cli.options import admin_options, output_option
 from lb.cli.output import print_result, print_table
-from lb.cli.root import SuggestingCommandGroup
+from lb.cli.writes import print_write_result, write_options
 from lb.errors import UsageError
 
 
@@ -27,9 +27,6 @@ def split() -> None:
       lb split set shop api=99% canary=1%
       lb split reset shop
     """
-
-
-write_options = combine_options(admin_options, output_option, wait_option, note_option)
 
 
 @split.command("set")

@@ -6,9 +6,9 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import send_write_request
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import admin_options, note_option, output_option
 from lb.cli.output import print_result
-from lb.cli.root import SuggestingCommandGroup
 from lb.config.secrets import read_secret_file
 from lb.errors import UsageError
 

@@ -9,9 +9,8 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import api_path
-from lb.cli.backends import format_backend_health_on_member
 from lb.cli.coverage import format_scope, missing_member_warnings
-from lb.cli.events import format_actor, format_admin_state
+from lb.cli.formats import format_actor, format_admin_state, format_backend_health_on_member
 from lb.cli.options import ALL_INSTANCES
 from lb.cli.output import format_ms, format_short_duration, format_utc
 

@@ -10,9 +10,10 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
-from lb.cli.lifecycle import is_local_lb_process, poll_until
+from lb.cli.lifecycle import is_local_lb_process
 from lb.cli.options import admin_options, get_option, output_option
 from lb.cli.output import echo_err, print_result
+from lb.cli.polling import poll_until
 from lb.config.find_file import find_config
 from lb.errors import AccordError, OperatorError, UsageError
 

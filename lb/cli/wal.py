@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import output_option
 from lb.cli.output import echo, echo_err, print_json, print_result, wants_json
-from lb.cli.root import SuggestingCommandGroup
 from lb.errors import OperatorError
 from lb.raft.messages import ConfState, Entry, HardState
 from lb.storage.filesystem import FileSystem, RealFileSystem

@@ -34,7 +34,6 @@ from lb.cluster.journal_replay import (
 from lb.cluster.journal_snapshots import JournalSnapshotter
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.proposal_checks import ForwardedProposals, check_member_context, refuse_invalid_command
-from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.registry_store import (
     NoQuorum,
     RefusedError,
@@ -42,6 +41,7 @@ from lb.cluster.registry_store import (
     check_entry_size,
     unknown_outcome_error,
 )
+from lb.cluster.replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError, UnsupportedLogEntryError
 from lb.cluster.status import NO_SYNCS
 from lb.cluster.stores.journal import (

@@ -12,9 +12,8 @@ from typing import cast
 from lb.cluster import calls
 from lb.cluster.leader_tasks import LeaderTasks
 from lb.cluster.member import TRANSFER_TIMEOUT_S, ClusterMember
-from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused
-from lb.cluster.replica import Replica
+from lb.cluster.replica import ELECTION_TIMEOUT_S, Replica
 from lb.cluster.transport.peers import MALFORMED_REPLY, PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.rpc import Call, Done, R
 from lb.errors import AccordError

@@ -31,9 +31,9 @@ from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, Memb
 from lb.cluster.member_monitor import REMOVED, MemberMonitor
 from lb.cluster.member_state import HaltReason
 from lb.cluster.peer_diagnosis import ClusterIdAndStore
-from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
+from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.registry_store import NoQuorum, OnChange, WriteNotStored
-from lb.cluster.replica import Replica
+from lb.cluster.replica import Replica, ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.peers import (

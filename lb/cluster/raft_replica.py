@@ -18,7 +18,6 @@ import random
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 
@@ -35,6 +34,14 @@ from lb.cluster.registry_store import (
     WriteNotStored,
     check_entry_size,
     unknown_outcome_error,
+)
+from lb.cluster.replica import (
+    ELECTION_TICKS,
+    ELECTION_TIMEOUT_S,
+    PENDING_MAX,
+    REQUEST_TIMEOUT_S,
+    TICK_S,
+    ReplicaCallbacks,
 )
 from lb.cluster.snapshots import Snapshotter
 from lb.cluster.state_machine import (
@@ -76,40 +83,13 @@ from lb.storage.storage_thread import StorageThread, SyncResult
 
 log = logging.getLogger(__name__)
 
-TICK_S = 0.02  # Seconds per Raft tick.
-ELECTION_TICKS = 50  # The randomised election timeout is one to two seconds.
 HEARTBEAT_TICKS = 5
-ELECTION_TIMEOUT_S = TICK_S * ELECTION_TICKS
 # A follower that heard from its leader within this many ticks may sleep for two heartbeats.
 RECENT_CONTACT_TICKS = ELECTION_TICKS - 2 * HEARTBEAT_TICKS
 
-REQUEST_TIMEOUT_S = 4.5  # Timeout of a proposal or read; callers are promised a response in 5 s.
 RETRY_DELAY_S = 0.05  # Delay between retries, unless the leader changes sooner.
 INBOX_MAX = 8192  # Further messages are dropped, which the protocol tolerates like packet loss.
-PENDING_MAX = 4096
 DISK_FULL_RETRY_S = 1.0  # Seconds before retrying a snapshot install that ran out of disk space.
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaCallbacks:
-    """
-    The callbacks through which a replica uses the network and reports events.
-
-    Attributes:
-        send: Sends an encoded message to a member ID. Returns False if it cannot.
-        is_connected: Returns whether a member is connected.
-        on_applied: Receives applied entries, in order.
-        on_restored: Receives a registry that was restored from a snapshot.
-        on_role_change: Receives each change of role or leader.
-        on_halted: Receives the reason and a hint when the replica halts.
-    """
-
-    send: Callable[[int, bytes], bool]
-    is_connected: Callable[[int], bool]
-    on_applied: Callable[[Sequence[AppliedEntry]], None]
-    on_restored: Callable[[Registry], None]
-    on_role_change: Callable[[SoftState], None]
-    on_halted: Callable[[str, str], None]
 
 
 class RaftReplica:

@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from lb.cluster.last_known_good import LogPosition
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.state_machine import (
+    AppliedEntry,
+)
 from lb.raft.membership import MemberChange
-from lb.raft.messages import Status
+from lb.raft.messages import (
+    SoftState,
+    Status,
+)
 from lb.registry import Command, Registry, Reply
+
+TICK_S = 0.02  # Seconds per Raft tick.
+ELECTION_TICKS = 50  # The randomised election timeout is one to two seconds.
+ELECTION_TIMEOUT_S = TICK_S * ELECTION_TICKS
+REQUEST_TIMEOUT_S = 4.5  # Timeout of a proposal or read; callers are promised a response in 5 s.
+PENDING_MAX = 4096
 
 
 class Replica(Protocol):
@@ -109,3 +122,25 @@ class Replica(Protocol):
 
     async def close(self) -> None:
         """Stop the replica and close its storage."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaCallbacks:
+    """
+    The callbacks through which a replica uses the network and reports events.
+
+    Attributes:
+        send: Sends an encoded message to a member ID. Returns False if it cannot.
+        is_connected: Returns whether a member is connected.
+        on_applied: Receives applied entries, in order.
+        on_restored: Receives a registry that was restored from a snapshot.
+        on_role_change: Receives each change of role or leader.
+        on_halted: Receives the reason and a hint when the replica halts.
+    """
+
+    send: Callable[[int, bytes], bool]
+    is_connected: Callable[[int], bool]
+    on_applied: Callable[[Sequence[AppliedEntry]], None]
+    on_restored: Callable[[Registry], None]
+    on_role_change: Callable[[SoftState], None]
+    on_halted: Callable[[str, str], None]

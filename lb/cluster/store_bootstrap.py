@@ -17,8 +17,7 @@ from lb.cluster.bootstrap import Bootstrap, BootstrapHost
 from lb.cluster.journal_replay import JournalState
 from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
-from lb.cluster.raft_replica import ReplicaCallbacks
-from lb.cluster.replica import Replica
+from lb.cluster.replica import Replica, ReplicaCallbacks
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.raft.membership import MemberChange

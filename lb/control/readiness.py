@@ -16,7 +16,7 @@ from typing import Final
 
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi
-from lb.admin.read_endpoints import upstream_entry
+from lb.admin.views import upstream_entry
 from lb.cluster.calls import StatusReport
 from lb.support.aligned_timers import sleep_aligned
 

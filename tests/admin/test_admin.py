@@ -25,10 +25,10 @@ from lb.admin import instance_actions as actions
 from lb.admin.explain import DecodedSnapshot, decode_snapshot
 from lb.admin.middleware import BODY_BYTES_MAX, strip_port
 from lb.admin.problem_details import PROBLEM_KINDS, ApiProblem
-from lb.admin.read_endpoints import upstream_entry
 from lb.admin.recent_stats import WINDOW_SAMPLES, RecentStats
 from lb.admin.request_history import FindRequest, RequestRecord
 from lb.admin.server import openapi_document
+from lb.admin.views import upstream_entry
 from lb.config.schema import Admin
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.model import Health

@@ -219,7 +219,7 @@ def test_restore_of_many_names_is_one_write_if_it_fits(hosts: AdminHarness) -> N
 def test_restore_in_batches_is_checked_before_its_first_write(
     hosts: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.admin.write_endpoints.ATOMIC_HOSTS_MAX", 2_000)
+    monkeypatch.setattr("lb.admin.writes.ATOMIC_HOSTS_MAX", 2_000)
     store, saved = hosts.instance.memory_store, MANY.with_edits({"z.example.org": Host("plain", "", -1)})
     backup = {"format": DATA_FORMAT, **to_dict(replace(store.registry, hosts=saved))}
     store.proposed.clear()

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from admin_harness import APP, FIRST, SECOND, AdminHarness
 
-from lb.admin import write_endpoints as writes
+from lb.admin import writes
 from lb.admin.problem_details import PROBLEM_KINDS
-from lb.admin.write_endpoints import parse_if_match
+from lb.admin.writes import parse_if_match
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.registry import Command, RefusalCode, Registry, Reply
 from lb.telemetry.metrics import MetricsSnapshot

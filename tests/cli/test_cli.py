@@ -23,10 +23,11 @@ from cli.harness import json_of, run
 from lb import __version__
 from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, UnreachableError, exit_code_for_status, resolve_admin_client
+from lb.cli.groups import LazyGroup
 from lb.cli.lifecycle import print_reload_result
 from lb.cli.output import format_short_duration
 from lb.cli.param_types import DURATION
-from lb.cli.root import LazyGroup, lb
+from lb.cli.root import lb
 from lb.http1.fast_parser import COMPILED
 from lb.model import Health
 from lb.support.wall_clock import wall_time

@@ -10,7 +10,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from lb.cli.root import LazyGroup, lb
+from lb.cli.groups import LazyGroup
+from lb.cli.root import lb
 from reference.cli import PAGE, commands, help_of, page
 
 COMMANDS = {each.command_path: each for each in commands()}

@@ -14,8 +14,8 @@ from cluster.fake_stores import MemoryJournal, Store
 from lb.cluster import journal_replica, journal_snapshots
 from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, JournalState, decode_batch
 from lb.cluster.journal_replica import JournalReplica
-from lb.cluster.raft_replica import REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
+from lb.cluster.replica import REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.cluster.stores.journal import StoreUnavailable
 from lb.raft.codec import encode

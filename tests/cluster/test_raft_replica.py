@@ -10,8 +10,9 @@ from functools import partial
 from pathlib import Path
 
 from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
-from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
+from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.registry_store import NoQuorum
+from lb.cluster.replica import ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry
 from lb.raft.membership import MemberChange
 from lb.raft.messages import NO_MEMBER, SoftState

@@ -10,7 +10,8 @@ import pytest
 
 from cluster.test_raft_replica import file, group_of
 from lb.cluster.raft_driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
-from lb.cluster.raft_replica import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_S, RaftReplica
+from lb.cluster.raft_replica import HEARTBEAT_TICKS, RaftReplica
+from lb.cluster.replica import ELECTION_TICKS, TICK_S
 from lb.raft.membership import MemberChange
 from lb.raft.messages import MessageType, Role
 from lb.raft.node import Node

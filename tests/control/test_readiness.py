@@ -10,7 +10,7 @@ import pytest
 from admin_harness import FakeInstance
 from peer_reports import status_report
 
-from lb.admin.read_endpoints import upstream_entry
+from lb.admin.views import upstream_entry
 from lb.cluster.calls import StatusReport
 from lb.control import readiness
 from lb.control.readiness import ISOLATED_AFTER_S, IsolationDetector

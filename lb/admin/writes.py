@@ -1,0 +1,261 @@
+"""The path that every write of the admin API takes, from its request to the registry and the response."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.access import CALLER, caller_name, is_anonymous
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
+from lb.admin.host_access import authorize_host_labels
+from lb.admin.middleware import (
+    JsonResponse,
+    idempotency_key,
+    query_flag,
+    respond,
+)
+from lb.admin.peer_calls import (
+    wait_all_members_applied,
+)
+from lb.admin.problem_details import ApiProblem
+from lb.admin.recent_stats import RecentStats, TrafficStats
+from lb.admin.register_token import (
+    registration_dict,
+)
+from lb.admin.untrusted_writes import check_anonymous_write
+from lb.admin.views import (
+    backend_dict,
+    linearize_read,
+    upstream_dict,
+    upstream_entry,
+)
+from lb.cluster.proposal_checks import refuse_invalid_command
+from lb.cluster.registry_store import RefusedError, UnknownOutcome
+from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.registry import (
+    Actor,
+    Command,
+    HostTable,
+    IfMatch,
+    Outcome,
+    PatchUpstream,
+    Reply,
+    Restore,
+    encode_command,
+    restorable_parts,
+    split_restore,
+)
+from lb.registry.commands import BackendCommand
+from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
+from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
+from lb.registry.type_check import INTEGER_MAX
+from lb.support.wall_clock import wall_time
+
+# Maximum age, in seconds, of the counters in a write response. It grows towards COUNTERS_TTL_MAX_S
+# when summing is slow, as with 10,000 backends.
+COUNTERS_TTL_S = 5.0
+COUNTERS_TTL_MAX_S = 60.0
+COUNTERS_FRACTION = 0.01  # Maximum fraction of time spent summing counters for write responses.
+POLL_S = 0.02  # Polling interval while waiting for a configured upstream to be registered.
+POLLS_MAX = 100
+ATOMIC_HOSTS_MAX = 20_000  # Restoring more host names in one write would stall the members for too long.
+
+
+RESTORE_BODY_TIMEOUT_S: Final = 60.0
+
+
+ROUTED_TIMEOUT_S = 1.0  # How long a response waits for the workers to apply the write.
+
+
+class RegistryWriter:
+    """Proposes the command of a request, and then waits briefly for the workers to apply it."""
+
+    def __init__(self, instance: ControllerApi, recent: RecentStats) -> None:
+        self._instance = instance
+        self._recent = recent
+        self._reading: TrafficStats | None = None
+        self._reading_expires = 0.0
+
+    def common_command_fields(self, request: web.Request) -> dict[str, Any]:
+        """Return the fields that all commands share, taken from the request."""
+        upstream = request.match_info.get("upstream", "")
+        configured = self._instance.config.upstream.get(upstream)
+        return {
+            "upstream": upstream,
+            "by": request_actor(request, self._instance),
+            "at": wall_time(),
+            "force": query_flag(request, "force"),
+            "active_min": 0.0 if configured is None else configured.active_min,
+            "if_match": parse_if_match(request.headers.get("If-Match")),
+            "idempotency_key": idempotency_key(request),
+        }
+
+    async def write(self, request: web.Request, command: Command) -> JsonResponse[api.WriteResult]:
+        """Check and propose a command, and return the response. Raise ApiProblem if it is refused."""
+        instance = self._instance
+        await self._wait_for_upstream_in_registry(command.upstream)
+        self._check_request(request, command)
+        if isinstance(command, BackendCommand):
+            command = authorize_host_labels(instance, request[CALLER], command)
+        reply = await propose_command(instance, await self._force_if_deregistration(command))
+        return await self._respond(request, command, reply)
+
+    async def restore(
+        self, request: web.Request, content: dict[str, Any], hosts: HostTable
+    ) -> JsonResponse[api.WriteResult]:
+        """Restore a backup with the names `hosts`: atomically if it fits in one entry, or else in batches."""
+        content = restorable_parts(content) | ({"hosts": hosts.to_dict()} if hosts else {})
+        command = Restore(content=content, **self.common_command_fields(request))
+        if len(hosts) <= ATOMIC_HOSTS_MAX:
+            try:
+                return await self.write(request, command)
+            except RefusedError as error:
+                if error.code != "too-large" or len(hosts) <= HOSTS_PER_COMMAND_MAX:
+                    raise
+        self._check_request(request, command)
+        # The backup is tried as a whole, so that no batch is found to be invalid halfway through.
+        data = await run_in_thread(lambda: encode_command(command))
+        if refused := await refuse_invalid_command(data, self._instance.store.registry):
+            raise_if_refused(refused)
+        first, batches = await run_in_thread(lambda: split_restore(command, hosts))
+        try:
+            reply = await self._instance.cluster.host_restorer.restore(first, batches)
+        except UnknownOutcome as error:
+            raise _unknown_outcome_problem(error, command) from None
+        return await self._respond(request, command, reply)
+
+    def _check_request(self, request: web.Request, command: Command) -> None:
+        wait = request.query.get("wait")
+        if wait not in (None, "all"):
+            raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
+        if is_anonymous(request):
+            check_anonymous_write(self._instance.store.registry, command)
+
+    async def _respond(
+        self, request: web.Request, command: Command, reply: Reply
+    ) -> JsonResponse[api.WriteResult]:
+        instance = self._instance
+        raise_if_refused(reply)
+        routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)
+        data: api.WriteResult = {"revision": reply.revision, "routed": routed}
+        is_register = request[CALLER].role == "register"
+        if request.query.get("wait") == "all":
+            behind, unreachable = await wait_all_members_applied(instance, reply.revision)
+            if is_register:
+                data["routed"] = not (behind or unreachable)
+            else:
+                data["behind"], data["unreachable"] = behind, unreachable
+        if reply.backend is not None and is_register:
+            data["backend"] = own = registration_dict(reply.backend)
+            data["routed"] &= not own["reason"]
+        elif reply.backend is not None:
+            data["backend"] = backend_dict(
+                instance, await self._cached_counters(), command.upstream, reply.backend
+            )
+        elif isinstance(command, PatchUpstream):
+            name, reading = command.upstream, await self._cached_counters()
+            data["upstream"] = upstream_dict(instance, reading, name, upstream_entry(instance, name))
+        return respond(
+            data,
+            201 if reply.outcome is Outcome.CREATED else 200,
+            ETag=f'"{reply.etag or reply.revision}"',
+            X_Revision=str(instance.routed_revision()),
+        )
+
+    async def _force_if_deregistration(self, command: Command) -> Command:
+        """Return the command to propose: removing leased backends may empty an upstream."""
+        store = self._instance.store
+        entry = store.registry.upstreams.get(command.upstream)
+        if entry is not None and any(key not in entry.backends for key in removed_backend_keys(command)):
+            # It may just have been registered through another member.
+            with suppress(ApiProblem):  # Without a quorum, the proposal reports that.
+                await linearize_read(self._instance)
+        return force_if_deregistration(store.registry, command)
+
+    async def _cached_counters(self) -> TrafficStats:
+        """
+        Return cached counters for a response. The slower the summing, the longer they are cached.
+        """
+        start = time.monotonic()
+        if self._reading is None or start >= self._reading_expires:
+            # Concurrent writes use the old counters during the refresh.
+            self._reading_expires = start + COUNTERS_TTL_MAX_S if self._reading is not None else 0.0
+            self._reading = await compute_from_counters_in_thread(self._recent.stats, self._instance)
+            elapsed = time.monotonic() - start
+            age = min(max(elapsed / COUNTERS_FRACTION, COUNTERS_TTL_S), COUNTERS_TTL_MAX_S)
+            self._reading_expires = start + age
+        return self._reading
+
+    async def _wait_for_upstream_in_registry(self, upstream: str) -> None:
+        """
+        Wait briefly for an upstream that is in the config but not yet in the registry.
+
+        The config's upstreams are proposed once the cluster has a leader, so an early write can
+        race with them.
+        """
+        instance = self._instance
+        for _ in range(POLLS_MAX):
+            if upstream not in instance.config.upstream or upstream in instance.store.registry.upstreams:
+                return
+            if not instance.cluster.status().quorum:
+                return  # `propose` reports the missing quorum.
+            await asyncio.sleep(POLL_S)
+
+
+def request_actor(request: web.Request, instance: ControllerApi) -> Actor:
+    """Return the author of a write: the caller, this member and the optional note."""
+    note = request.query.get("note", "")
+    return Actor(token=caller_name(request), member=instance.name, source="api", note=note)
+
+
+async def propose_command(instance: ControllerApi, command: Command) -> Reply:
+    """Propose a command. If its outcome is unknown, raise a problem with the key for a retry."""
+    try:
+        return await instance.store.propose(command)
+    except UnknownOutcome as error:
+        raise _unknown_outcome_problem(error, command) from None
+
+
+def _unknown_outcome_problem(error: UnknownOutcome, command: Command) -> ApiProblem:
+    return ApiProblem(
+        "unknown-outcome",
+        error.message,
+        error.hint or "retry with the same idempotency_key; the change will not be applied twice",
+        idempotency_key=command.idempotency_key,
+    )
+
+
+def raise_if_refused(reply: Reply, **more: Any) -> None:
+    """Raise ApiProblem if the command was refused. Refusal codes are also problem codes."""
+    if (refusal := reply.refusal) is not None:
+        more["revision"] = reply.revision
+        raise ApiProblem(refusal.code, refusal.detail, refusal.hint, **more)
+
+
+def parse_address(text: object) -> str:
+    """Return the canonical form of a backend address, or raise a `bad-request` problem."""
+    if not isinstance(text, str):
+        raise ApiProblem("bad-request", "an address must be a string", 'for example "10.0.0.5:80"')
+    try:
+        return str(parse_backend_address(text))
+    except BadAddressError as error:
+        raise ApiProblem("bad-request", str(error), error.hint) from None
+
+
+def parse_if_match(header: str | None) -> IfMatch:
+    """Parse If-Match into revisions, "*" or None. An ETag that is not a revision never matches."""
+    if header is None:
+        return None
+    if header.strip() == "*":
+        return "*"
+    tags = [tag.strip().removeprefix("W/").strip('"') for tag in header.split(",")]
+    return tuple(
+        int(tag)
+        for tag in tags
+        if tag.isascii() and tag.isdigit() and len(tag) < 20 and int(tag) <= INTEGER_MAX
+    )
