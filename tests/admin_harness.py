@@ -17,7 +17,7 @@ from typing import Any, Literal, TypeVar
 from e2e.harness import UnixConnection
 from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, PrimaryState, WorkerStatus
-from lb.admin.peer_calls import config_hash
+from lb.admin.peers.peer_calls import config_hash
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, Ejection
 from lb.cluster import calls

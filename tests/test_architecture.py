@@ -82,12 +82,12 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/control/parser_process.py _parse_and_exit": "a failing fork reports the error and exits",
     "lb/supervisor/fork_server.py _run_and_exit": "likewise",
     "lb/health/probe.py _probe_plugin": "an exception is the check's result",
-    "lb/admin/plugin_dry_run.py _call_request_hooks": "reports the failure as its result",
+    "lb/admin/explain/plugin_dry_run.py _call_request_hooks": "reports the failure as its result",
     "lb/cluster/raft_replica.py RaftReplica._run_on_core": "logs it and halts the member",
     (
         "lb/cluster/transport/peers.py PeerTransport._maintain_connection"
     ): "logged; given up, a member would seem to be away",
-    "lb/admin/middleware.py error_middleware": "a bug becomes a logged 500, never a dead admin",
+    "lb/admin/framework/middleware.py error_middleware": "a bug becomes a logged 500, never a dead admin",
 }
 
 WORKERS_NEVER = {"pydantic", "aiohttp", "click", "rich", "cryptography", "prometheus_client", "dns"}

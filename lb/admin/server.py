@@ -18,24 +18,30 @@ from typing import Any, Final
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.access import AccessControl
-from lb.admin.agents import AgentHandlers
-from lb.admin.alarms import AlarmMonitor
-from lb.admin.cache import CacheHandlers
-from lb.admin.client_blocks import BlockHandlers, ClientHandlers
-from lb.admin.cluster import ClusterHandlers
-from lb.admin.cluster_figures import ClusterFigures
-from lb.admin.connections import AdminListener, TlsProvider, no_tls
+from lb.admin.auth.access import AccessControl
 from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.admin.dashboard import Dashboard
-from lb.admin.deploys import DeployHandlers
-from lb.admin.events import EventHandlers
-from lb.admin.hosts import HostHandlers
-from lb.admin.instance_actions import ActionHandlers
-from lb.admin.locks import LockHandlers
-from lb.admin.maintenance import MaintenanceHandlers
-from lb.admin.metrics import ProbeAndMetricsHandlers
-from lb.admin.middleware import (
+from lb.admin.endpoints.agents import AgentHandlers
+from lb.admin.endpoints.backends import BackendHandlers
+from lb.admin.endpoints.cache import CacheHandlers
+from lb.admin.endpoints.client_blocks import BlockHandlers, ClientHandlers
+from lb.admin.endpoints.cluster import ClusterHandlers
+from lb.admin.endpoints.dashboard import Dashboard
+from lb.admin.endpoints.deploys import DeployHandlers
+from lb.admin.endpoints.events import EventHandlers
+from lb.admin.endpoints.hosts import HostHandlers
+from lb.admin.endpoints.instance_actions import ActionHandlers
+from lb.admin.endpoints.locks import LockHandlers
+from lb.admin.endpoints.maintenance import MaintenanceHandlers
+from lb.admin.endpoints.metrics import ProbeAndMetricsHandlers
+from lb.admin.endpoints.overview import OverviewHandlers
+from lb.admin.endpoints.primaries import PrimaryHandlers
+from lb.admin.endpoints.reads import PluginHandlers, ReadHandlers
+from lb.admin.endpoints.request_history import RecentRequestHandlers
+from lb.admin.endpoints.request_lists import RequestListHandlers
+from lb.admin.endpoints.rollouts import RolloutHandlers
+from lb.admin.endpoints.splits import SplitHandlers
+from lb.admin.framework.connections import AdminListener, TlsProvider, no_tls
+from lb.admin.framework.middleware import (
     BODY_BYTES_MAX,
     JsonResponse,
     cross_site_guard_middleware,
@@ -43,18 +49,12 @@ from lb.admin.middleware import (
     reject_unsupported_options,
     respond,
 )
-from lb.admin.operation_decorator import OPERATIONS, PURGE, Operation, Permission, collect_routes
-from lb.admin.overview import OverviewHandlers
-from lb.admin.peer_calls import backend_statuses_by_member
-from lb.admin.primaries import PrimaryHandlers
-from lb.admin.read_endpoints import PluginHandlers, ReadHandlers
-from lb.admin.recent_stats import RecentStats
-from lb.admin.request_history import RecentRequestHandlers
-from lb.admin.request_lists import RequestListHandlers
-from lb.admin.rollouts import RolloutHandlers
-from lb.admin.splits import SplitHandlers
-from lb.admin.traffic_rates import TrafficHistory
-from lb.admin.write_endpoints import BackendHandlers
+from lb.admin.framework.operation_decorator import OPERATIONS, PURGE, Operation, Permission, collect_routes
+from lb.admin.peers.cluster_figures import ClusterFigures
+from lb.admin.peers.peer_calls import backend_statuses_by_member
+from lb.admin.stats.alarms import AlarmMonitor
+from lb.admin.stats.recent_stats import RecentStats
+from lb.admin.stats.traffic_rates import TrafficHistory
 from lb.admin.writes import RegistryWriter
 from lb.support.tasks import RestartingTasks
 
@@ -194,6 +194,6 @@ def all_operations() -> list[Operation]:
 
 def openapi_document() -> api.OpenApiDocument:
     """Return `/openapi.json`. It is built on demand, so it costs no startup time or idle memory."""
-    from lb.admin.openapi import build_openapi  # noqa: PLC0415
+    from lb.admin.endpoints.openapi import build_openapi  # noqa: PLC0415
 
     return build_openapi(all_operations())

@@ -9,10 +9,10 @@ from typing import Final, cast
 
 from lb import __version__
 from lb.admin import api_types as api
-from lb.admin.backend_status import StatusReader, primary_dict
+from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
-from lb.admin.problem_details import ApiProblem
-from lb.admin.recent_stats import TrafficStats
+from lb.admin.stats.backend_status import StatusReader, primary_dict
+from lb.admin.stats.recent_stats import TrafficStats
 from lb.cluster.status import ClusterStatus
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.ipc.build_id import BUILD_ID, is_compiled

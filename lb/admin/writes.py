@@ -10,24 +10,15 @@ from typing import Any, Final
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.access import CALLER, caller_name, is_anonymous
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import CALLER, caller_name, is_anonymous
+from lb.admin.auth.host_access import authorize_host_labels
+from lb.admin.auth.register_token import registration_dict
+from lb.admin.auth.untrusted_writes import check_anonymous_write
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
-from lb.admin.host_access import authorize_host_labels
-from lb.admin.middleware import (
-    JsonResponse,
-    idempotency_key,
-    query_flag,
-    respond,
-)
-from lb.admin.peer_calls import (
-    wait_all_members_applied,
-)
-from lb.admin.problem_details import ApiProblem
-from lb.admin.recent_stats import RecentStats, TrafficStats
-from lb.admin.register_token import (
-    registration_dict,
-)
-from lb.admin.untrusted_writes import check_anonymous_write
+from lb.admin.framework.middleware import JsonResponse, idempotency_key, query_flag, respond
+from lb.admin.peers.peer_calls import wait_all_members_applied
+from lb.admin.stats.recent_stats import RecentStats, TrafficStats
 from lb.admin.views import (
     backend_dict,
     linearize_read,

@@ -17,7 +17,7 @@ from typing import Any, TypedDict
 
 import orjson
 
-from lb.admin.peer_calls import config_hash
+from lb.admin.peers.peer_calls import config_hash
 from lb.config.load import LoadedConfig
 from lb.control.parser_process import config_to_dict, loaded_config_from_dict, loaded_config_to_dict
 from lb.ipc import channel

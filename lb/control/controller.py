@@ -23,14 +23,19 @@ import orjson
 
 from lb import __version__
 from lb.admin import api_types as api
-from lb.admin.client_blocks import GetBusiestClients
-from lb.admin.cluster_figures import GetFigures, GetHistory
 from lb.admin.controller_api import InstanceStatus, PrimaryState, WorkerStatus
-from lb.admin.deploy_reports import FindListeners, GetDeployReports, local_deploy_reports, local_listeners
-from lb.admin.overview import GetSummary
-from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
-from lb.admin.request_history import FindRequest
-from lb.admin.request_lists import ListRequests
+from lb.admin.endpoints.client_blocks import GetBusiestClients
+from lb.admin.endpoints.overview import GetSummary
+from lb.admin.endpoints.request_history import FindRequest
+from lb.admin.endpoints.request_lists import ListRequests
+from lb.admin.peers.cluster_figures import GetFigures, GetHistory
+from lb.admin.peers.deploy_reports import (
+    FindListeners,
+    GetDeployReports,
+    local_deploy_reports,
+    local_listeners,
+)
+from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, SavedEjections
 from lb.cluster.calls import GetStatus, InstanceReport

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Final
 
 from lb.admin.controller_api import ControllerApi
-from lb.admin.deploy_reports import DeployView, view_deploys
+from lb.admin.peers.deploy_reports import DeployView, view_deploys
 from lb.balance.canary_analysis import Analysis
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS

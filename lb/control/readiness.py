@@ -14,8 +14,8 @@ from itertools import islice
 from time import monotonic
 from typing import Final
 
-from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi
+from lb.admin.stats.backend_status import backend_status
 from lb.admin.views import upstream_entry
 from lb.cluster.calls import StatusReport
 from lb.support.aligned_timers import sleep_aligned

@@ -7,7 +7,7 @@ import time
 from datetime import UTC, datetime
 from typing import Any
 
-from lb.admin.traffic_rates import COLUMNS, POINT_INTERVAL_S, POINTS_MAX
+from lb.admin.stats.traffic_rates import COLUMNS, POINT_INTERVAL_S, POINTS_MAX
 from lb.support.json_types import JsonDict
 
 NOW = time.time()

@@ -13,8 +13,8 @@ from playwright.sync_api import Browser, ConsoleMessage, Locator, Request, expec
 from playwright.sync_api import Page as Tab
 
 from admin import dashboard_fixture
-from lb.admin.dashboard import load_assets
-from lb.admin.middleware import SECURITY_HEADERS
+from lb.admin.endpoints.dashboard import load_assets
+from lb.admin.framework.middleware import SECURITY_HEADERS
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 WAIT_TIMEOUT_MS = 60_000.0  # Generous, because the machine may be busy.

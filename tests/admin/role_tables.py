@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from lb.admin import server
-from lb.admin.operation_decorator import ROLE_PERMISSIONS, Permission
+from lb.admin.framework.operation_decorator import ROLE_PERMISSIONS, Permission
 from lb.config.admin import ROLES
 from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints
 

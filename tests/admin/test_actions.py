@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 
-from lb.admin import instance_actions as actions
-from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request
-from lb.admin.plugin_dry_run import DryRunResult
-from lb.admin.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.endpoints import instance_actions as actions
+from lb.admin.explain.explain import ExplainRequest, decode_snapshot, explain_request
+from lb.admin.explain.plugin_dry_run import DryRunResult
 from lb.config.schema import Config
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Health

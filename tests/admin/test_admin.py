@@ -20,14 +20,15 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from admin.dashboard_fixture import exchange
 from lb import __version__
-from lb.admin import connections, request_history
-from lb.admin import instance_actions as actions
-from lb.admin.explain import DecodedSnapshot, decode_snapshot
-from lb.admin.middleware import BODY_BYTES_MAX, strip_port
-from lb.admin.problem_details import PROBLEM_KINDS, ApiProblem
-from lb.admin.recent_stats import WINDOW_SAMPLES, RecentStats
-from lb.admin.request_history import FindRequest, RequestRecord
+from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem
+from lb.admin.endpoints import instance_actions as actions
+from lb.admin.endpoints import request_history
+from lb.admin.endpoints.request_history import FindRequest, RequestRecord
+from lb.admin.explain.explain import DecodedSnapshot, decode_snapshot
+from lb.admin.framework import connections
+from lb.admin.framework.middleware import BODY_BYTES_MAX, strip_port
 from lb.admin.server import openapi_document
+from lb.admin.stats.recent_stats import WINDOW_SAMPLES, RecentStats
 from lb.admin.views import upstream_entry
 from lb.config.schema import Admin
 from lb.ipc.config_snapshot import ConfigSnapshot
@@ -378,7 +379,7 @@ def test_body_size_is_limited(admin_api: AdminHarness) -> None:
 
 
 def test_slow_body_times_out(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lb.admin.middleware.BODY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("lb.admin.framework.middleware.BODY_TIMEOUT_S", 0.05)
     with closing(HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)) as connection:
         connection.putrequest("PATCH", FIRST)
         connection.putheader("Content-Type", "application/json")

@@ -11,7 +11,7 @@ import pytest
 from admin_harness import AdminHarness
 
 from cli.harness import run
-from lb.admin.alarms import ALARMS
+from lb.admin.stats.alarms import ALARMS
 
 pytestmark = pytest.mark.core
 

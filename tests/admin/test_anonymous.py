@@ -11,8 +11,8 @@ from admin_harness import AdminHarness
 from click.testing import CliRunner
 
 from admin.conftest import admin_with_tokens, bearer
-from lb.admin.problem_details import ApiProblem
-from lb.admin.untrusted_writes import check_anonymous_write
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.untrusted_writes import check_anonymous_write
 from lb.cli.root import lb
 from lb.config.plugin_settings import annotated_setting_paths
 from lb.config.plugins import discover_plugins

@@ -9,7 +9,7 @@ import pytest
 from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
-from lb.admin.client_blocks import GetBusiestClients
+from lb.admin.endpoints.client_blocks import GetBusiestClients
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import BLOCKS
 from lb.support.wall_clock import wall_time

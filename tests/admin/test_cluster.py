@@ -13,8 +13,8 @@ from admin_harness import APP, FIRST, AdminHarness, admin_harness_in
 from prometheus_client.parser import text_string_to_metric_families
 
 from cli.harness import run
-from lb.admin import cluster as admin_group
-from lb.admin.middleware import BODY_BYTES_MAX
+from lb.admin.endpoints import cluster as admin_group
+from lb.admin.framework.middleware import BODY_BYTES_MAX
 from lb.cluster.operations import _describe_unavailable_voters
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.status import ClusterStatus, MemberStatus

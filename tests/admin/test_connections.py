@@ -14,8 +14,8 @@ from admin_harness import WAIT_TIMEOUT_S
 from aiohttp import web
 
 from admin.conftest import TOKENS, admin_with_tokens
-from lb.admin import connections
-from lb.admin.connections import AdminListener
+from lb.admin.framework import connections
+from lb.admin.framework.connections import AdminListener
 
 pytestmark = pytest.mark.core
 

@@ -18,8 +18,8 @@ from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, admin_harnes
 
 from compat.current import event_kinds
 from e2e.harness import UnixConnection
-from lb.admin import events
-from lb.admin.events import CLOSE_DETAILS, EventLog, event_dict
+from lb.admin.endpoints import events
+from lb.admin.endpoints.events import CLOSE_DETAILS, EventLog, event_dict
 from lb.cluster.registry_store import NoQuorum
 from lb.cluster.state_machine import AppliedEntry
 from lb.registry import (

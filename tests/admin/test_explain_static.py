@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.admin.explain_static import add_static_file_explanation
+from lb.admin.explain.explain_static import add_static_file_explanation
 from lb.model import Files, Listener, Respond, Route, WorkerConfig
 
 pytestmark = pytest.mark.core

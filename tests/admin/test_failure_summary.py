@@ -8,8 +8,8 @@ import pytest
 from admin_harness import AdminHarness
 
 from cli.harness import run
-from lb.admin.failure_summary import LABELS, format_failures
-from lb.admin.recent_stats import RecentStats
+from lb.admin.stats.failure_summary import LABELS, format_failures
+from lb.admin.stats.recent_stats import RecentStats
 
 pytestmark = pytest.mark.core
 

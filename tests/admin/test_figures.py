@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from lb.admin.figures import BACKEND, REQUEST, CounterSample, Figures
-from lb.admin.recent_stats import TrafficStats
-from lb.admin.slowdowns import full_queues, slow_backends, slow_instances
-from lb.admin.traffic_rates import SUMMED_COLUMNS, HistoryReport, merge_histories
+from lb.admin.stats.figures import BACKEND, REQUEST, CounterSample, Figures
+from lb.admin.stats.recent_stats import TrafficStats
+from lb.admin.stats.slowdowns import full_queues, slow_backends, slow_instances
+from lb.admin.stats.traffic_rates import SUMMED_COLUMNS, HistoryReport, merge_histories
 from lb.cluster.transport.rpc import Replies
 from lb.registry import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 from lb.telemetry.metric_names import FAMILIES

@@ -9,7 +9,7 @@ import pytest
 from admin_harness import AdminHarness
 
 from admin.test_sites import configure, run
-from lb.admin.peer_calls import config_hash
+from lb.admin.peers.peer_calls import config_hash
 from lb.cluster.registry_store import NoQuorum
 from lb.config.load import ConfigErrors, load
 from lb.registry import (
@@ -198,7 +198,7 @@ def test_status_and_metrics_count_names_and_show_problems(
         "lb_runtime_hosts_failing_renewal 1.0",
     } <= set(hosts.get("/metrics").body.decode().splitlines())
 
-    monkeypatch.setattr("lb.admin.host_status.wall_time", lambda: expires)
+    monkeypatch.setattr("lb.admin.stats.host_status.wall_time", lambda: expires)
     assert "old.example.org of site customers has failed" in run(hosts, "status").output
 
 

@@ -9,9 +9,9 @@ import pytest
 from admin_harness import APP, FIRST, AdminHarness
 from peer_reports import status_report
 
-from lb.admin import peer_calls
-from lb.admin import read_endpoints as reads
-from lb.admin.peer_calls import GetBackendViews, Routed, WaitRouted, config_hash, local_backend_views
+from lb.admin.endpoints import reads as reads
+from lb.admin.peers import peer_calls
+from lb.admin.peers.peer_calls import GetBackendViews, Routed, WaitRouted, config_hash, local_backend_views
 from lb.cluster.calls import GetStatus
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.config.load import load

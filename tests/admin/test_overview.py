@@ -16,15 +16,15 @@ from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner
 
 from admin import dashboard_fixture
-from lb.admin import metrics
-from lb.admin.figures import CounterSample, Figures
-from lb.admin.overview import (
+from lb.admin.endpoints import metrics
+from lb.admin.endpoints.overview import (
     CachedResponse,
     OverviewHandlers,
     cache_hits_per_second,
     describe_route_conditions,
 )
-from lb.admin.traffic_rates import COLUMNS, TrafficHistory, merge_histories, traffic_rates
+from lb.admin.stats.figures import CounterSample, Figures
+from lb.admin.stats.traffic_rates import COLUMNS, TrafficHistory, merge_histories, traffic_rates
 from lb.cli.root import lb
 from lb.cluster.transport.rpc import Replies
 from lb.config.schema import Route
@@ -209,10 +209,10 @@ def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
 EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
 LONG = {  # The steps that take a second with thousands of upstreams.
     "GET /v1/config": "lb.config.schema:Config.model_dump_json",
-    "POST /v1/explain": "lb.admin.instance_actions:explain_request",
+    "POST /v1/explain": "lb.admin.endpoints.instance_actions:explain_request",
     "GET /v1/cluster/backup": "admin_harness:to_dict",
-    "POST /v1/cluster/restore": "lb.admin.cluster:parse_new_backup",
-    "GET /metrics": "lb.admin.metrics:controller_metrics",
+    "POST /v1/cluster/restore": "lb.admin.endpoints.cluster:parse_new_backup",
+    "GET /metrics": "lb.admin.endpoints.metrics:controller_metrics",
 }
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.admin.plugin_dry_run import DECIDES_LATER, DryRunJob, run_request_hooks
+from lb.admin.explain.plugin_dry_run import DECIDES_LATER, DryRunJob, run_request_hooks
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.ipc.worker_config import build_worker_config

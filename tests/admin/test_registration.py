@@ -10,7 +10,7 @@ import pytest
 from admin_harness import AdminHarness
 
 from admin.conftest import admin_with_tokens, bearer, with_admin
-from lb.admin.agents import CONCURRENT_RENEWALS_MAX
+from lb.admin.endpoints.agents import CONCURRENT_RENEWALS_MAX
 from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import NoQuorum, RefusedError
 

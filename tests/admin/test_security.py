@@ -24,10 +24,16 @@ from admin.conftest import (
     tokens,
     with_admin,
 )
-from lb.admin import connections, middleware
-from lb.admin.operation_decorator import FILES, OPERATIONS, ROLE_PERMISSIONS, Permission, required_permission
+from lb.admin.auth.tokens import Caller, find_token
+from lb.admin.framework import connections, middleware
+from lb.admin.framework.operation_decorator import (
+    FILES,
+    OPERATIONS,
+    ROLE_PERMISSIONS,
+    Permission,
+    required_permission,
+)
 from lb.admin.server import AdminServer, all_operations
-from lb.admin.tokens import Caller, find_token
 from lb.config.admin import ROLES, Token
 from lb.registry import Actor, BackendFields, PutBackend
 

@@ -23,9 +23,15 @@ from admin.conftest import (
     tokens,
     with_admin,
 )
-from lb.admin.events import TICK_S
-from lb.admin.sessions import COOKIE, KEY_HEADER, KEY_PARAM, PER_TOKEN_MAX, SESSION_TTL_S, SessionStore
-from lb.admin.tokens import ADDRESSES_MAX, INVALID_TOKENS_MAX, LOCKOUT_WINDOW_S, LOG_INTERVAL_S, TokenLockout
+from lb.admin.auth.sessions import COOKIE, KEY_HEADER, KEY_PARAM, PER_TOKEN_MAX, SESSION_TTL_S, SessionStore
+from lb.admin.auth.tokens import (
+    ADDRESSES_MAX,
+    INVALID_TOKENS_MAX,
+    LOCKOUT_WINDOW_S,
+    LOG_INTERVAL_S,
+    TokenLockout,
+)
+from lb.admin.endpoints.events import TICK_S
 from lb.config.admin import Token
 
 pytestmark = pytest.mark.core

@@ -17,7 +17,7 @@ from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from click.testing import CliRunner, Result
 
 from admin.conftest import TOKENS, author_of, bearer, read_all, tokens, with_admin
-from lb.admin import connections
+from lb.admin.framework import connections
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cli.root import lb
 from lb.config.admin import AdminTls

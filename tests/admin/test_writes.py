@@ -11,7 +11,7 @@ import pytest
 from admin_harness import APP, FIRST, SECOND, AdminHarness
 
 from lb.admin import writes
-from lb.admin.problem_details import PROBLEM_KINDS
+from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.writes import parse_if_match
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.registry import Command, RefusalCode, Registry, Reply

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import lb.cli
-from lb.admin.openapi import TYPES
+from lb.admin.endpoints.openapi import TYPES
 from lb.admin.server import all_operations
 from lb.ipc import worker_reports
 

@@ -21,7 +21,7 @@ from peer_reports import status_report
 
 from cluster.fake_stores import MemoryJournal, Store
 from cluster.transport.test_security import Files
-from lb.admin.middleware import error_to_api_problem
+from lb.admin.framework.middleware import error_to_api_problem
 from lb.cluster import leader_logging, store_bootstrap
 from lb.cluster.calls import GetStatus, IdentityReport, RegistryVersion, RenewBackendLease, StatusReport
 from lb.cluster.divergence import DivergenceCheck

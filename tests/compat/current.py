@@ -18,7 +18,7 @@ import click
 
 import lb.plugin
 import lb.testing
-from lb.admin.problem_details import PROBLEM_KINDS
+from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import RootGroup
 from lb.cli.root import lb as command

@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 from pydantic.fields import FieldInfo
 
 from config.harness import ConfigDir
-from lb.admin.deploys import _parse_settings
+from lb.admin.endpoints.deploys import _parse_settings
 from lb.cli.deploy import deploy
 from lb.cli.lifecycle import READY_TIMEOUT_S
 from lb.cluster.bootstrap import DEFAULT_ELECTION

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
-from lb.admin.plugin_dry_run import dry_run_plugins
+from lb.admin.explain.plugin_dry_run import dry_run_plugins
 from lb.config.certificates import BadCertificateError
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.rollout import LOCAL_SECTIONS, SHARED_SECTIONS, StoredRollout

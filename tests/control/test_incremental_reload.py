@@ -16,7 +16,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from lb.admin.peer_calls import config_hash
+from lb.admin.peers.peer_calls import config_hash
 from lb.config.diff import diff
 from lb.config.load import LoadCache
 from lb.config.plugin_sections import GeneratedKey

@@ -11,7 +11,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import pytest
 from typing_extensions import is_typeddict
 
-from lb.admin.plugin_dry_run import DryRunJob, DryRunResult
+from lb.admin.explain.plugin_dry_run import DryRunJob, DryRunResult
 from lb.control.acme import order_messages as order
 from lb.control.parser_process import ParseRequest, ParseResult
 from lb.ipc import supervisor_messages as msg

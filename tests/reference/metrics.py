@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from lb.admin.alarms import ALARMS
+from lb.admin.stats.alarms import ALARMS
 from lb.telemetry.exposition import build_and_process_metrics
 from lb.telemetry.metric_names import FAMILIES, METHODS, OTHER_METHOD
 from lb.telemetry.metrics import BOUNDS

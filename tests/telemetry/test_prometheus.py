@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lb.admin.alarms import ALARMS
+from lb.admin.stats.alarms import ALARMS
 from lb.telemetry.metric_names import FAMILIES
 
 CONF = Path(__file__).resolve().parents[2] / "conf"

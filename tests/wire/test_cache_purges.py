@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from lb.admin.purge_request import parse_purge_request
+from lb.admin.endpoints.purge_request import parse_purge_request
 from wire.cache_harness import MINUTE, age_cache, ask, body, caching, counting_script, purge
 from wire.harness import DEADLINE_S, LISTENER, Connection, read_response, response, until
 from wire.plugin_harness import install

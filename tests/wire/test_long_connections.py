@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from lb.admin.recent_stats import _attempts_by_backend, _failing_backends
+from lb.admin.stats.recent_stats import _attempts_by_backend, _failing_backends
 from lb.model import Drain, Endpoint, State, Upstream
 from lb.proxy.sockets.deadlines import NEVER
 from wire.harness import LISTENER, Connection, Origin, Proxy, until

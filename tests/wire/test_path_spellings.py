@@ -17,7 +17,7 @@ from aiohttp import web
 from plugins.web_harness import serving, stop_plugin
 
 from http2.harness import connect
-from lb.admin.explain import DecodedSnapshot, ExplainRequest, explain_request
+from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, explain_request
 from lb.errors import ClientError
 from lb.http.paths import normalise_aggressively, normalise_path
 from lb.http.routing import Router

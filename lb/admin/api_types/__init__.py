@@ -1,11 +1,11 @@
 """
 The admin API's JSON bodies, each declared once as a `TypedDict`.
 
-Handlers are type-checked against these classes, and `lb.admin.json_schema` generates the schemas
+Handlers are type-checked against these classes, and `lb.admin.api_types.json_schema` generates the schemas
 in `/openapi.json` from them. Class names and docstrings are therefore published.
 
 Import this package as `api`. At runtime each of its classes is just `dict`, so that neither the daemon
-nor the CLI spends startup time on them. `lb.admin.openapi` imports the submodules at the first
+nor the CLI spends startup time on them. `lb.admin.endpoints.openapi` imports the submodules at the first
 request for `/openapi.json`.
 
 Peer calls are validated at runtime, so they name the real class, as in `api.routing.Request`. Before

@@ -4,8 +4,8 @@ from typing import Annotated, Literal, NotRequired, get_args
 
 from typing_extensions import TypedDict
 
+from lb.admin.api_types.json_schema import SchemaKeywords
 from lb.admin.api_types.registry import Actor, ChangeStamp, Revision, RolloutRef, UnixTime
-from lb.admin.json_schema import SchemaKeywords
 from lb.cluster.status import ClusterState, Role
 
 

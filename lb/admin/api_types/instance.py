@@ -5,6 +5,8 @@ from typing import Annotated, NotRequired, Required
 from typing_extensions import TypedDict
 
 from lb.admin.api_types.cluster import ClusterSummary, Rollout
+from lb.admin.api_types.json_schema import SchemaKeywords
+from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.api_types.registry import (
     Change,
     ChangeStamp,
@@ -15,8 +17,6 @@ from lb.admin.api_types.registry import (
     LockHolder,
     UnixTime,
 )
-from lb.admin.json_schema import SchemaKeywords
-from lb.admin.problem_details import PROBLEM_KINDS
 from lb.config import diagnostics
 from lb.support.json_types import JsonDict
 

@@ -4,7 +4,7 @@ from typing import Annotated, NotRequired, Required
 
 from typing_extensions import TypedDict
 
-from lb.admin.json_schema import SchemaKeywords
+from lb.admin.api_types.json_schema import SchemaKeywords
 from lb.ipc.worker_reports import ClientTraffic
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import values as _values

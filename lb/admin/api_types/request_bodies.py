@@ -4,8 +4,8 @@ from typing import Annotated, Literal, Required
 
 from typing_extensions import TypedDict
 
+from lb.admin.api_types.json_schema import SchemaKeywords
 from lb.admin.api_types.registry import BackendState
-from lb.admin.json_schema import SchemaKeywords
 from lb.config import value_types
 
 Duration = Annotated[str, SchemaKeywords(**value_types.Duration().schema())]

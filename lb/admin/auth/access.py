@@ -1,0 +1,278 @@
+"""
+Authentication and role-based authorization for the admin API.
+
+A Unix socket caller has full access, because the socket's file mode controls who can connect. A TCP
+caller needs a token if any are configured. Without tokens, a loopback caller may do anything that
+cannot disclose a secret (see `is_anonymous`). A proxied request always needs a token, because a
+local proxy may serve the public internet.
+
+Each handler declares its required role in its `Operation`. A register token's access also depends
+on the backend (see `register_token`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
+from typing import Any, Final
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.register_token import (
+    check_register_token_scope,
+    check_upstream_scope,
+    insufficient_role_error,
+)
+from lb.admin.auth.sessions import (
+    SESSION_TTL_S,
+    SessionStore,
+    delete_cookie,
+    get_cookie,
+    get_session_key,
+    set_cookie,
+)
+from lb.admin.auth.tokens import SUBJECT_MAX, Caller, TokenLockout, find_token
+from lb.admin.framework.connections import AdminConnection
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    is_proxied,
+    is_unix_socket,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
+from lb.admin.framework.operation_decorator import Operation, Permission, required_permission, role_allows
+from lb.config.addresses import parse_listen_address
+from lb.config.admin import Token
+from lb.config.schema import Config
+from lb.net.tls import format_subject_dn
+from lb.registry import Registry
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+CALLER: Final = web.RequestKey("caller", Caller)
+TOKEN_BYTES_MAX: Final = 8 * 1024  # Includes JSON encoding overhead.
+
+
+class AccessControl:
+    """The authentication middleware and the handlers for `/v1/session`."""
+
+    def __init__(
+        self,
+        config: Callable[[], Config],
+        registry: Callable[[], Registry],
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._config = config
+        self._registry = registry
+        self._sessions = SessionStore(now)
+        self._lockout = TokenLockout(now)
+
+    def middleware(self) -> Any:
+        """
+        Return the middleware that authenticates and authorizes requests. It runs after
+        `cross_site_guard_middleware`.
+        """
+
+        @web.middleware
+        async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+            permission = _required_permission(request)
+            if permission is Permission.NOTHING:
+                return await handler(request)
+            caller = request[CALLER] = self._authenticate(request)
+            connection = request.protocol
+            assert isinstance(connection, AdminConnection), (
+                "internal error: the request has no admin connection"
+            )
+            with connection.protect_from_eviction():
+                if not role_allows(caller.role, permission):
+                    raise _missing_permission_error(caller, permission)
+                # An operation without an upstream in its path limits its own results.
+                is_scoped = permission is Permission.REGISTER and "upstream" in request.match_info
+                if is_scoped and caller.role == "register":
+                    check_register_token_scope(request, caller, self._registry())
+                elif caller.role == "deploy" and permission is not Permission.ANY:
+                    check_upstream_scope(request, caller)
+                return await handler(request)
+
+        return check
+
+    def is_still_authorized(self, request: web.Request) -> bool:
+        """
+        Recheck access for an open stream, whose token may be removed or whose session may end.
+        """
+        if self._needs_no_auth(request):
+            return True
+        tokens, presented = self._config().admin.tokens, _bearer_token(request)
+        token = (
+            find_token(tokens, presented) if presented else self._token_for_session_cookie(request, tokens)
+        )
+        return token is not None and role_allows(token.role, _required_permission(request))
+
+    # Dashboard sessions
+
+    @Operation("POST", "/v1/session", Permission.NOTHING, body="Token", body_required=False)
+    async def open_session(self, request: web.Request) -> JsonResponse[api.Session]:
+        """Exchange a token for a dashboard session cookie and session key."""
+        # This endpoint is unauthenticated, so limit the body: many large ones would exhaust memory.
+        body = reject_unknown_fields(await read_json_body(request, TOKEN_BYTES_MAX, "a token"), "token")
+        if self._needs_no_auth(request):
+            caller = self._authenticate(request)
+            return respond({"name": caller.token, "role": caller.role, "ttl": None})
+        presented = body.get("token", _bearer_token(request))
+        if not isinstance(presented, str) or not presented:
+            raise ApiProblem("unauthorized", "the request contains no token", 'send {"token": "..."}')
+        token = self._verify_token(request, presented)
+        cookie = self._sessions.open(token)
+        who: api.Session = {"name": token.name, "role": token.role, "ttl": int(SESSION_TTL_S)}
+        response = respond(who | {"key": self._sessions.derive_key(cookie)})
+        set_cookie(request, response, cookie)
+        return response
+
+    @Operation("GET", "/v1/session", Permission.ANY)
+    async def show_session(self, request: web.Request) -> JsonResponse[api.Session]:
+        """Get the caller's token name and role."""
+        caller = request[CALLER]
+        return respond({"name": caller.token, "role": caller.role, "ttl": None})
+
+    @Operation("DELETE", "/v1/session", Permission.ANY)
+    async def close_session(self, request: web.Request) -> JsonResponse[api.ClosedSession]:
+        """End the dashboard session."""
+        await read_json_body(request)
+        self._sessions.close(get_cookie(request))
+        response: JsonResponse[api.ClosedSession] = respond({"closed": True})
+        delete_cookie(request, response)
+        return response
+
+    # Authentication
+
+    def _needs_no_auth(self, request: web.Request) -> bool:
+        """Return whether this request is allowed without credentials."""
+        if is_proxied(request):
+            return False  # The real client is unknown and may be remote.
+        admin = self._config().admin
+        # A reload may have removed the tokens while a new address waits for a restart.
+        return is_unix_socket(request) or (not admin.tokens and _is_local_listen_address(admin.address))
+
+    def _authenticate(self, request: web.Request) -> Caller:
+        tokens, presented = self._config().admin.tokens, _bearer_token(request)
+        if self._needs_no_auth(request):
+            named = find_token(tokens, presented) if presented else None
+            return Caller("admin", named.name if named else "", _client_cert_subject(request))
+        if presented:
+            return _caller_from_token(self._verify_token(request, presented), request)
+        token = self._token_for_session_cookie(request, tokens)
+        if token is None:
+            detail = "the session has expired" if get_cookie(request) else "this request requires a token"
+            hint = "set LB_TOKEN or LB_TOKEN_FILE, or send the header Authorization: Bearer TOKEN"
+            if not tokens:
+                detail = (
+                    "this request came through a proxy, and only direct local requests are "
+                    "allowed without a token"
+                )
+                hint = "connect to the admin API directly, or set admin.tokens"
+            raise ApiProblem("unauthorized", detail, hint)
+        return _caller_from_token(token, request)
+
+    def _token_for_session_cookie(self, request: web.Request, tokens: Sequence[Token]) -> Token | None:
+        """
+        Return the token behind the request's session, or None.
+
+        The cookie alone is enough for `/v1/session`. Other paths also require the session key.
+        """
+        cookie = get_cookie(request)
+        if request.path != "/v1/session" and not self._sessions.key_matches(cookie, get_session_key(request)):
+            return None
+        return self._sessions.lookup_token(cookie, tokens)
+
+    def _verify_token(self, request: web.Request, presented: str) -> Token:
+        address = request.remote or ""
+        token = find_token(self._config().admin.tokens, presented)
+        # Register tokens bypass the lockout: an agent must be able to renew its lease even just
+        # after a restart, when no token is remembered as valid yet.
+        known = token is not None and (
+            token.role == "register" or self._lockout.was_recently_accepted(address, token)
+        )
+        if not known and (seconds := self._lockout.lockout_remaining(address)):
+            raise ApiProblem(
+                "too-many-attempts",
+                f"too many invalid tokens were sent from {address}",
+                f"try again in {seconds:.0f} s, or use a Unix socket",
+            )
+        if token is None:
+            self._lockout.record_invalid(address, presented)
+            raise ApiProblem(
+                "unauthorized",
+                "the token is not valid",
+                "the token may have been changed or removed from admin.tokens",
+            )
+        self._lockout.record_valid(address, token)
+        return token
+
+
+@lru_cache(maxsize=4)
+def _is_local_listen_address(address: str) -> bool:
+    return parse_listen_address(address).is_local
+
+
+def caller_name(request: web.Request) -> str:
+    """Return the caller's name as recorded in `by.token`, or "" for an unnamed local caller."""
+    caller = request.get(CALLER)
+    return caller.name if caller is not None else ""
+
+
+def is_anonymous(request: web.Request) -> bool:
+    """Whether the caller came over TCP without credentials, and so may be any local program."""
+    return not caller_name(request) and not is_unix_socket(request)
+
+
+def token_required_error(reason: str) -> ApiProblem:
+    """Return the 403 for an anonymous caller; `reason` says what is refused and why."""
+    return insufficient_role_error(
+        f"{reason}, so it requires a token or the Unix socket",
+        'add tokens = [{ name = "ops", token_file = "ops.token", role = "admin" }] to [admin],'
+        " create the file with `(umask 077; openssl rand -hex 32 > ops.token)`, run `lb reload`"
+        " and set LB_TOKEN_FILE",
+    )
+
+
+def _required_permission(request: web.Request) -> Permission:
+    if request.match_info.route.resource is None:
+        return Permission.ANY  # The path or method does not exist (404 or 405).
+    return required_permission(request.match_info.handler)
+
+
+def _bearer_token(request: web.Request) -> str:
+    scheme, _, presented = request.headers.get("Authorization", "").partition(" ")
+    return presented.strip() if scheme.lower() == "bearer" else ""
+
+
+def _caller_from_token(token: Token, request: web.Request) -> Caller:
+    return Caller(
+        token.role,
+        token.name,
+        _client_cert_subject(request),
+        tuple(token.upstreams),
+        tuple(token.networks),
+        token.weight_max,
+        tuple(token.sites),
+        token.hosts_max if token.role == "register" else 0,
+    )
+
+
+def _client_cert_subject(request: web.Request) -> str:
+    certificate = request.get_extra_info("peercert")
+    if not certificate:
+        return ""
+    subject = format_subject_dn(certificate.get("subject", ())).decode("ascii")
+    return subject[:SUBJECT_MAX]
+
+
+def _missing_permission_error(caller: Caller, permission: Permission) -> ApiProblem:
+    return insufficient_role_error(
+        f'the token "{caller.token}" has the role {caller.role}, but this operation requires '
+        f"the role {permission.value}",
+        "use a token with that role",
+    )

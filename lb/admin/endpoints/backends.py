@@ -1,0 +1,275 @@
+"""Registry write endpoints. They validate the request's form; the registry checks the rest."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Mapping
+from dataclasses import replace
+from difflib import get_close_matches
+from typing import Any
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import CALLER
+from lb.admin.auth.register_token import (
+    check_register_token_scope,
+    check_register_ttl_and_weight,
+    is_lease_renewal,
+)
+from lb.admin.controller_api import ControllerApi
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    parse_seconds,
+    query_flag,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
+from lb.admin.framework.operation_decorator import BACKEND, UPSTREAM, WRITE_PARAMS, Operation, Permission
+from lb.admin.peers.peer_calls import abort_backend_requests_cluster_wide, members_using_upstream
+from lb.admin.views import (
+    canonical_backend_key,
+    require_upstream,
+)
+from lb.admin.writes import RegistryWriter, parse_address, request_actor
+from lb.cluster.calls import RenewBackendLease
+from lb.config.value_types import NAME, whole_float_to_int
+from lb.model import State
+from lb.registry import (
+    Actor,
+    BackendFields,
+    PatchBackend,
+    PatchUpstream,
+    PutBackend,
+    RemoveBackend,
+    RemoveUpstream,
+)
+from lb.registry.commands import LEASE_ACTOR
+from lb.support.wall_clock import wall_time
+
+log = logging.getLogger("lb.admin")
+
+
+FIELDS = ("address", "name", "weight", "state", "backup", "labels", "ttl")
+STATES = tuple(state.value for state in State)
+
+
+class BackendHandlers:
+    """The endpoints that add, change and remove backends and upstreams."""
+
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
+        self._instance = instance
+        self._writes = writes
+
+    @Operation(
+        "PUT",
+        BACKEND,
+        Permission.REGISTER,
+        body="BackendSpec",
+        body_required=False,
+        params=f"{WRITE_PARAMS} if_none_match",
+        statuses="200 201",
+    )
+    async def put_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Add or replace a backend; its `state` is unchanged unless the body sets it."""
+        key = parse_backend_key(request)
+        fields = parse_backend_fields(await read_json_body(request), key)
+        caller = request[CALLER]
+        networks = None
+        if caller.role == "register":
+            # Check again: the registry may have changed while the body was read.
+            check_register_token_scope(request, caller, self._instance.store.registry)
+            check_register_ttl_and_weight(caller, fields)
+            networks = caller.networks
+        none_match = request.headers.get("If-None-Match")
+        if none_match not in (None, "*"):
+            raise ApiProblem(
+                "bad-request", "If-None-Match must be *, which creates the backend only if it does not exist"
+            )
+        common = self._writes.common_command_fields(request)
+        if caller.role == "register" and fields.address is None:
+            common["by"] = _renewal_actor(common["by"], key)
+        entry = self._instance.store.registry.upstreams.get(common["upstream"])
+        existing = entry.backends.get(key) if entry and not none_match else None
+        if existing is not None and is_lease_renewal(existing, fields, networks):
+            try:
+                renewal = PatchBackend(key=key, fields=BackendFields(ttl=fields.ttl), **common)
+                return await self._writes.write(request, renewal)
+            except ApiProblem as problem:
+                if problem.code != "not-found":
+                    raise
+                common["idempotency_key"] = secrets.token_hex(16)  # The lease has just expired.
+        return await self._writes.write(
+            request,
+            PutBackend(key=key, fields=fields, if_none_match=none_match == "*", networks=networks, **common),
+        )
+
+    @Operation("PATCH", BACKEND, Permission.WRITE, body="BackendSpec", params=f"for {WRITE_PARAMS}")
+    async def patch_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Update the given fields of a backend."""
+        key = self._backend_key_from_path(request)
+        fields = parse_backend_fields(await read_json_body(request), key)
+        duration = parse_seconds(request.query.get("for"), "for")
+        return await self._writes.write(
+            request,
+            PatchBackend(
+                key=key, fields=fields, duration_s=duration, **self._writes.common_command_fields(request)
+            ),
+        )
+
+    @Operation("DELETE", BACKEND, Permission.REGISTER, params=f"{WRITE_PARAMS} now")
+    async def delete_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Remove a backend; its in-flight requests finish unless `now` is set."""
+        key = self._backend_key_from_path(request)
+        now = query_flag(request, "now")
+        response = await self._writes.write(
+            request, RemoveBackend(key=key, **self._writes.common_command_fields(request))
+        )
+        if now:
+            await abort_backend_requests_cluster_wide(self._instance, request.match_info["upstream"], key)
+        return response
+
+    @Operation("PATCH", UPSTREAM, Permission.WRITE, body="UpstreamPatch", params=WRITE_PARAMS)
+    async def patch_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Update several backends of an upstream atomically."""
+        body = await read_json_body(request)
+        edits = parse_upstream_patch_body(body)
+        return await self._writes.write(
+            request, PatchUpstream(edits=edits, **self._writes.common_command_fields(request))
+        )
+
+    @Operation("DELETE", UPSTREAM, Permission.ADMIN, params=WRITE_PARAMS)
+    async def delete_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Delete an upstream that is no longer in any member's config."""
+        common = self._writes.common_command_fields(request)
+        users = await members_using_upstream(self._instance, common["upstream"], force=common["force"])
+        return await self._writes.write(request, RemoveUpstream(used_by=users, **common))
+
+    @Operation("POST", BACKEND + "/renew", Permission.REGISTER, params="note")
+    async def renew(self, request: web.Request) -> JsonResponse[api.Lease]:
+        """Renew a backend's lease for its full TTL; on 404, register the backend again."""
+        reject_unknown_fields(await read_json_body(request))
+        key = self._backend_key_from_path(request)
+        by = _renewal_actor(request_actor(request, self._instance), key)
+        lease = await self._instance.cluster.call_leader(
+            RenewBackendLease(request.match_info["upstream"], key, by)
+        )
+        return respond({"ttl": lease.ttl, "suspect": False, "expires": wall_time() + lease.ttl})
+
+    def _backend_key_from_path(self, request: web.Request) -> str:
+        """Return the backend key from the path. The registry checks whether the backend exists."""
+        require_upstream(self._instance, request.match_info["upstream"])
+        entry = self._instance.store.registry.upstreams.get(request.match_info["upstream"])
+        text = request.match_info["backend"]
+        if entry is not None and text in entry.backends:
+            return text
+        return canonical_backend_key(text)
+
+
+def _renewal_actor(by: Actor, key: str) -> Actor:
+    """
+    Return the actor of a request that keeps a backend's address, whatever it is.
+
+    If `key` is a name, another token may have chosen that address, and it must not gain the caller's
+    scope. See `lb.discovery.endpoint_claims.TokenScopes`.
+    """
+    return replace(by, source=LEASE_ACTOR.source) if NAME.fullmatch(key) else by
+
+
+def parse_backend_key(request: web.Request) -> str:
+    """Return the backend key from a PUT's path: a name or a canonical address."""
+    text = request.match_info["backend"]
+    if ":" not in text and NAME.fullmatch(text):
+        return text
+    return parse_address(text)
+
+
+def parse_backend_fields(body: Mapping[str, Any], key: str) -> BackendFields:
+    """Parse a backend's fields. Raise a `bad-request` problem for an unknown or invalid one."""
+    for name in body:
+        if name not in FIELDS:
+            close = get_close_matches(name, FIELDS, n=1)
+            hint = f'did you mean "{close[0]}"?' if close else f"valid fields: {', '.join(FIELDS)}"
+            raise ApiProblem("bad-request", f'"{name}" is not a field of a backend', hint)
+    if body.get("name") not in (None, key):
+        raise ApiProblem(
+            "bad-request",
+            f'the name "{body["name"]}" in the body differs from "{key}" in the path',
+            "use the same name in both, or omit it from the body",
+        )
+    address = parse_address(body["address"]) if "address" in body else None
+    return BackendFields(
+        address=None if address == key else address,
+        weight=_parse_int(body, "weight"),
+        state=_parse_state(body),
+        backup=_parse_bool(body, "backup"),
+        labels=_parse_labels(body),
+        ttl=parse_seconds(body.get("ttl"), "ttl"),
+    )
+
+
+def parse_upstream_patch_body(body: Mapping[str, Any]) -> tuple[tuple[str, BackendFields | None], ...]:
+    """
+    Parse the body of an upstream PATCH: `{"backends": {KEY: {...} or null}}`.
+
+    Null removes the backend. `backends` may also be a list, as in a GET response, in which each
+    item has a `name` or an `address`.
+    """
+    if set(body) != {"backends"}:
+        raise ApiProblem("bad-request", 'the body must be {"backends": {...}} and nothing else')
+    backends = body["backends"]
+    if isinstance(backends, list):
+        backends = {_backend_key(each): each for each in backends}
+    if not isinstance(backends, dict):
+        raise ApiProblem("bad-request", '"backends" must be an object or a list')
+    edits: list[tuple[str, BackendFields | None]] = []
+    for text, spec in backends.items():
+        key = canonical_backend_key(text)
+        if spec is not None and not isinstance(spec, dict):
+            raise ApiProblem("bad-request", f'the value for "{text}" must be an object or null')
+        edits.append((key, None if spec is None else parse_backend_fields(spec, key)))
+    return tuple(edits)
+
+
+def _backend_key(spec: Any) -> str:
+    key = (spec.get("name") or spec.get("address")) if isinstance(spec, dict) else None
+    if not isinstance(key, str):
+        raise ApiProblem("bad-request", "each backend must have a name or an address")
+    return key
+
+
+def _parse_int(body: Mapping[str, Any], name: str) -> int | None:
+    value = whole_float_to_int(body.get(name))
+    if value is None or (isinstance(value, int) and not isinstance(value, bool)):
+        return value
+    raise ApiProblem("bad-request", f"{name} must be an integer")
+
+
+def _parse_bool(body: Mapping[str, Any], name: str) -> bool | None:
+    value = body.get(name)
+    if value is None or isinstance(value, bool):
+        return value
+    raise ApiProblem("bad-request", f"{name} must be true or false")
+
+
+def _parse_state(body: Mapping[str, Any]) -> State | None:
+    value = body.get("state")
+    if value is None:
+        return None
+    if value not in STATES:
+        raise ApiProblem("bad-request", f"the backend's state must be one of {', '.join(STATES)}")
+    return State(value)
+
+
+def _parse_labels(body: Mapping[str, Any]) -> Mapping[str, str | None] | None:
+    labels = body.get("labels")
+    if labels is None:
+        return None
+    if not isinstance(labels, dict) or not all(
+        value is None or isinstance(value, str) for value in labels.values()
+    ):
+        raise ApiProblem("bad-request", "labels must be an object with string values")
+    return labels

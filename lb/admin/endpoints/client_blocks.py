@@ -1,0 +1,160 @@
+"""`/v1/clients`: the busiest clients across all instances, and cluster-wide client blocking."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from heapq import nlargest
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from operator import itemgetter
+from typing import Annotated, Final
+
+from aiohttp import web
+from pydantic import Field
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.controller_api import ControllerApi
+from lb.admin.framework.middleware import JsonResponse, parse_seconds, respond
+from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.admin.peers.peer_calls import ask_all_members
+from lb.admin.writes import RegistryWriter
+from lb.cluster.transport.rpc import Call
+from lb.ipc.worker_messages import ClientsQuery
+from lb.net.ip import unmap_ipv4_network
+from lb.registry import BlockClient, to_full_dict
+from lb.support.wall_clock import wall_time
+
+ROWS_MAX: Final = 100
+DEFAULT_BLOCK_S: Final = 3_600.0  # Default duration of a block.
+V6_CLIENT_BITS: Final = 64  # One IPv6 host gets a /64 and can send from any address in it.
+
+
+@dataclass(frozen=True, slots=True)
+class ClientTraffic:
+    """The traffic of one client on one worker."""
+
+    client: str
+    requests_per_s: float
+    failures_per_s: float
+    connections: Annotated[int, Field(ge=0, lt=1 << 32)]
+
+
+@dataclass(frozen=True, slots=True)
+class BusiestClients:
+    """The busiest clients of each of a member's workers."""
+
+    clients: tuple[ClientTraffic, ...]
+
+
+class GetBusiestClients(Call[BusiestClients], method="busiest_clients"):
+    """Get a member's busiest clients."""
+
+
+class ClientHandlers:
+    """The handler for `GET /v1/clients`, and the peer call behind it."""
+
+    def __init__(self, instance: ControllerApi) -> None:
+        self._instance = instance
+
+    @Operation("GET", "/v1/clients", Permission.READ)
+    async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
+        """List the busiest clients across all instances, and the blocked clients."""
+        call = GetBusiestClients()
+        replies = await ask_all_members(self._instance, call, self.local_busiest_clients(call))
+        rows: dict[str, api.Client] = {}
+        for reply in replies.received.values():
+            for each in reply.clients:
+                row = rows.setdefault(each.client, _empty_row(each.client))
+                row["requests_per_s"] += each.requests_per_s
+                row["failures_per_s"] += each.failures_per_s
+                row["connections"] += each.connections
+        shown: dict[str, api.Client] = {}
+        for what in ("requests_per_s", "connections"):
+            top = nlargest(ROWS_MAX, rows.values(), key=itemgetter(what))
+            shown |= {row["client"]: row for row in top}
+        now = wall_time()
+        blocks: dict[str, api.ClientBlock] = {
+            client: {"until": block.until, "changed": to_full_dict(block.changed)}
+            for client, block in self._instance.store.registry.blocks.items()
+            if block.until > now
+        }
+        sizes = sorted({ip_network(each).prefixlen for each in blocks}, reverse=True)
+        for client, row in shown.items():
+            networks = _enclosing_networks(client, sizes)
+            row["blocked"] = next((blocks[each] for each in networks if each in blocks), None)
+        for client, block in blocks.items():
+            shown.setdefault(client, rows.get(client) or _empty_row(client))["blocked"] = block
+        return respond({"clients": list(shown.values()), "unreachable": sorted(replies.errors)})
+
+    async def local_busiest_clients(self, _: GetBusiestClients) -> BusiestClients:
+        """Peer call: return this instance's busiest clients."""
+        rows = await self._instance.query_workers(ClientsQuery())
+        return BusiestClients(tuple(ClientTraffic(**row) for row in rows))
+
+
+class BlockHandlers:
+    """Handlers that block and unblock clients."""
+
+    def __init__(self, writes: RegistryWriter) -> None:
+        self._writes = writes
+
+    @Operation("PUT", "/v1/clients/{client}/block", Permission.WRITE, params="for note wait key")
+    async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Block a client temporarily: all instances return 403 for its requests."""
+        duration = parse_seconds(request.query.get("for"), "for")
+        if duration == 0:
+            raise ApiProblem(
+                "bad-request",
+                "the duration of a block must be greater than zero",
+                "to unblock a client, use DELETE",
+            )
+        return await self._propose_block(request, duration or DEFAULT_BLOCK_S)
+
+    @Operation("DELETE", "/v1/clients/{client}/block", Permission.WRITE, params="note wait key")
+    async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Unblock a client."""
+        return await self._propose_block(request, 0.0)
+
+    async def _propose_block(self, request: web.Request, duration: float) -> JsonResponse[api.WriteResult]:
+        client = parse_client_network(request.match_info["client"])
+        common = self._writes.common_command_fields(request)
+        command = BlockClient(client=client, duration_s=duration, **common)
+        return await self._writes.write(request, command)
+
+
+def parse_client_network(text: str) -> str:
+    """Return the canonical form of an address or network. An IPv6 address becomes its /64."""
+    try:
+        network = unmap_ipv4_network(ip_network(text, strict=False))
+    except ValueError:
+        hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
+        raise ApiProblem("bad-request", f"{text[:80]} is not a valid IP address or network", hint) from None
+    if not network.prefixlen:
+        raise ApiProblem(
+            "bad-request",
+            f"{text} would block every client",
+            "to reject all requests to a site, run `lb maintenance on SITE`",
+        )
+    if network.version == 6 and "/" not in text:
+        network = network.supernet(new_prefix=V6_CLIENT_BITS)
+    return _format_network(network)
+
+
+def _enclosing_networks(client: str, sizes: Sequence[int]) -> Iterator[str]:
+    """Yield the canonical networks with these prefix lengths that contain `client`."""
+    with suppress(ValueError):  # A Unix socket client has no IP address.
+        network = ip_network(client)
+        for bits in sizes:  # Trying every prefix length took 0.5 s for a page of clients.
+            if bits <= network.prefixlen:
+                yield _format_network(network.supernet(new_prefix=bits))
+
+
+def _format_network(network: IPv4Network | IPv6Network) -> str:
+    """Format a network as a block key. A single IPv4 address has no `/32` suffix."""
+    return str(network).removesuffix("/32") if network.version == 4 else str(network)
+
+
+def _empty_row(client: str) -> api.Client:
+    return {"client": client, "requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0, "blocked": None}

@@ -1,0 +1,256 @@
+"""
+Cluster endpoints: status, membership, leadership, backup and disaster recovery.
+
+The handlers validate the form of a request. The cluster code makes the change or refuses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from functools import partial
+from typing import Any, Final, cast
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import is_anonymous, token_required_error
+from lb.admin.auth.untrusted_writes import check_rollout
+from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    is_unix_socket,
+    parse_config_value_or_400,
+    query_flag,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
+from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.admin.views import cluster_status_dict
+from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, RegistryWriter, request_actor
+from lb.cluster.calls import TransferLeadership
+from lb.cluster.migration import EMBEDDED_LOG
+from lb.cluster.status import ClusterStatus
+from lb.config.cluster import MemberAddress
+from lb.config.value_types import NAME
+from lb.net.ip import parse_client_ip
+from lb.registry.restore import parse_new_backup, restorable_parts
+from lb.storage.data_format import DATA_FORMAT, UnsupportedFormatError, require_backup_format
+from lb.support.json_types import JsonDict
+
+RESTORE_BYTES_MAX: Final = 64 << 20
+ACTION_TIMEOUT_S: Final = 20.0
+LOST_MAX: Final = 16
+HALTED: Final = ("removed", "damaged", "halted")
+
+
+class ClusterHandlers:
+    """Handlers for `/v1/cluster`, its subpaths and `/v1/store/migrate`."""
+
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
+        self._instance = instance
+        self._writes = writes
+
+    @Operation("GET", "/v1/cluster", Permission.READ)
+    async def get(self, request: web.Request) -> JsonResponse[api.Cluster]:
+        """Get the cluster's status as seen by this instance."""
+        return respond({"name": self._instance.name, **cluster_status_dict(self._instance.cluster.status())})
+
+    @Operation("PUT", "/v1/cluster/members/{name}", Permission.ADMIN, body="Address", params="note")
+    async def put_member(self, request: web.Request) -> JsonResponse[api.AddedMember]:
+        """Add a member to the cluster; it joins as a learner."""
+        name = _parse_member_name(request.match_info["name"])
+        body = reject_unknown_fields(await read_json_body(request), "address")
+        address = parse_config_value_or_400(MemberAddress(), body.get("address"), "address")
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.add_member(name, address, self._actor(request))
+        )
+
+    @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force_member note")
+    async def delete_member(self, request: web.Request) -> JsonResponse[api.Revision]:
+        """Remove a member from the cluster permanently."""
+        name = _parse_member_name(request.match_info["name"])
+        force = query_flag(request, "force")
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.remove_member(name, self._actor(request), force=force)
+        )
+
+    @Operation(
+        "POST",
+        "/v1/cluster/transfer-leader",
+        Permission.ADMIN,
+        body="TransferRequest",
+        body_required=False,
+        params="note",
+    )
+    async def transfer_leader(self, request: web.Request) -> JsonResponse[api.Leader]:
+        """Transfer leadership to the given member, or to the most up-to-date one."""
+        to = reject_unknown_fields(await read_json_body(request), "to").get("to")
+        if to is not None and not isinstance(to, str):
+            raise ApiProblem("bad-request", '"to" must be the name of a member')
+        call = TransferLeadership(None if to is None else _parse_member_name(to), self._actor(request))
+
+        async def transfer() -> JsonDict:
+            return {"leader": (await self._instance.cluster.call_leader(call)).name}
+
+        return await self._await_with_timeout_and_respond(transfer())
+
+    @Operation("POST", "/v1/cluster/bootstrap", Permission.ADMIN, params="note")
+    async def bootstrap(self, request: web.Request) -> JsonResponse[api.NewCluster]:
+        """Bootstrap the cluster now, without waiting for every listed member."""
+        reject_unknown_fields(await read_json_body(request))
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.bootstrap(self._actor(request))
+        )
+
+    @Operation("POST", "/v1/cluster/recover", Permission.ADMIN, body="RecoverRequest", params="note")
+    async def recover(self, request: web.Request) -> JsonResponse[api.NewCluster]:
+        """Recover from a lost quorum as a new one-member cluster; local callers only."""
+        if not is_local(request):
+            raise ApiProblem(
+                "forbidden",
+                "cluster recovery must be requested from the surviving member's own machine",
+                "run the command on that machine, using the Unix socket or a loopback address",
+            )
+        lost = reject_unknown_fields(await read_json_body(request), "lost").get("lost")
+        if not isinstance(lost, list) or not 0 < len(lost) <= LOST_MAX:
+            raise ApiProblem(
+                "bad-request",
+                '"lost" must be a list of the voting cluster members that are permanently lost',
+                "if no voting member was lost, recovery is not needed",
+            )
+        names = tuple(_parse_member_name(each) for each in lost)
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.recover(names, self._actor(request))
+        )
+
+    @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note")
+    async def bump_revision(self, request: web.Request) -> JsonResponse[api.Revision]:
+        """Bump the revision after machines were restored from snapshots."""
+        reject_unknown_fields(await read_json_body(request))
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.bump_revision(self._actor(request))
+        )
+
+    @Operation("POST", "/v1/store/migrate", Permission.ADMIN, body="MigrateRequest", params="note")
+    async def migrate_store(self, request: web.Request) -> JsonResponse[api.Migration]:
+        """Migrate the registry to another store; see docs/how-to/external-stores.md."""
+        body = reject_unknown_fields(await read_json_body(request), "to", "password")
+        to, password = body.get("to"), body.get("password", "")
+        if not isinstance(to, str):
+            raise ApiProblem(
+                "bad-request",
+                '"to" must be the URL of a store to migrate the registry to, or "members"'
+                " to keep that state on the cluster members themselves",
+            )
+        if not isinstance(password, str):
+            raise ApiProblem(
+                "bad-request", '"password" must be a string: the password of the user in the store\'s URL'
+            )
+        if to not in ("", EMBEDDED_LOG) and is_anonymous(request):
+            raise token_required_error("a migration sends the secrets in rolled-out configs to that store")
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.migrate(to, self._actor(request), password)
+        )
+
+    @Operation("GET", "/v1/cluster/ok-to-stop", Permission.READ)
+    async def ok_to_stop(self, request: web.Request) -> JsonResponse[api.OkToStop]:
+        """Check whether the cluster would still have a quorum without this instance."""
+        return respond(check_ok_to_stop(self._instance.cluster.status(), self._instance.name))
+
+    @Operation("GET", "/v1/cluster/backup", Permission.ADMIN)
+    async def backup(self, request: web.Request) -> JsonResponse[api.Backup]:
+        """Download a backup of the registry."""
+        anonymous = is_anonymous(request)
+        if anonymous and self._instance.cluster.status().state not in HALTED:
+            raise token_required_error("a backup contains the secrets in rolled-out configs")
+        content = await run_in_thread(self._instance.cluster.backup)
+        if anonymous:
+            # A halted member may hold the only copy of some writes, and a restart to add a token
+            # could lose them. Only rollouts contain secrets.
+            content = restorable_parts(content)
+            if "rollouts" in content:
+                content["rollouts"] = []  # A registry without rollouts has no such key.
+        # The stored form omits fields that have their default.
+        content = {"format": DATA_FORMAT, "revision": 0, "upstreams": {}, **content}
+        named = f'attachment; filename="registry-{content["revision"]}.json"'
+        return respond(cast("api.Backup", content), Content_Disposition=named)
+
+    @Operation("POST", "/v1/cluster/restore", Permission.ADMIN, body="Backup", params="note wait key")
+    async def restore(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Restore the registry from a backup, and bump the revision."""
+        content = await read_json_body(request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_TIMEOUT_S)
+        try:
+            require_backup_format(content, "the backup")
+            content.pop("format", None)
+            registry = await run_in_thread(lambda: parse_new_backup(content))
+        except UnsupportedFormatError as error:
+            raise ApiProblem("bad-request", error.message, error.hint) from None
+        except ValueError as error:
+            raise ApiProblem(
+                "bad-request",
+                f"the request body is not a valid backup of the registry: {error}",
+                "create one with `lb cluster backup`",
+            ) from None
+        for rollout in registry.rollouts:  # Restored rollouts take effect without a vote.
+            name = f"rollout {rollout.id} in the backup"
+            await run_in_thread(partial(check_rollout, rollout.config, name, anonymous=is_anonymous(request)))
+        return await self._writes.restore(request, content, registry.hosts)
+
+    async def _await_with_timeout_and_respond(self, work: Awaitable[JsonDict]) -> JsonResponse[Any]:
+        try:
+            async with asyncio.timeout(ACTION_TIMEOUT_S):
+                return respond(await work)
+        except TimeoutError:
+            raise ApiProblem(
+                "unknown-outcome",
+                f"the cluster did not respond within {ACTION_TIMEOUT_S:.0f} s",
+                "check the result with GET /v1/cluster",
+            ) from None
+
+    def _actor(self, request: web.Request) -> Any:
+        return request_actor(request, self._instance)
+
+
+def check_ok_to_stop(status: ClusterStatus, own: str) -> api.OkToStop:
+    """Report whether the live voters would still form a quorum without the member `own`."""
+    voters = [each for each in status.members if each.role == "voter"]
+    needed = len(voters) // 2 + 1
+    remaining = sum(each.live and each.name not in status.stuck for each in voters if each.name != own)
+    ok = status.quorum and remaining >= needed
+    if not voters and status.quorum:
+        ok, reason = (
+            True,
+            "the cluster log is in an external store, so this instance is not needed for a quorum",
+        )
+    elif ok:
+        reason = f"{remaining} of {len(voters)} voters stay up, and a quorum needs {needed}"
+    elif not status.quorum:
+        reason = f"the cluster already has no quorum ({status.state})"
+    elif len(voters) == 1:
+        reason = "this is the only voter, so no changes can be made while it is down"
+    else:
+        reason = f"only {remaining} of {len(voters)} voters would be up, and a quorum needs {needed}"
+    return {"ok": ok, "reason": reason, "voters": len(voters), "needed": needed, "remaining": remaining}
+
+
+def is_local(request: web.Request) -> bool:
+    """Return whether the caller connected through a Unix socket or from a loopback address."""
+    if is_unix_socket(request):
+        return True
+    try:
+        return parse_client_ip(request.remote or "").is_loopback
+    except ValueError:
+        return False
+
+
+def _parse_member_name(text: object) -> str:
+    if isinstance(text, str) and NAME.fullmatch(text):
+        return text
+    raise ApiProblem(
+        "bad-request",
+        f'"{text}" is not a valid member name',
+        "use at most 63 letters, digits, underscores, hyphens and dots",
+    )

@@ -1,0 +1,71 @@
+"""The dashboard's static files, which are read, compressed and hashed once at startup."""
+
+from __future__ import annotations
+
+import gzip
+from dataclasses import dataclass
+from hashlib import sha256
+from importlib import resources
+
+from aiohttp import web
+
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.framework.operation_decorator import FILES, Operation, Permission
+
+SCRIPTS = (
+    *("app", "actions", "alarms", "changes", "charts", "clients", "cluster", "deploys", "events"),
+    *("hosts", "instances", "page", "requests", "session", "traffic", "upstreams"),
+)
+CONTENT_TYPES = {
+    "index.html": "text/html",
+    **{f"{name}.js": "text/javascript" for name in SCRIPTS},
+    "app.css": "text/css",
+    "favicon.svg": "image/svg+xml",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class StaticAsset:
+    """One static file, ready to send."""
+
+    content_type: str
+    body: bytes
+    gzipped: bytes
+    etag: str
+
+
+def load_assets() -> dict[str, StaticAsset]:
+    """Load the dashboard's files from `web/`, keyed by file name."""
+    assets = {}
+    for name, content_type in CONTENT_TYPES.items():
+        body = resources.files("lb.admin").joinpath("web", name).read_bytes()
+        etag = sha256(body).hexdigest()[:16]
+        assets[name] = StaticAsset(content_type, body, gzip.compress(body, mtime=0), etag)
+    return assets
+
+
+class Dashboard:
+    """Handlers for the dashboard page and its assets."""
+
+    def __init__(self) -> None:
+        self._assets = load_assets()
+
+    @Operation("GET", "/", Permission.NOTHING, media="text/html")
+    async def get(self, request: web.Request) -> web.Response:
+        """Get the dashboard page."""
+        return await self.get_file(request)
+
+    @Operation("GET", FILES, Permission.NOTHING, media="text/html")
+    async def get_file(self, request: web.Request) -> web.Response:
+        """Get a static file of the dashboard."""
+        asset = self._assets.get(request.match_info.get("file", "index.html"))
+        if asset is None:
+            raise ApiProblem("not-found", f"the path {request.path} does not exist", "see /openapi.json")
+        headers = {"ETag": f'"{asset.etag}"', "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
+        if asset.etag in request.headers.get("If-None-Match", ""):
+            return web.Response(status=304, headers=headers)
+        body = asset.body
+        if "gzip" in request.headers.get("Accept-Encoding", ""):
+            body = asset.gzipped
+            headers["Content-Encoding"] = "gzip"
+        return web.Response(body=body, headers=headers, content_type=asset.content_type, charset="utf-8")

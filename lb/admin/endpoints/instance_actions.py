@@ -1,0 +1,167 @@
+"""Admin API actions on this instance: reload, sync, explain, force, stop and upgrade."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from operator import itemgetter
+from typing import Final, cast
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import caller_name
+from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.explain.explain import (
+    DecodedSnapshot,
+    add_plugin_results,
+    build_worker_cache_queries,
+    decode_snapshot,
+    describe_inheritance,
+    explain_request,
+    parse_explain_request,
+    plugin_uses_in_explanation,
+    to_plugin_request,
+    with_current_primaries,
+)
+from lb.admin.explain.explain_static import add_static_file_explanation
+from lb.admin.explain.plugin_dry_run import dry_run_plugins
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    parse_seconds,
+    query_flag,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
+from lb.admin.framework.operation_decorator import BACKEND, Operation, Permission
+from lb.admin.stats.backend_status import add_candidate_roles
+from lb.admin.views import require_backend_key, require_upstream, upstream_entry
+from lb.admin.writes import request_actor
+from lb.health.overrides import FORCE_VALUES
+
+log = logging.getLogger("lb.audit")
+
+WAITING_MAX: Final = 8  # Maximum number of explain requests running or queued to run plugins.
+
+
+class ActionHandlers:
+    """Handlers for POST operations other than ordinary registry writes."""
+
+    def __init__(self, instance: ControllerApi) -> None:
+        self._instance = instance
+        self._decoded: tuple[int, DecodedSnapshot] | None = None  # Cached by snapshot number.
+        self._plugin_lock = asyncio.Lock()  # Allows one plugin subprocess at a time.
+        self._waiting = 0  # Requests that hold or wait for `_plugin_lock`.
+
+    @Operation("POST", "/v1/config/reload", Permission.ADMIN, params="dry_run undo force note")
+    async def reload(self, request: web.Request) -> JsonResponse[api.Reload]:
+        """Reload the config file."""
+        await read_json_body(request)
+        by = request_actor(request, self._instance)
+        reply = await self._instance.reload(
+            by,
+            dry_run=query_flag(request, "dry_run"),
+            force=query_flag(request, "force"),
+            undo=query_flag(request, "undo"),
+        )
+        return respond(reply)
+
+    @Operation("POST", "/v1/config/sync", Permission.ADMIN, params="dry_run note")
+    async def sync(self, request: web.Request) -> JsonResponse[api.Reload]:
+        """Reset the registry's last-applied config to this instance's config file."""
+        await read_json_body(request)
+        by = request_actor(request, self._instance)
+        reply = await self._instance.sync(by, dry_run=query_flag(request, "dry_run"))
+        return respond(reply)
+
+    @Operation("POST", "/v1/explain", Permission.READ, body="ExplainRequest")
+    async def explain(self, request: web.Request) -> JsonResponse[api.Explanation]:
+        """Explain how a request would be routed, without sending it."""
+        query = parse_explain_request(await read_json_body(request))
+        decoded = await self._latest_decoded_snapshot()
+        stopping = self._instance.status().stopping
+        # `explain` builds a router from every route, so run it in a thread.
+        result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
+        result = await add_static_file_explanation(result, decoded.config, query.values().get)
+        result |= describe_inheritance(result["route"], self._instance.config)
+        if result.get("candidates"):
+            add_candidate_roles(self._instance, result["upstream"], result["candidates"])
+        changes = None
+        if uses := plugin_uses_in_explanation(result, decoded.config):
+            config = self._instance.config
+            if self._waiting >= WAITING_MAX:
+                detail = f"{WAITING_MAX} explain requests are already waiting to run plugins"
+                raise ApiProblem("busy", detail, "try again later")
+            self._waiting += 1
+            try:
+                async with self._plugin_lock:
+                    tried = await dry_run_plugins(uses, config, to_plugin_request(query, result))
+            finally:
+                self._waiting -= 1
+            changes = tried.changes
+            result = add_plugin_results(result, tried.plugins)
+        for cache_query in build_worker_cache_queries(result, query, decoded.config, changes):
+            entries = await self._instance.query_workers(cache_query)
+            result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))
+        return respond(cast("api.Explanation", result))
+
+    @Operation("POST", BACKEND + "/force", Permission.WRITE, body="Force", params="note")
+    async def force(self, request: web.Request) -> JsonResponse[api.ForceResult]:
+        """Force a backend up or down on this instance only; works without a quorum."""
+        upstream = require_upstream(self._instance, request.match_info["upstream"])
+        key = require_backend_key(
+            upstream, upstream_entry(self._instance, upstream), request.match_info["backend"]
+        )
+        to = reject_unknown_fields(await read_json_body(request), "to").get("to")
+        if to not in FORCE_VALUES:
+            raise ApiProblem(
+                "bad-request", f'the field "to" in the request body must be one of {", ".join(FORCE_VALUES)}'
+            )
+        by = request_actor(request, self._instance)
+        who = f" (by {by.token or by.source}{f': {by.note}' if by.note else ''})"
+        self._instance.force(upstream, key, to, who)
+        return respond({"upstream": upstream, "backend": key, "forced": to, "member": self._instance.name})
+
+    @Operation("POST", "/v1/stop", Permission.ADMIN, body="Stop", body_required=False, statuses="202")
+    async def stop(self, request: web.Request) -> JsonResponse[api.Stopping]:
+        """Shut down this instance gracefully."""
+        drain = parse_seconds(
+            reject_unknown_fields(await read_json_body(request), "drain").get("drain"), "drain"
+        )
+        status, node = self._instance.status(), self._instance.config.node
+        self._log_audit("shutdown", request)
+        await self._instance.stop(drain)
+        result: api.Stopping = {
+            "stopping": True,
+            "pid": status.pid,
+            "grace_s": node.shutdown_delay,
+            "drain_s": node.drain_timeout if drain is None else drain,
+        }
+        return respond(result, 202)
+
+    @Operation("POST", "/v1/upgrade", Permission.ADMIN, statuses="202")
+    async def upgrade(self, request: web.Request) -> JsonResponse[api.Upgrading]:
+        """
+        Upgrade this instance to the installed version without downtime.
+
+        The response is sent when the new workers are serving. This controller then exits, and the
+        admin API is unavailable until the new controller has started.
+        """
+        reject_unknown_fields(await read_json_body(request))
+        self._log_audit("upgrade", request)
+        pid = await self._instance.upgrade()
+        return respond({"upgrading": True, "pid": pid}, 202)
+
+    def _log_audit(self, what: str, request: web.Request) -> None:
+        """Write an audit log line, because the replicated log does not record this action."""
+        who = caller_name(request) or "a local user"
+        log.info("audit: %s of %s requested by %s", what, self._instance.name, who)
+
+    async def _latest_decoded_snapshot(self) -> DecodedSnapshot:
+        snapshot, known = self._instance.snapshot, self._decoded
+        if known is None or known[0] != snapshot.number:
+            # Decoding is slow with thousands of upstreams.
+            known = self._decoded = (snapshot.number, await run_in_thread(lambda: decode_snapshot(snapshot)))
+        return with_current_primaries(known[1], self._instance.primaries())

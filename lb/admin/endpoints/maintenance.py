@@ -1,0 +1,64 @@
+"""`/v1/sites/{name}/maintenance`: turn a site's maintenance mode on or off, cluster-wide."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.controller_api import ControllerApi
+from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_400, read_json_body
+from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.admin.writes import RegistryWriter
+from lb.config.http_types import Network
+from lb.config.value_types import did_you_mean
+from lb.registry.maintenance import SetMaintenance
+
+PATH = "/v1/sites/{name}/maintenance"
+PARAMS = "note wait if_match key"
+
+
+class MaintenanceHandlers:
+    """Handlers that turn maintenance mode on and off. `GET /v1/status` lists the current state."""
+
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
+        self._instance = instance
+        self._writes = writes
+
+    @Operation("PUT", PATH, Permission.WRITE, body="MaintenanceRequest", body_required=False, params=PARAMS)
+    async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Turn on a site's maintenance mode: all instances return 503 for its requests."""
+        site = self._require_site(request.match_info["name"])
+        body = await read_json_body(request)
+        networks = body.get("allow", [])
+        if body.keys() - {"allow"} or not isinstance(networks, list):
+            raise ApiProblem(
+                "bad-request",
+                'the body may have only the field "allow", which is a list of networks',
+                'for example {"allow": ["203.0.113.7", "10.0.0.0/8"]}',
+            )
+        allow = tuple(dict.fromkeys(parse_config_value_or_400(Network(), each) for each in networks))
+        common = self._writes.common_command_fields(request)
+        return await self._writes.write(
+            request, SetMaintenance(site=site, enabled=True, allow=allow, **common)
+        )
+
+    @Operation("DELETE", PATH, Permission.WRITE, params=PARAMS)
+    async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Turn off a site's maintenance mode. This also works after the site was removed from the config."""
+        site = request.match_info["name"]
+        if site not in self._instance.store.registry.maintenance:
+            self._require_site(site)
+        common = self._writes.common_command_fields(request)
+        return await self._writes.write(request, SetMaintenance(site=site, enabled=False, **common))
+
+    def _require_site(self, name: str) -> str:
+        sites = self._instance.config.site_names()
+        if name not in sites:
+            hint = "use the NAME of a [site.NAME] table, not a host name"
+            if not sites:
+                hint = "for routes outside a site, use the maintenance plugin"
+            raise ApiProblem(
+                "not-found", f"the config has no site {name[:80]}", did_you_mean(name, sites) or hint
+            )
+        return name

@@ -1,0 +1,181 @@
+"""Endpoints for cluster-wide config rollouts: start, confirm, roll back and detach."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Sequence
+from typing import Final
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import is_anonymous
+from lb.admin.auth.untrusted_writes import check_rollout
+from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    idempotency_key,
+    parse_seconds,
+    query_flag,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
+from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.admin.views import CHANGES_MAX
+from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, request_actor
+from lb.config.rollout import describe_toml_error, strip_local_sections
+from lb.config.toml_positions import ScanError
+from lb.registry import ProposeRollout, Rollout, RolloutState, to_full_dict
+from lb.support.wall_clock import wall_time
+
+BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
+CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member.
+APPLY_TIMEOUT_S: Final = 8.0  # How long a response waits for all instances to apply the decision.
+
+
+class RolloutHandlers:
+    """Handlers for `/v1/rollouts` and its subpaths."""
+
+    def __init__(self, instance: ControllerApi) -> None:
+        self._instance = instance
+
+    @Operation("GET", "/v1/rollouts", Permission.READ)
+    async def get_all(self, request: web.Request) -> JsonResponse[api.Rollouts]:
+        """List rollouts, newest first."""
+        registry = self._instance.store.registry
+        changed = self._changes_by_rollout(registry.rollouts)
+        return respond(
+            {
+                "active": registry.active_rollout.id if registry.active_rollout else None,
+                "voting": registry.voting_rollout.id if registry.voting_rollout else None,
+                "members": await self._instance.rollouts.member_states(),
+                "rollouts": [
+                    {**rollout_dict(each), "changed": changed.get(each.id, "")}
+                    for each in reversed(registry.rollouts)
+                ],
+            }
+        )
+
+    def _changes_by_rollout(self, rollouts: Sequence[Rollout]) -> dict[int | None, str]:
+        """Return what each rollout changed on this instance, by ID, as shown by `lb events`."""
+        since = min((each.proposed.at for each in rollouts), default=wall_time())
+        return {
+            each["revision"]: each["text"].partition(": ")[2]
+            for each in reversed(self._instance.changes(since - CLOCK_SKEW_S, CHANGES_MAX, "rollout"))
+        }
+
+    @Operation("GET", "/v1/rollouts/{id}", Permission.READ)
+    async def get(self, request: web.Request) -> JsonResponse[api.Rollout]:
+        """Get a rollout, and the rollout that each member is running."""
+        return respond(await self._rollout_dict_with_member_states(self._require_rollout(request)))
+
+    @Operation(
+        "POST", "/v1/rollouts", Permission.ADMIN, body="Config", params="force note key", statuses="201"
+    )
+    async def post(self, request: web.Request) -> JsonResponse[api.Rollout]:
+        """Roll out a config to all instances; it is applied on all of them or on none."""
+        body = reject_unknown_fields(
+            await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S),
+            *("config", "name", "confirm_within"),
+        )
+        name = body.get("name", "config")
+        if not isinstance(name, str):
+            raise ApiProblem("bad-request", '"name" must be a string: the name of the config file')
+        text, own = _strip_instance_sections(body.get("config"), name)
+        await run_in_thread(lambda: check_rollout(text, name, anonymous=is_anonymous(request)))
+        command = ProposeRollout(
+            by=request_actor(request, self._instance),
+            at=wall_time(),
+            force=query_flag(request, "force"),
+            idempotency_key=idempotency_key(request),
+            name=name,
+            config=text,
+            confirm_within=parse_seconds(body.get("confirm_within"), "confirm_within") or 0.0,
+            voters=(),
+        )
+        rollout = await self._instance.rollouts.offer(command)
+        if rollout.state is RolloutState.ABORTED:
+            raise ApiProblem(
+                "rollout-aborted",
+                f"nothing was changed: {rollout.reason}",
+                "fix the problem and start the rollout again",
+                rollout=rollout_dict(rollout),
+            )
+        data = await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S)
+        changed = self._changes_by_rollout([rollout]).get(rollout.id, "")
+        return respond({**data, "changed": changed, "skipped_sections": own}, 201)
+
+    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note key")
+    async def confirm(self, request: web.Request) -> JsonResponse[api.Rollout]:
+        """Confirm a rollout, so that it is not rolled back automatically."""
+        return await self._end_rollout(request, "confirm")
+
+    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, params="note key")
+    async def roll_back(self, request: web.Request) -> JsonResponse[api.Rollout]:
+        """Roll back to the previous config, or cancel a rollout that is still in voting."""
+        return await self._end_rollout(request, "rollback")
+
+    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, params="note key")
+    async def detach(self, request: web.Request) -> JsonResponse[api.Rollout]:
+        """Detach from a rollout: each instance uses its own config file from its next reload."""
+        return await self._end_rollout(request, "detach")
+
+    async def _end_rollout(self, request: web.Request, action: str) -> JsonResponse[api.Rollout]:
+        reject_unknown_fields(await read_json_body(request))
+        id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
+        rollout = await self._instance.rollouts.end(id_, action, by, idempotency_key(request))
+        return respond(await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S))
+
+    async def _rollout_dict_with_member_states(self, rollout: Rollout, seconds: float = 0.0) -> api.Rollout:
+        members = await self._instance.rollouts.member_states(seconds)
+        registry = self._instance.store.registry  # Read after the wait: it may have changed.
+        data = rollout_dict(registry.rollout(rollout.id) or rollout)
+        active = registry.active_rollout.id if registry.active_rollout else None
+        return {**data, "active": active, "members": members}
+
+    def _require_rollout(self, request: web.Request) -> Rollout:
+        text = request.match_info["id"]
+        known = {str(each.id): each for each in self._instance.store.registry.rollouts}
+        if text not in known:
+            raise ApiProblem(
+                "not-found", f"there is no rollout {text}", "list the rollouts with GET /v1/rollouts"
+            )
+        return known[text]
+
+
+def rollout_dict(rollout: Rollout) -> api.Rollout:
+    """Return a rollout in the API's JSON format, without its config, which may hold secrets."""
+    offered, since, ended = rollout.proposed, rollout.activated, rollout.ended
+    data: api.Rollout = {
+        "id": rollout.id,
+        "name": rollout.name,
+        "state": rollout.state,
+        "reason": rollout.reason,
+        "by": to_full_dict(offered.by),
+        "at": offered.at,
+        "revision": since.revision if since else None,
+        "ended": to_full_dict(ended) if ended else None,
+        "votes": {
+            name: {"vote": "no", "reason": vote.rejection}
+            if vote and vote.rejection
+            else {"vote": "yes" if vote else None}
+            for name, vote in rollout.votes.items()
+        },
+    }
+    if rollout.state is RolloutState.UNCONFIRMED and since is not None:
+        data["confirm_by"] = since.at + rollout.confirm_within
+    return data
+
+
+def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]:
+    """Return a TOML config without its per-instance sections, and the names of those sections."""
+    if not isinstance(config, str) or not config.strip():
+        raise ApiProblem("bad-request", '"config" must be a string with the contents of a config file')
+    text = config.replace("\r\n", "\n").removeprefix("\ufeff")
+    try:
+        tomllib.loads(text)  # Stripping could turn an invalid file into a valid one.
+        return strip_local_sections(text)
+    except (ValueError, ScanError, RecursionError) as error:
+        raise ApiProblem("config-invalid", describe_toml_error(text, name, error), "see `lb check`") from None

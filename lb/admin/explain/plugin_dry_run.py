@@ -1,0 +1,154 @@
+"""
+Dry-run plugins against a request, for `lb explain`.
+
+This module runs as a short-lived subprocess with fresh plugin instances, so plugin code cannot
+disturb the controller or the workers. Asynchronous hooks are skipped, because they may call
+external services. The state of the live plugins, such as their counters, is not available.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import sys
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import Sequence
+from dataclasses import field
+from typing import TYPE_CHECKING, Any, Final
+
+from lb.admin import api_types as api
+from lb.errors import AccordError
+from lb.http.client_info import direct_client
+from lb.http.reply import Reply
+from lb.ipc.message import Message, encode_message
+from lb.ipc.worker_messages import SimulatedRequest
+from lb.ipc.worker_reports import RequestChanges
+from lb.model import PluginUse
+from lb.plugin.api import Request, is_async_hook
+from lb.plugin.loader import PLUGIN_FAILURES, build_config, format_error, load_plugin_class
+from lb.support.safe_open import PluginFileRules, set_plugin_file_rules
+from lb.support.typed_json import from_json
+from lb.testing import FakeContext, FakeRequestSource, request_head
+
+if TYPE_CHECKING:
+    from lb.config.schema import Config
+
+TIMEOUT_S: Final = 10.0
+PASSES: Final = "allows the request"
+DECIDES_LATER: Final = "not evaluated, because it handles this request asynchronously"
+
+
+class DryRunJob(Message):
+    """The input of the subprocess. `code` locates each plugin's code, by plugin name."""
+
+    uses: list[tuple[str, str, str]]  # The plugin, config path and settings of each `PluginUse`.
+    code: dict[str, dict[str, str]]
+    request: SimulatedRequest
+    file_rules: PluginFileRules = field(default_factory=PluginFileRules)
+
+
+class DryRunResult(Message):
+    """The output of the subprocess. `changes` may contain secrets, so it must not be shown."""
+
+    plugins: list[api.routing.PluginResult]
+    changes: RequestChanges | None = None  # As of the last plugin that allowed the request.
+
+
+async def dry_run_plugins(
+    uses: Sequence[PluginUse], config: Config, request: SimulatedRequest
+) -> DryRunResult:
+    """Run plugins of `config` in a subprocess. Return their results, up to the first that responds."""
+    code = config.plugins.code
+    job = DryRunJob(
+        uses=[(use.plugin, use.config_path, use.settings) for use in uses],
+        code={use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
+        request=request,
+        file_rules=PluginFileRules(tuple(config.node.protected), tuple(config.plugins.public_only)),
+    )
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "lb.admin.explain.plugin_dry_run"), stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+    )
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            output, _ = await process.communicate(encode_message(job))
+        return from_json(DryRunResult, json.loads(output))
+    except (TimeoutError, ValueError):
+        return DryRunResult([_result(use.plugin, use.config_path, "could not be evaluated") for use in uses])
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+
+
+def run_request_hooks(job: DryRunJob) -> DryRunResult:
+    """Call each plugin's `on_request` in order, as a worker does, and return the results."""
+
+    async def run() -> DryRunResult:
+        # A synchronous hook may create futures and tasks, which needs a running event loop.
+        result = _call_request_hooks(job)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()  # It has not started yet, and may call an external service.
+        return result
+
+    set_plugin_file_rules(job.file_rules)
+    return asyncio.run(run())
+
+
+def _call_request_hooks(job: DryRunJob) -> DryRunResult:
+    request = job.request
+    origin = FakeRequestSource(
+        request_head(request.head),
+        direct_client(request.client, request.scheme.encode()),
+        (request.listener, request.route, request.upstream),
+        b"explained",
+        (),
+    )
+    req, results, changes = Request(origin), [], None
+    for name, location, settings in job.uses:
+        try:
+            cls: Any = load_plugin_class(job.code[name], name)
+            plugin = cls(build_config(cls, json.loads(settings)), FakeContext(config_path=location))
+            plugin.start()
+            if not hasattr(cls, "on_request"):
+                results.append(_result(name, location, "does not inspect requests"))
+                continue
+            if is_async_hook(cls.on_request):
+                results.append(
+                    _result(name, location, "not evaluated, because it may call an external service")
+                )
+                continue
+            reply = plugin.on_request(req)
+        except (AccordError, *PLUGIN_FAILURES) as error:
+            results.append(_result(name, location, f"fails: {format_error(error)}"))
+            continue
+        if isinstance(reply, Reply):
+            results.append(_result(name, location, f"returns {reply.status}", reply.status))
+            break
+        if inspect.isawaitable(reply):
+            if inspect.iscoroutine(reply):
+                reply.close()
+            results.append(_result(name, location, DECIDES_LATER))
+            continue
+        results.append(_result(name, location, PASSES))
+        changes = _request_changes(req)
+    return DryRunResult(results, changes)
+
+
+def _request_changes(req: Request) -> RequestChanges:
+    """Describe how the plugins so far have changed a request."""
+    return {
+        "headers": {name: req.headers.all(name) for name in req.headers.claimed},
+        "target": (req.new_target or b"").decode("latin-1"),
+        "host": (req.new_host or b"").decode("latin-1"),
+    }
+
+
+def _result(name: str, location: str, summary: str, status: int | None = None) -> api.PluginResult:
+    return {"name": name, "config_path": location, "message": summary, "status": status}
+
+
+if __name__ == "__main__":
+    output, sys.stdout = sys.stdout.buffer, sys.stderr  # Keep plugin output out of the JSON result.
+    output.write(encode_message(run_request_hooks(from_json(DryRunJob, json.load(sys.stdin)))))
+    output.flush()

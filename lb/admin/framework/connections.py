@@ -1,0 +1,244 @@
+"""
+The admin API's listener and connections: aiohttp with additional limits.
+
+aiohttp limits the size of request headers, but not how long they take to arrive or how many
+connections are sending them. It also responds to invalid HTTP with its own text, which echoes the
+input. This module adds those limits and replaces that response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from aiohttp import web
+
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.framework.middleware import SECURITY_HEADERS, problem_response
+from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
+from lb.net.ip import client_network
+
+BACKLOG = 128
+CONNECTIONS_MAX = 1024  # Per admin address. Beyond it, one is evicted; see `admission`.
+TRUSTED_MAX: Final = 1024  # Maximum number of remembered networks that have authenticated.
+TRUSTED_TTL_S: Final = 86_400.0  # How long such a network has priority over unknown ones.
+HEADER_TIMEOUT_S = 10.0  # From connecting to the end of the first request's headers.
+KEEPALIVE_S = 75.0  # From a response to the end of the next request's headers.
+LINGER_S = 2.0  # For draining the rest of a rejected request body.
+HEAD_BYTES_MAX = 16 * 1024
+HEAD_END = b"\r\n\r\n"
+# Per event loop iteration, because the loop also runs leases and health checks.
+ACCEPT_BATCH: Final = 16
+TLS_SHUTDOWN_S = 1.0  # For a clean TLS shutdown.
+ACCEPT_PAUSE_S = 1.0  # Seconds to pause accepting after running out of file descriptors.
+
+TLS_TIMEOUTS: Final = {"ssl_handshake_timeout": HEADER_TIMEOUT_S, "ssl_shutdown_timeout": TLS_SHUTDOWN_S}
+
+log = logging.getLogger("lb.admin.http")
+
+
+# Returns the current TLS context, or None for plain HTTP.
+TlsProvider = Callable[[], ssl.SSLContext | None]
+
+
+def no_tls() -> None:
+    """The `TlsProvider` callback for a listener without TLS."""
+    return
+
+
+class AdminListener:
+    """Accepts connections on one listening socket and passes them to `server`."""
+
+    def __init__(self, server: web.Server, tls: TlsProvider = no_tls) -> None:
+        self.server = server
+        self._tls = tls
+        self._sock: socket.socket | None = None
+        # These count towards `CONNECTIONS_MAX` too.
+        self._handshakes: set[asyncio.Task[None]] = set()
+        self._admission: AdmissionQueue[AdminConnection] = AdmissionQueue(CONNECTIONS_MAX)
+        self._trusted: RecentlyAuthenticated[str] = RecentlyAuthenticated(TRUSTED_MAX, TRUSTED_TTL_S)
+        self._resume_timer: asyncio.TimerHandle | None = None
+
+    async def open(self, sock: socket.socket) -> None:
+        """Start accepting on a TCP or Unix socket."""
+        self._loop = asyncio.get_running_loop()
+        self._sock = sock
+        sock.setblocking(False)
+        sock.listen(BACKLOG)
+        self._loop.add_reader(sock, self._accept)
+
+    def close(self) -> None:
+        sock, self._sock = self._sock, None
+        if sock is None:
+            return
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
+        self._loop.remove_reader(sock)
+        sock.close()
+        if self._tls() is not None:  # Without TLS, setup finishes in the next loop iteration.
+            for task in self._handshakes:
+                task.cancel()
+
+    def _accept(self) -> None:
+        # Accept manually, so that each handshake uses the current certificates.
+        assert self._sock is not None
+        for _ in range(ACCEPT_BATCH):
+            try:
+                sock, peer = self._sock.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                log.error("admin: temporarily unable to accept connections: %s", error.strerror or error)
+                self._loop.remove_reader(self._sock)
+                self._resume_timer = self._loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting)
+                return
+            sock.setblocking(False)
+            network = client_network(peer[0]) if isinstance(peer, tuple) else "unix"
+            connection = AdminConnection(self, sock, network)
+            known = self._trusted.is_trusted(network, self._loop.time())
+            evicted = self._admission.admit(connection, network, known=known)
+            if evicted is connection:
+                sock.close()
+                continue
+            if evicted is not None:
+                evicted.evict()
+            task = self._loop.create_task(self._set_up_connection(sock, connection))
+            self._handshakes.add(task)
+            task.add_done_callback(self._handshakes.discard)
+
+    def release(self, connection: AdminConnection) -> None:
+        """Release the slot of a closed connection."""
+        self._admission.remove(connection)
+
+    def mark_busy(self, connection: AdminConnection) -> None:
+        """Mark a connection as serving an authenticated request, and remember its network."""
+        self._admission.mark_busy(connection)
+        self._trusted.record_auth(connection.network, self._loop.time())
+
+    def mark_idle(self, connection: AdminConnection) -> None:
+        """Mark a connection as idle after its response."""
+        self._admission.mark_idle(connection)
+
+    def _resume_accepting(self) -> None:
+        if self._sock is not None:
+            self._loop.add_reader(self._sock, self._accept)
+
+    async def _set_up_connection(self, sock: socket.socket, connection: AdminConnection) -> None:
+        context = self._tls()
+        timeouts = {} if context is None else TLS_TIMEOUTS
+        try:
+            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=context, **timeouts)
+        except OSError as error:  # Not TLS, a bad certificate or a timeout: a client error.
+            log.debug("admin: connection closed before a request was received: %s", error)
+            self.release(connection)
+            return
+        if self._sock is None:
+            connection.close()  # The listener closed meanwhile; serve at most one request.
+
+
+class AdminConnection(web.RequestHandler):
+    """One client connection, with a deadline for its first request's headers."""
+
+    __slots__ = ("_deadline", "_listener", "_lost", "_sock", "_tail", "network")
+
+    def __init__(self, listener: AdminListener, sock: socket.socket, network: str) -> None:
+        super().__init__(
+            listener.server,
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]  # None disables the log.
+            logger=log,
+            keepalive_timeout=KEEPALIVE_S,
+            lingering_time=LINGER_S,
+            max_line_size=HEAD_BYTES_MAX,
+            max_field_size=HEAD_BYTES_MAX,
+        )
+        self._deadline: asyncio.TimerHandle | None = None
+        self._lost: asyncio.Future[None] | None = None
+        self._tail = b""
+        self._listener = listener
+        self._sock = sock
+        self.network = network
+
+    def evict(self) -> None:
+        """Abort the connection to free its slot, even during a TLS handshake."""
+        if self.transport is not None:
+            self.transport.abort()
+        else:
+            with suppress(OSError):  # Already closed.
+                self._sock.shutdown(socket.SHUT_RDWR)
+
+    @contextmanager
+    def protect_from_eviction(self) -> Iterator[None]:
+        """Protect the connection from eviction while it serves an authenticated request."""
+        self._listener.mark_busy(self)
+        try:
+            yield
+        finally:
+            self._listener.mark_idle(self)
+
+    @property
+    def disconnect_future(self) -> asyncio.Future[None]:
+        """A future that completes when the client disconnects, for long-running handlers."""
+        if self._lost is None:
+            self._lost = asyncio.get_running_loop().create_future()
+            if self.transport is None:
+                self._lost.set_result(None)
+        return self._lost
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        loop = asyncio.get_running_loop()
+        self._deadline = loop.call_later(HEADER_TIMEOUT_S, self._on_header_timeout)
+
+    def data_received(self, data: bytes) -> None:
+        if self._deadline is not None:
+            self._scan_for_headers_end(data)
+        super().data_received(data)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._cancel_header_timer()
+        if self._lost is not None and not self._lost.done():
+            self._lost.set_result(None)
+        self._listener.release(self)
+        super().connection_lost(exc)
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """Respond to invalid HTTP with the usual problem details, without logging it as a bug."""
+        if status >= 500:
+            return super().handle_error(request, status, exc, message)
+        if request.writer.output_size > 0:
+            raise ConnectionError("cannot send an error: the admin API response has already started")
+        response = problem_response(ApiProblem("bad-request", "the request is not valid HTTP"))
+        response.headers.update(SECURITY_HEADERS)
+        response.force_close()
+        return response
+
+    def _scan_for_headers_end(self, data: bytes) -> None:
+        seen = self._tail + data
+        if not self._tail.strip():
+            seen = seen.lstrip()  # Leading empty lines must not count as the end of the headers.
+        if HEAD_END in seen:
+            self._cancel_header_timer()
+        self._tail = seen[-len(HEAD_END) + 1 :]
+
+    def _cancel_header_timer(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    def _on_header_timeout(self) -> None:
+        self._deadline = None
+        if self.transport is not None:
+            self.transport.write(b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\n\r\n")
+        self.force_close()

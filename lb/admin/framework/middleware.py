@@ -1,0 +1,372 @@
+"""
+Shared request handling for the admin API: browser defences, body parsing and error responses.
+
+Any web page can make a browser send requests to a loopback address. TCP requests therefore need an
+allowed Host (against DNS rebinding), an Origin that matches it (against CSRF), and a JSON content
+type on writes, which needs a CORS preflight. Browsers cannot reach a Unix socket, so it is exempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import json
+import logging
+import secrets
+import socket
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import lru_cache
+from typing import Any, Generic, TypeVar
+
+import orjson
+from aiohttp import web
+from pydantic_core import PydanticCustomError
+
+from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem
+from lb.admin.framework.operation_decorator import PURGE
+from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
+from lb.config.diagnostics import ConfigErrors
+from lb.config.value_types import Duration, ValueType
+from lb.errors import AccordError
+from lb.http.route_patterns import host_matches
+from lb.registry import RefusalError
+from lb.support.host_port import split_host_port
+
+BODY_BYTES_MAX = 1024 * 1024
+BODY_TIMEOUT_S = 10.0
+
+SECURITY_HEADERS = {
+    "Server": "accord-lb",
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+    "Referrer-Policy": "no-referrer",
+    "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'; base-uri 'none'",
+}
+
+HEADERS_BY_STATUS = {
+    401: {"WWW-Authenticate": 'Bearer realm="accord"'},
+    429: {"Retry-After": "60"},
+    503: {"Retry-After": "1"},
+}
+
+# Headers that proxies add, in addition to any that start with X-Forwarded.
+PROXY_HEADERS = frozenset(
+    {
+        "via",
+        "forwarded",
+        "forwarded-for",
+        "x-real-ip",
+        "x-client-ip",
+        "x-cluster-client-ip",
+        "x-original-forwarded-for",
+        "x-envoy-external-address",
+        "x-azure-clientip",
+        "true-client-ip",
+        "cf-connecting-ip",
+        "fastly-client-ip",
+    }
+)
+
+# Options that change what a write does, and the `Operation.params` that declare support for each.
+WRITE_OPTIONS = {
+    "?force": {"force", "force_member", "force_host", "force_order"},
+    "?wait": {"wait", "wait_lock"},
+    **{f"?{name}": {name} for name in ("for", "local", "now", "dry_run", "undo")},
+    "If-Match": {"if_match"},
+    "If-None-Match": {"if_none_match"},
+}
+
+log = logging.getLogger("lb.admin")
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+T = TypeVar("T")
+
+
+class JsonResponse(web.Response, Generic[T]):
+    """
+    A response whose JSON body has the type `T`, from `api_types`.
+
+    As a handler's return type, it makes mypy check the argument of `respond`, and it selects the
+    operation's schema in `/openapi.json`.
+    """
+
+
+def respond(data: T, status: int = 200, **headers: str) -> JsonResponse[T]:
+    """Return a JSON response. Underscores in header names become hyphens."""
+    return respond_encoded_json(orjson.dumps(data).decode(), status, headers)
+
+
+def respond_encoded_json(text: str, status: int, headers: Mapping[str, str]) -> JsonResponse[Any]:
+    """Like `respond`, for a body that is already encoded as JSON."""
+    named = {name.replace("_", "-"): value for name, value in headers.items()}
+    return JsonResponse(text=text, status=status, headers=named, content_type="application/json")
+
+
+def idempotency_key(request: web.Request) -> str:
+    """Return the caller's Idempotency-Key, or generate one so that a retry can still be safe."""
+    return request.headers.get("Idempotency-Key") or secrets.token_hex(16)
+
+
+def problem_response(problem: ApiProblem) -> web.Response:
+    """Convert a problem to an `application/problem+json` response."""
+    text = json.dumps(problem.to_dict(), separators=(",", ":"), ensure_ascii=False)
+    return web.Response(
+        body=text.encode(errors="replace"),  # The text may quote a header with invalid UTF-8.
+        status=problem.status,
+        headers=HEADERS_BY_STATUS.get(problem.status, {}),
+        content_type="application/problem+json",
+        charset="utf-8",
+    )
+
+
+@web.middleware
+async def error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Convert exceptions to problem responses. Tracebacks are logged and never sent."""
+    try:
+        response = await handler(request)
+    except web.HTTPException as error:
+        response = problem_response(_http_error_problem(error, request))
+        if response.status == 405 and "Allow" in error.headers:
+            response.headers["Allow"] = error.headers["Allow"]
+    except RefusalError as error:  # A handler has applied one of the registry's checks in advance.
+        response = problem_response(ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint))
+    except AccordError as error:
+        response = problem_response(error_to_api_problem(error))
+    # Catch everything else here, so that a bug still produces a response.
+    except Exception:
+        log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
+        response = problem_response(
+            ApiProblem(
+                "internal-error",
+                f"{request.method} {request.path} failed because of a bug in Accord",
+                "the traceback is in the daemon's log; please report it",
+            )
+        )
+    for name, value in SECURITY_HEADERS.items():
+        response.headers.setdefault(name, value)
+    return response
+
+
+def error_to_api_problem(error: AccordError) -> ApiProblem:
+    """Convert an internal error to the corresponding API problem."""
+    match error:
+        case ApiProblem():
+            return error
+        case ConfigErrors():
+            data = error.to_dict()
+            return ApiProblem("config-invalid", error.message, error.hint, **data)
+        case NoQuorum():
+            return ApiProblem("no-quorum", error.message, error.hint)
+        case WriteNotStored():
+            return ApiProblem("not-applied", error.message, error.hint)
+        case UnknownOutcome():
+            hint = error.hint or "retry with the same idempotency_key; the change will not be applied twice"
+            return ApiProblem("unknown-outcome", error.message, hint)
+        case _:
+            code = getattr(error, "code", "")  # A refusal carries its problem code.
+            return ApiProblem(code if code in PROBLEM_KINDS else "not-applied", error.message, error.hint)
+
+
+def cross_site_guard_middleware(hosts: Callable[[], Collection[str]]) -> Any:
+    """Return the middleware that checks Host, Origin and Content-Type on TCP requests."""
+
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.method == PURGE:  # Host names the cached site, so reject any browser Origin.
+            check_origin(request.headers.get("Origin"), "")
+        elif not is_unix_socket(request):
+            check_host(request.headers.get("Host", ""), hosts())
+            check_origin(request.headers.get("Origin"), request.headers["Host"])
+            if request.body_exists and request.method not in ("GET", "HEAD"):
+                check_content_type(request.headers.get("Content-Type", ""))
+        return await handler(request)
+
+    return check
+
+
+def check_host(host: str, allowed: Collection[str]) -> None:
+    """Reject a Host that is not an IP literal, `localhost` or in `admin.hosts`."""
+    if is_admin_api_hostname(host, allowed):
+        return
+    raise ApiProblem(
+        "host-not-allowed",
+        f'the Host "{host}" is not an IP address, localhost, or in admin.hosts',
+        "add the name to admin.hosts, or connect by IP address",
+    )
+
+
+def is_admin_api_hostname(host: str, allowed: Collection[str]) -> bool:
+    """Return whether a Host header refers to the admin API rather than to some other site."""
+    name = strip_port(host)
+    return name == "localhost" or any(host_matches(each, name) for each in allowed) or _is_ip(name)
+
+
+def check_origin(origin: str | None, host: str) -> None:
+    """Reject a cross-origin browser request."""
+    if origin is None:
+        return
+    scheme, _, rest = origin.partition("://")
+    if scheme.lower() in ("http", "https") and rest.lower() == host.lower():
+        return
+    raise ApiProblem(
+        "origin-not-allowed",
+        f'the Origin "{origin}" does not match the Host "{host}"',
+        "browser requests must come from a page that this admin address served",
+    )
+
+
+def check_content_type(content_type: str) -> None:
+    """Reject a body that is not declared as JSON."""
+    if content_type.partition(";")[0].strip().lower() != "application/json":
+        raise ApiProblem(
+            "not-json",
+            f'the request\'s Content-Type is "{content_type}"'
+            if content_type
+            else "the request has no Content-Type",
+            "send Content-Type: application/json",
+        )
+
+
+def strip_port(host: str) -> str:
+    """Return a Host without its port, and an IPv6 address without its brackets, in lower case."""
+    return split_host_port(host)[0].lower()
+
+
+async def read_json_body(
+    request: web.Request, bytes_max: int = 0, what: str = "the request body", seconds: float = 0.0
+) -> dict[str, Any]:
+    """
+    Read the body as a JSON object. An empty body gives an empty dict.
+
+    Args:
+        bytes_max: The size limit, or 0 for `BODY_BYTES_MAX`.
+        what: What to call the body in error messages.
+        seconds: The read timeout, or 0 for `BODY_TIMEOUT_S`.
+
+    Raises:
+        ApiProblem: The body is too large, too slow, incomplete or not a JSON object.
+    """
+    seconds = seconds or BODY_TIMEOUT_S
+    source = request.clone(client_max_size=bytes_max) if bytes_max else request
+    try:
+        # Skip the timer in the common case that the body arrived with the headers.
+        async with asyncio.timeout(None if source.content.is_eof() else seconds):
+            body = await source.read()
+    except web.HTTPRequestEntityTooLarge:
+        text = f"{what} must not exceed {bytes_max or BODY_BYTES_MAX} bytes"
+        raise ApiProblem("too-large", text) from None
+    except TimeoutError:
+        raise ApiProblem(
+            "request-timeout", f"the request body was not received within {seconds:.0f} s"
+        ) from None
+    except ConnectionError:
+        raise ApiProblem(
+            "bad-request", "the connection closed before the request body was complete"
+        ) from None
+    if not body:
+        return {}
+    try:
+        data = orjson.loads(body)  # Unlike json, orjson rejects lone surrogates.
+    except orjson.JSONDecodeError as error:
+        raise ApiProblem("bad-request", f"the body is not valid JSON: {error}") from None
+    if not isinstance(data, dict):
+        raise ApiProblem("bad-request", "the body must be a JSON object")
+    return data
+
+
+def reject_unknown_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
+    """Return `body`, or raise a `bad-request` problem if it has a field not in `names`."""
+    for name in body:
+        if name not in names:
+            hint = f"valid fields: {', '.join(names)}" if names else "this operation takes no fields"
+            raise ApiProblem("bad-request", f'unknown field "{name}"', hint)
+    return body
+
+
+def parse_config_value_or_400(kind: ValueType, value: object, name: str = "") -> Any:
+    """Parse a value in config file syntax, or raise a `bad-request` problem."""
+    try:
+        return kind.parse(value)
+    except PydanticCustomError as error:
+        hint = str((error.context or {}).get("hint", ""))
+        detail = f"{name}: {error.message()}" if name else error.message()
+        raise ApiProblem("bad-request", detail, hint) from None
+
+
+def parse_seconds(value: object, name: str) -> float | None:
+    """Parse an optional duration from a body or a query, in seconds."""
+    return None if value is None else float(parse_config_value_or_400(Duration(), value, name))
+
+
+def query_flag(request: web.Request, name: str) -> bool:
+    """Return whether a query parameter is set: bare, `1`, `true` or `yes`."""
+    value = request.query.get(name)
+    if value is None or value in ("0", "false", "no"):
+        return False
+    if value in ("", "1", "true", "yes"):
+        return True
+    raise ApiProblem("bad-request", f'"{value}" is not a valid value for ?{name}', "use true or false")
+
+
+def is_proxied(request: web.Request) -> bool:
+    """Return whether the request has a proxy header. A proxy that adds none is not detected."""
+    return any(
+        name in PROXY_HEADERS or name.startswith("x-forwarded")
+        for name in (key.lower().replace("_", "-") for key in request.headers)
+    )
+
+
+def is_unix_socket(request: web.Request) -> bool:
+    """Return whether the request arrived on a Unix socket, which file permissions protect."""
+    if request.transport is None:
+        return False
+    sock = request.transport.get_extra_info("socket")
+    return sock is not None and sock.family == socket.AF_UNIX
+
+
+@lru_cache(maxsize=64)
+def _is_ip(name: str) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+@web.middleware
+async def reject_unsupported_options(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """
+    Reject a write with an option that only other operations support.
+
+    Ignoring `If-Match` or `?dry_run` would apply a change that the caller wanted to hold back.
+    """
+    operation = getattr(request.match_info.handler, "operation", None)
+    if operation is not None and request.method not in ("GET", "HEAD"):
+        query = () if request.method == PURGE else request.query  # It belongs to the cached page.
+        given = [f"?{name}" for name in query] + [name.title() for name in request.headers]
+        for option in given:
+            if option in WRITE_OPTIONS and WRITE_OPTIONS[option].isdisjoint(operation.params.split()):
+                raise ApiProblem(
+                    "bad-request",
+                    f"{operation.method} {operation.path} does not support {option}",
+                    f"remove {option}",
+                )
+    return await handler(request)
+
+
+def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiProblem:
+    match error.status:
+        case 404:
+            return ApiProblem(
+                "not-found", f"the path {request.path} does not exist", "see /openapi.json at admin.address"
+            )
+        case 405:
+            allow = error.headers.get("Allow", "")
+            return ApiProblem(
+                "method-not-allowed", f"{request.path} does not support {request.method}", allow
+            )
+        case 413:
+            return ApiProblem("too-large", f"the request body must not exceed {BODY_BYTES_MAX} bytes")
+        case _:
+            return ApiProblem("bad-request", f"{request.method} {request.path}: {error.reason}")

@@ -1,0 +1,242 @@
+"""Collects what all members see of the running deploys, for the leader and for the admin API."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, fields
+from itertools import accumulate
+from typing import Annotated, Final
+
+from pydantic import Field
+
+from lb.admin.controller_api import ControllerApi
+from lb.admin.peers.peer_calls import ask_all_members
+from lb.admin.stats.backend_status import StatusReader
+from lb.admin.views import upstream_entry
+from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, analyze, groups_for_percentage
+from lb.cluster.transport.rpc import Call
+from lb.ipc.backend_endpoints import needs_resolving
+from lb.ipc.worker_messages import DeploysQuery
+from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S, DeployCounters
+from lb.model import HTTPS, Health
+from lb.net.listen_table import ListenTable
+from lb.registry import BackendEntry
+from lb.registry.deploy_changes import new_backends, old_backends
+from lb.registry.deploys import RUNNING_MAX, Deploy, StepResult, VersionFigures
+from lb.registry.validate import EDITS_MAX
+
+PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
+PROBLEM_LENGTH_MAX: Final = 200
+OLD_WORKERS: Final = "workers from before an upgrade are still running"
+PERCENTILE_SAMPLES_MIN: Final = 10
+COLUMNS: Final = len(fields(StepCounts))
+COUNTERS: Final = COLUMNS * GROUPS + 2 * LATENCY_BUCKETS
+Count = Annotated[int, Field(ge=0, lt=1 << 53)]
+
+
+@dataclass(frozen=True, slots=True)
+class DeployReport:
+    """
+    One member's view of a deploy at `revision`. `counters` is as in `DeployCounters`.
+
+    `is_configured` means that the config has the upstream, without `primary` or `own_backends`.
+    `is_complete` means that all workers have applied that revision and have responded.
+    `problems` explains the unhealthy new backends while the deploy is undecided. During the drain that
+    follows, it is empty unless the member has old workers, whose requests `in_flight` cannot count.
+    """
+
+    revision: int
+    is_complete: bool
+    is_configured: bool
+    has_healthy_old: bool
+    healthy_new: Count
+    problems: tuple[str, ...]
+    in_flight: Count
+    counters: Annotated[list[Count], Field(min_length=COUNTERS, max_length=COUNTERS)]
+
+
+@dataclass(frozen=True, slots=True)
+class DeployReports:
+    """A member's reports, by upstream."""
+
+    reports: dict[str, DeployReport]
+
+
+class GetDeployReports(Call[DeployReports], method="deploy_reports"):
+    """Get a member's view of the running deploys of these upstreams."""
+
+    upstreams: Annotated[tuple[str, ...], Field(max_length=RUNNING_MAX)]
+
+
+@dataclass(frozen=True, slots=True)
+class OwnListeners:
+    """The addresses that lead to a member's own listeners."""
+
+    addresses: tuple[str, ...]
+
+
+class FindListeners(Call[OwnListeners], method="find_listeners"):
+    """Ask a member which of these backend addresses lead to its own listeners."""
+
+    addresses: Annotated[tuple[str, ...], Field(max_length=EDITS_MAX)]
+
+
+@dataclass(frozen=True, slots=True)
+class DeployView:
+    """A deploy as the cluster sees it: the reports by member, and the live members that sent none."""
+
+    deploy: Deploy
+    reports: Mapping[str, DeployReport]
+    missing: Sequence[str]
+
+    def step_result(self, *, is_step_over: bool = False) -> StepResult:
+        """Sum the members' counters, and analyse the current step."""
+        totals = _sum_counters([each.counters for each in self.reports.values()])
+        counts = StepCounts(*(totals[at * GROUPS : (at + 1) * GROUPS] for at in range(COLUMNS)))
+        latencies, percentage = totals[COLUMNS * GROUPS :], self.deploy.percentage
+        new_groups, by_request = groups_for_percentage(percentage), self.deploy.settings.split_by == "request"
+        analysis = Analysis.INCONCLUSIVE
+        if new_groups:
+            analysis = analyze(counts, new_groups, is_step_over=is_step_over, by_request=by_request)
+        old = _figures(counts, slice(new_groups, None), latencies[:LATENCY_BUCKETS])
+        new = _figures(counts, slice(new_groups), latencies[LATENCY_BUCKETS:])
+        return StepResult(percentage, old, new, analysis.value)
+
+    @property
+    def problems(self) -> list[str]:
+        """What keeps the new backends from being healthy on every live member."""
+        found = [f"{name} did not report" for name in self.missing]
+        label = self.deploy.settings.label
+        expect = self.deploy.settings.expect if self.deploy.is_undecided else 0
+        for name, report in self.reports.items():
+            if report.is_configured and report.healthy_new < expect:
+                found.append(f"{report.healthy_new} of {expect} new backends are healthy on {name}")
+                found += report.problems
+                if label and not report.problems:
+                    found.append(f"too few backends have registered with the label {'='.join(label)}")
+        return list(dict.fromkeys(found))
+
+    @property
+    def members_with_old_workers(self) -> list[str]:
+        """The members on which the drain waits for the workers from before an upgrade to exit."""
+        if self.deploy.is_undecided:
+            return []
+        return sorted(name for name, report in self.reports.items() if report.problems)
+
+
+async def view_deploys(instance: ControllerApi, deploys: Mapping[str, Deploy]) -> dict[str, DeployView]:
+    """Ask all members about deploys. Both mappings are by upstream."""
+    call = GetDeployReports(tuple(deploys)[:RUNNING_MAX])
+    replies = await ask_all_members(instance, call, local_deploy_reports(instance, call))
+    live = {instance.name, *(each.name for each in instance.cluster.status().members if each.live)}
+    views = {}
+    for upstream, deploy in deploys.items():
+        reports = {
+            member: report
+            for member, reply in replies.received.items()
+            if (report := reply.reports.get(upstream))
+            and report.is_complete
+            and report.revision == deploy.changed.revision
+        }
+        views[upstream] = DeployView(deploy, reports, sorted(live - reports.keys()))
+    return views
+
+
+async def local_deploy_reports(instance: ControllerApi, call: GetDeployReports) -> DeployReports:
+    """Return this instance's reports."""
+    known, routed = instance.store.registry.deploys, instance.routed_revision()
+    deploys = {name: known[name] for name in call.upstreams if name in known}
+    rows = await instance.query_workers(
+        DeploysQuery({name: list(each.replaced) for name, each in deploys.items()})
+    )
+    workers = sum(each.up for each in instance.status().workers)
+    reports = {}
+    for name, deploy in deploys.items():
+        own = [row for row in rows if row["upstream"] == name]
+        is_complete = routed >= deploy.changed.revision and len(own) >= workers
+        reports[name] = _report(instance, name, deploy, own, is_complete=is_complete)
+    return DeployReports(reports)
+
+
+async def local_listeners(instance: ControllerApi, call: FindListeners) -> OwnListeners:
+    """Return this instance's reply. Host names and invalid addresses lead to no listener."""
+    listeners = instance.config.listener.items()
+    table = ListenTable({address: name for name, each in listeners for address in each.address})
+    found = []
+    for address in call.addresses:
+        with suppress(ValueError):
+            if table.owner_of(address.removeprefix(HTTPS)):
+                found.append(address)
+    return OwnListeners(tuple(found))
+
+
+def _report(
+    instance: ControllerApi,
+    upstream: str,
+    deploy: Deploy,
+    rows: Sequence[DeployCounters],
+    *,
+    is_complete: bool,
+) -> DeployReport:
+    reader, entry = StatusReader(instance, upstream), upstream_entry(instance, upstream)
+
+    def problem(backend: BackendEntry) -> str:
+        status = reader.status(backend)
+        # One bad client can cause an ejection, so the canary analysis covers that instead.
+        is_usable = status.usable or (status.ejected and backend.is_active)
+        if is_usable and status.health in (Health.HEALTHY, Health.UNCHECKED):
+            return ""
+        return f"{backend.key}: {status.reason or 'no health check has passed yet'}"[:PROBLEM_LENGTH_MAX]
+
+    new = new_backends(entry, deploy)
+    problems = [_reason_not_deployable(each) or problem(each) for each in new]
+    healthy = {each.address for each, found in zip(new, problems, strict=True) if not found}
+    if not deploy.is_undecided:
+        # The workers from before an upgrade cannot be asked, and may still use the draining backends.
+        problems = [OLD_WORKERS] if instance.status().has_old_workers else []
+    configured = instance.config.upstream.get(upstream)
+    is_divided = upstream in instance.snapshot.host_rules.divided
+    return DeployReport(
+        revision=deploy.changed.revision,
+        is_complete=is_complete,
+        is_configured=configured is not None and not configured.primary and not is_divided,
+        has_healthy_old=not all(map(problem, old_backends(entry, deploy))),
+        healthy_new=len(healthy),  # Backends with different names can be the same server.
+        problems=tuple(filter(None, problems))[:PROBLEMS_MAX],
+        in_flight=sum(row["in_flight"] for row in rows),
+        counters=_sum_counters([row["counters"] for row in rows if row["step"] == [deploy.id, deploy.step]]),
+    )
+
+
+def _reason_not_deployable(backend: BackendEntry) -> str:
+    """Return why a backend that has joined the new version cannot replace an old one, or ""."""
+    if backend.backup:
+        return f"{backend.key}: it is a backup"[:PROBLEM_LENGTH_MAX]
+    if needs_resolving(backend.address):
+        return f"{backend.key}: it is resolved through DNS or Kubernetes"[:PROBLEM_LENGTH_MAX]
+    return ""
+
+
+def _sum_counters(lists: Sequence[Sequence[int]]) -> list[int]:
+    return [sum(column) for column in zip([0] * COUNTERS, *lists, strict=True)]
+
+
+def _figures(counts: StepCounts, groups: slice, latencies: Sequence[int]) -> VersionFigures:
+    requests = counts.requests[groups]
+    return VersionFigures(
+        sum(requests),
+        sum(counts.failures[groups]),
+        sum(counts.rejected[groups]),
+        sum(map(bool, requests)),
+        _percentile_ms(latencies, 0.5),
+        _percentile_ms(latencies, 0.9),
+    )
+
+
+def _percentile_ms(histogram: Sequence[int], fraction: float) -> float | None:
+    total = sum(histogram)
+    if total < PERCENTILE_SAMPLES_MIN:
+        return None
+    bucket = next(at for at, seen in enumerate(accumulate(histogram)) if seen >= fraction * total)
+    return round(1000 * LATENCY_MIN_S * float(2 ** ((bucket + 0.5) / LATENCY_BUCKETS_PER_DOUBLING)), 2)

@@ -1,0 +1,227 @@
+"""
+Peer calls that let one member's admin API respond for the whole cluster.
+
+They implement `?view=cluster` and `?wait=all`, and find the members whose config still lists an
+upstream. A member reports the same data to its peers as to its own operators.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import orjson
+
+from lb.admin import api_types as api
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
+from lb.admin.stats.backend_status import BackendStatus, backend_status
+from lb.admin.views import BackendViews, upstream_entry, upstream_names
+from lb.cluster.calls import GetStatus
+from lb.cluster.transport.rpc import Call, Done, R, Replies, RpcHandler
+from lb.config.schema import Config
+from lb.config.secrets import may_contain_password, redact_passwords
+from lb.config.section import Section, cached_per_section
+from lb.config.table_cache import LARGE_SECTIONS
+from lb.telemetry.metrics import MetricsSnapshot
+
+ASK_TIMEOUT_S: Final = 1.0  # The longest that an unresponsive member delays a cluster-wide view.
+VIEW_TIMEOUT_S: Final = 2.0
+WAIT_ALL_TIMEOUT_S: Final = 5.0
+ABORT_WAIT_S: Final = 1.0  # Wait for a removal to reach the workers before aborting requests.
+# Per-instance settings, which may differ between members.
+PER_INSTANCE: Final[Mapping[str, Any]] = {
+    **dict.fromkeys(("node", "cluster", "admin", "kubernetes", "log", "access_log"), True),
+    "listener": {"__all__": {"address"}},
+}
+HASH_LENGTH: Final = 12
+
+
+@dataclass(frozen=True, slots=True)
+class Routed:
+    """Whether all of a member's workers have applied a revision."""
+
+    routed: bool
+
+
+class WaitRouted(Call[Routed], method="wait_routed"):
+    """Wait until all of a member's workers have applied `revision`."""
+
+    revision: int
+    timeout_s: float
+
+
+class GetBackendViews(Call[BackendViews], method="backend_views"):
+    """Get a member's view of the backends of an upstream, or of all upstreams if the name is empty."""
+
+    upstream: str
+
+
+class AbortRequests(Call[Done], method="abort_requests"):
+    """Abort in-flight requests to a backend, once the workers have applied its removal at `revision`."""
+
+    upstream: str
+    key: str
+    revision: int
+
+
+def backend_rpc_handlers(instance: ControllerApi) -> list[RpcHandler]:
+    """Return the handlers for the calls in this module."""
+
+    async def wait_routed(request: WaitRouted) -> Routed:
+        timeout = min(max(request.timeout_s, 0.0), WAIT_ALL_TIMEOUT_S)
+        return Routed(await instance.wait_routed(request.revision, timeout))
+
+    async def abort_requests(request: AbortRequests) -> Done:
+        await instance.wait_routed(request.revision, ABORT_WAIT_S)
+        instance.abort_requests(request.upstream, request.key)
+        return Done()
+
+    return [
+        WaitRouted.handled_by(wait_routed),
+        GetBackendViews.handled_by(lambda request: local_backend_views(instance, request.upstream)),
+        AbortRequests.handled_by(abort_requests),
+    ]
+
+
+async def local_backend_views(instance: ControllerApi, upstream: str) -> BackendViews:
+    """Return backend health and in-flight counts for an upstream, or for all if its name is ""."""
+    names = [name for name in upstream_names(instance) if upstream in ("", name)]
+    revision = instance.routed_revision()
+
+    def build(reading: MetricsSnapshot) -> BackendViews:
+        active = reading.sum_by("lb_backend_requests_in_flight", "upstream", "backend")
+        return BackendViews(
+            revision, {name: _upstream_backend_statuses(instance, name, active) for name in names}
+        )
+
+    return await compute_from_counters_in_thread(build, instance)
+
+
+def config_hash(config: Config, directory: str = "") -> str:
+    """
+    Hash the parts of a config that should be identical on all members.
+
+    Per-instance settings are excluded. Paths under `directory`, the config file's directory, are
+    made relative, because that directory may differ between members.
+    """
+    exclude = {**PER_INSTANCE, **dict.fromkeys(LARGE_SECTIONS, True)}
+    parts = [_relative_to(directory, config.model_dump_json(exclude=exclude, exclude_defaults=True))]
+    for kind in LARGE_SECTIONS:
+        parts += (
+            kind,
+            *(_table_text(table, name, directory) for name, table in getattr(config, kind).items()),
+        )
+    return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:HASH_LENGTH]
+
+
+@cached_per_section
+def _table_text(table: Section, name: str, directory: str) -> str:
+    """Return a route or upstream in the form that is hashed, which has no secrets."""
+    text = table.model_dump_json(exclude_defaults=True)
+    if may_contain_password(text):
+        text = orjson.dumps(redact_passwords(orjson.loads(text))).decode()
+    return f"{name}={_relative_to(directory, text)}"
+
+
+def _relative_to(directory: str, text: str) -> str:
+    return text.replace(f'"{directory}/', '"') if directory else text
+
+
+def _upstream_backend_statuses(
+    instance: ControllerApi, upstream: str, active: Mapping[tuple[str, ...], float]
+) -> dict[str, api.BackendView]:
+    return {
+        key: _backend_status_dict(backend_status(instance, upstream, backend), active.get((upstream, key), 0))
+        for key, backend in upstream_entry(instance, upstream).backends.items()
+    }
+
+
+def _backend_status_dict(status: BackendStatus, active: float) -> api.BackendView:
+    view: api.BackendView = {
+        "health": status.health,
+        "usable": status.usable,
+        "reason": status.reason,
+        "in_flight": int(active),
+    }
+    if status.role:
+        view["role"] = status.role
+    return view
+
+
+# Calling other members
+
+
+async def backend_statuses_by_member(instance: ControllerApi, upstream: str) -> Replies[BackendViews]:
+    """Return every member's view, including this instance's."""
+    own = local_backend_views(instance, upstream)
+    return await ask_all_members(instance, GetBackendViews(upstream), own, VIEW_TIMEOUT_S)
+
+
+async def wait_all_members_applied(instance: ControllerApi, revision: int) -> tuple[list[str], list[str]]:
+    """
+    Wait until every live member's workers have applied `revision`.
+
+    Return the names of the members that did not apply it in time, and of those that did not respond.
+    """
+    seconds = WAIT_ALL_TIMEOUT_S
+    here, replies = await asyncio.gather(
+        instance.wait_routed(revision, seconds),
+        query_members(instance, WaitRouted(revision, seconds), seconds + VIEW_TIMEOUT_S),
+    )
+    late = [] if here else [instance.name]
+    late += [name for name, reply in replies.received.items() if not reply.routed]
+    return sorted(late), sorted(replies.errors)
+
+
+async def abort_backend_requests_cluster_wide(instance: ControllerApi, upstream: str, key: str) -> None:
+    """Make all live members abort in-flight requests to a backend that was just removed."""
+    request = AbortRequests(upstream, key, instance.store.registry.revision)
+    instance.abort_requests(upstream, key)
+    await query_members(instance, request, ABORT_WAIT_S + VIEW_TIMEOUT_S)
+
+
+async def members_using_upstream(instance: ControllerApi, upstream: str, *, force: bool) -> tuple[str, ...]:
+    """
+    Return the members whose config lists `upstream`.
+
+    An unresponsive member might list it, so it is included unless `force` is set.
+    """
+    names = {instance.name} if upstream in instance.config.upstream else set()
+    replies = await query_members(instance, GetStatus(), VIEW_TIMEOUT_S)
+    names |= {name for name, report in replies.received.items() if upstream in report.instance.upstreams}
+    if not force:
+        names |= {f"{name} (not responding)" for name in replies.errors}
+    return tuple(sorted(names))
+
+
+async def ask_all_members(
+    instance: ControllerApi, request: Call[R], own: Awaitable[R], seconds: float = ASK_TIMEOUT_S
+) -> Replies[R]:
+    """
+    Ask every member, including this instance, the same question concurrently.
+
+    The call needs no quorum and writes nothing to the log. It works in the same way with an
+    external store, and a standalone instance gets only its own reply.
+
+    Args:
+        own: This instance's reply, usually `handler(request)`. It has no timeout.
+        seconds: How long to wait for the other members.
+
+    Returns:
+        The replies by member name, with this instance first. Every other member is in `errors`,
+        with the reason, and in `unresponsive`.
+    """
+    reply, others = await asyncio.gather(own, query_members(instance, request, seconds))
+    return Replies({instance.name: reply, **others.received}, others.errors)
+
+
+async def query_members(instance: ControllerApi, request: Call[R], seconds: float) -> Replies[R]:
+    """Call all other members. Each of them is in the result, even if this instance cannot call it."""
+    replies = await instance.cluster.call_all_members(request, seconds)
+    for member in instance.cluster.status().members:
+        if member.name != instance.name and member.name not in replies.received:
+            replies.errors.setdefault(member.name, "not responding")
+    return replies

@@ -1,0 +1,231 @@
+"""
+Alarms: instance problems other than backend health, each with a suggested fix.
+
+`lb status`, `lb top`, the dashboard and the `lb_alarm` metric all report these same alarms.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from functools import partial
+from statistics import median
+from typing import Final, NamedTuple, cast
+
+from lb.admin import api_types as api
+from lb.admin.controller_api import ControllerApi, PrimaryState, compute_from_counters_in_thread
+from lb.admin.stats.recent_stats import RecentStats
+from lb.admin.stats.traffic_rates import STATUS_CLASSES, TrafficHistory
+from lb.cluster.status import ClusterStatus
+from lb.config.schema import Upstream
+from lb.model import FOLLOW, STOP
+from lb.support.aligned_timers import sleep_aligned
+from lb.telemetry import daemon_log
+from lb.telemetry.line_writer import INHERITED, diagnose_log_path
+from lb.telemetry.metrics import MetricsSnapshot
+
+ALARMS: Final = (
+    *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
+    *("log-dropped", "log-stale", "no-primary", "overloaded", "plugin-disabled"),
+    *("primary-disputed", "two-primaries", "unknown-proxy"),
+)
+REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
+FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
+# The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
+SLOW_S: Final = 0.5
+# The client-errors alarm needs this many 4xx responses since the second newest history point.
+ERRORS_MIN: Final = 10
+ERRORS_FRACTION: Final = 0.1  # The 4xx responses must be at least this fraction of all responses.
+ERRORS_FACTOR: Final = 3  # Their fraction must also be at least this multiple of the usual one.
+
+
+class Alarm(NamedTuple):
+    """An active alarm. `alarm` is one of `ALARMS`; `view` is the dashboard view with details."""
+
+    alarm: str
+    text: str
+    view: str
+
+
+class AlarmMonitor:
+    """Derives alarms from the counters, the disk and the cluster status."""
+
+    def __init__(self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory) -> None:
+        self._instance, self._recent, self._history = instance, recent, history
+        self.for_peers: dict[str, str] = {}  # Alarm name -> text, as reported to other members.
+
+    async def run(self) -> None:
+        """
+        Refresh `for_peers` periodically until cancelled, so that other members can show our alarms.
+        """
+        while True:
+            if self._instance.config.cluster is not None:
+                cluster = self._instance.cluster.status()
+                self.for_peers = await compute_from_counters_in_thread(
+                    partial(self._alarms_for_peers, cluster), self._instance
+                )
+            await sleep_aligned(REFRESH_S)
+
+    def _alarms_for_peers(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, str]:
+        """Return the problems that other members cannot detect themselves."""
+        instance = self._instance
+        found = {each.alarm: each.text for each in self.active(cluster, reading)}
+        found.pop("configs-differ", None)
+        if unready := instance.not_ready_reason():
+            found["not-ready"] = f"not ready: {unready}"
+        if error := instance.status().error:
+            found["reload-failed"] = f"the last reload failed: {error.splitlines()[0]}"
+        return found
+
+    def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[Alarm]:
+        """Return the alarms that are currently active."""
+        return [
+            *self._primary_alarms(),
+            *self._traffic_alarms(reading),
+            *self._disk_and_log_file_alarms(reading),
+            *_cluster_alarms(cluster),
+        ]
+
+    def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
+        return [cast("api.Alarm", each._asdict()) for each in self.active(cluster, reading)]
+
+    def _primary_alarms(self) -> Iterator[Alarm]:
+        upstreams = self._instance.config.upstream
+        for name, state in self._instance.primaries().items():
+            if name in upstreams:
+                for alarm, text in _primary_problems(name, upstreams[name], state):
+                    yield Alarm(alarm, text, "upstreams")
+
+    def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
+        stats = self._recent.stats(reading)
+        problems = stats.worker_problems()
+        rejected = problems.connections_refused
+        if rejected or problems.accept_paused:
+            yield Alarm(
+                "accept-paused",
+                "NEW CONNECTIONS ARE "
+                f"WAITING{f' ({rejected} recently rejected)' if rejected else ''}: "
+                "the file descriptor limit or limits.connections is reached; find the clients "
+                "with `lb client list` and block them with `lb client block`",
+                "clients",
+            )
+        if problems.requests_shed or problems.connections_shed:
+            yield Alarm(
+                "overloaded",
+                f"OVERLOADED: {problems.requests_shed} requests and {problems.connections_shed} "
+                "connection attempts were recently rejected, because a worker could not keep up; add "
+                "workers (node.workers) or instances, or find the busiest clients with `lb client list`",
+                "clients",
+            )
+        for name in problems.plugins_disabled:
+            text = f"plugin {name} is disabled because it failed too often; see the daemon log"
+            yield Alarm("plugin-disabled", text, "requests")
+        if lost := problems.log_lines_dropped:
+            reason = _describe_log_open_error(self._instance.config.access_log.output)
+            text = f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
+            yield Alarm("log-dropped", text, "instance")
+        if more := self._describe_4xx_spike(reading):
+            yield Alarm("client-errors", more, "changes")
+        for name, count in stats.untrusted_proxy_listeners().items():
+            yield Alarm(
+                "unknown-proxy",
+                f"{count:.0%} of requests on listener {name} have X-Forwarded-Proto: https from "
+                "an untrusted address, so the header is ignored; add the proxy to "
+                f"listener.{name}.trusted_proxies (the daemon log shows its address)",
+                "requests",
+            )
+
+    def _describe_4xx_spike(self, reading: MetricsSnapshot) -> str:
+        """Return an alarm text if the 4xx rate is far above normal, as after a route is removed."""
+        before, points = self._history.previous, tuple(self._history.points)
+        if before is None:
+            return ""
+        codes = before.deltas_since(reading, "lb_requests_total", "code")
+        errors = {code: count for (code,), count in codes.items() if code[:1] == "4"}
+        share = sum(errors.values()) / max(1, sum(codes.values()))
+        if sum(errors.values()) < ERRORS_MIN or share < ERRORS_FRACTION:
+            return ""
+        rows = [point.values[: len(STATUS_CLASSES)] for point in points]
+        baseline = median([row[2] / sum(row) for row in rows if sum(row)] or [share])
+        if share < ERRORS_FACTOR * baseline:
+            return ""
+        worst = max(errors, key=errors.__getitem__)
+        return (
+            f"{share:.0%} of responses are 4xx, mostly {worst} (normally {baseline:.0%}); run `lb "
+            "events` to see whether a recent change removed a route"
+        )
+
+    def _disk_and_log_file_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
+        if _is_disk_full(self._instance.config.node.data_dir):
+            text = (
+                "the disk that holds node.data_dir is full; free some space, or recent changes "
+                "will be lost on restart"
+            )
+            yield Alarm("disk-full", text, "instance")
+        access = self._instance.config.access_log.output
+        for path in (daemon_log.unreopenable_path(), access * bool(reading.total("lb_access_log_stale"))):
+            if path:
+                reason = (
+                    _describe_log_open_error(path)
+                    or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
+                )
+                yield Alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
+
+
+def _primary_problems(name: str, upstream: Upstream, state: PrimaryState) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each alarm for an upstream with `primary`."""
+    show = f"see `lb upstream show {name} --view cluster`"
+    is_stopped = upstream.without_quorum == STOP and not state.has_lease
+    if is_stopped:
+        text = 'it has without_quorum = "stop" and this instance has no quorum; see `lb cluster status`'
+        yield "no-primary", f"{name} HAS NO PRIMARY, because {text}"
+    elif not state.endpoint:
+        yield "no-primary", f"{name} HAS NO PRIMARY, so it cannot take connections; {show}"
+    if upstream.primary == FOLLOW and len(state.candidates) > 1:
+        yield (
+            "two-primaries",
+            f"{name}: {' and '.join(state.candidates)} claim to be the primary; demote all but one, or"
+            f" choose one with `lb upstream switch {name} ADDRESS`",
+        )
+    if state.alone and not state.has_lease:
+        yield (
+            "primary-disputed",
+            f"{name}: this instance has no quorum and chooses the primary alone, so other instances may"
+            " write to another backend; see `lb cluster status`",
+        )
+    elif state.failing and not is_stopped:
+        text = f"the agreed primary {state.endpoint} does not pass the health check on this instance"
+        yield "primary-disputed", f"{name}: {text}, so connections may fail; {show}"
+    if state.mixed:
+        yield (
+            "primary-disputed",
+            f"{name}: the members differ in primary or without_quorum, so they may write to different"
+            " backends; give them the same config",
+        )
+
+
+def _cluster_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if (least := min(cluster.sync_times)) >= SLOW_S:
+        text = (
+            f"each write to the cluster log takes over {least:.1f} s on this instance, which "
+            "delays changes; check the disk, or choose another leader with `lb cluster "
+            "transfer-leader`"
+        )
+        yield Alarm("disk-slow", text, "cluster")
+    if len({each.config_hash for each in cluster.members if each.config_hash}) > 1:
+        text = "cluster members have different configs; see the CONFIG column of `lb cluster status`"
+        yield Alarm("configs-differ", text, "cluster")
+
+
+def _describe_log_open_error(path: str) -> str:
+    """Return why a log file cannot be opened and how to fix it, or "" if it can be."""
+    reason = "" if path in ("off", *INHERITED) else diagnose_log_path(path)
+    return reason and f"{path} cannot be opened: {reason}, then send SIGUSR1 to lb"
+
+
+def _is_disk_full(directory: str) -> bool:
+    try:
+        disk = os.statvfs(directory)
+    except OSError:  # The code that uses the directory reports this error.
+        return False
+    return disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN or bool(disk.f_files and not disk.f_favail)
