@@ -171,7 +171,7 @@ docs: $(VENV)/.installed-dev ## Regenerate the reference pages and the role tabl
 	for page in access_log cli decisions metrics plugin_api; do \
 	  PYTHONPATH=tests $(BIN)/python -m reference.$$page || exit 1; \
 	done
-	$(BIN)/python -m lb.config.reference > docs/reference/config.md
+	$(BIN)/python -m lb.config.display.reference > docs/reference/config.md
 	PYTHONPATH=tests $(BIN)/python -m admin.role_tables
 
 compat-list: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible

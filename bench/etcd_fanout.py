@@ -32,7 +32,7 @@ from lb.cluster.replica import ReplicaCallbacks
 from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.store_bootstrap import read_snapshot
 from lb.cluster.stores.factory import create_journal
-from lb.config.cluster import Cluster
+from lb.config.sections.cluster import Cluster
 from lb.registry import Actor, ApplyFile, BackendFields, FileBackend, PutBackend, Registry
 
 PROCESSES = 4

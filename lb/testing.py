@@ -23,7 +23,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, ParamSpec
 
-from lb.config.plugin_settings import check_settings
+from lb.config.plugins.plugin_settings import check_settings
 from lb.errors import OperatorError
 from lb.http.client_info import ClientCertificate, ClientInfo, direct_client
 from lb.http.headers import Headers

@@ -28,9 +28,9 @@ from lb.cluster.registry_store import RefusedError, RegistryStore, check_entry_s
 from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.cluster.transport.rpc import Call, Done, R, Replies, decode_message, encode_message
-from lb.config.diff import diff
+from lb.config.display.diff import diff
 from lb.config.load import load
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.errors import AccordError, OperatorError
 from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus, LastCheck

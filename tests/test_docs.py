@@ -15,7 +15,7 @@ import pytest
 import trustme
 
 from lb.cli.root import lb
-from lb.config.key_docs import json_schema
+from lb.config.display.key_docs import json_schema
 from lb.config.load import load
 from reference import decisions
 
@@ -60,7 +60,9 @@ def test_documented_make_targets_exist(page: Path) -> None:
 def test_example_configs_are_valid_as_written(
     page: Path, named_there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.config.listeners.missing_http3_reason", lambda: "")  # The binding is optional.
+    monkeypatch.setattr(
+        "lb.config.sections.listeners.missing_http3_reason", lambda: ""
+    )  # The binding is optional.
     for kind, text in FENCED.findall(page.read_text()):
         if kind == "toml":
             example = named_there / "lb.toml"

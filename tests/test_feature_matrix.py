@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lb.config.admin import ROLES
+from lb.config.sections.admin import ROLES
 
 pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 

@@ -20,7 +20,7 @@ import pytest
 
 from lb import __version__
 from lb.config.load import load
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from tested_build import SCRIPT_PYTHON
 
 ROOT = Path(__file__).resolve().parent.parent

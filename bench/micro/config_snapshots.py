@@ -28,7 +28,7 @@ from typing import Final
 
 import uvloop
 
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables

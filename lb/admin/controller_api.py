@@ -16,7 +16,7 @@ from lb.admin import api_types as api
 from lb.balance.outlier import Ejected
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.registry_store import RegistryStore
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import EndpointDenial, Resolved

@@ -27,7 +27,7 @@ from lb.admin.views import (
 )
 from lb.cluster.proposal_checks import refuse_invalid_command
 from lb.cluster.registry_store import RefusedError, UnknownOutcome
-from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.registry import (
     Actor,
     Command,

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from glob import glob
 
 from lb.cli.output import echo_err
-from lb.config.environment import expand_variables
+from lb.config.source.environment import expand_variables
 from lb.errors import UsageError
 from lb.support.host_port import split_host_port
 from lb.support.safe_open import read_regular_file

@@ -13,17 +13,17 @@ from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.lifecycle import print_config_diff, print_reload_result
 from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, echo_text, print_json, print_result, wants_json
-from lb.config import toml_writer
-from lb.config.diff import diff as compare
-from lb.config.drift import find_backend_drift
-from lb.config.key_docs import describe_key, dump_without_secrets, json_schema
+from lb.config.display import toml_writer
+from lb.config.display.diff import diff as compare
+from lb.config.display.drift import find_backend_drift
+from lb.config.display.key_docs import describe_key, dump_without_secrets, json_schema
+from lb.config.display.sample_config import read_sample_config
+from lb.config.display.sites_display import EXPANDED_NOTE, with_written_sites
+from lb.config.files.static_files import unreadable_file_warnings
 from lb.config.load import ConfigErrors, LoadedConfig, find_config, load
-from lb.config.sample_config import read_sample_config
-from lb.config.schema import Config
-from lb.config.secrets import ALLOW_REDACTED
-from lb.config.sites.display import EXPANDED_NOTE, with_written_sites
-from lb.config.sources import CandidateFile
-from lb.config.static_files import unreadable_file_warnings
+from lb.config.sections.schema import Config
+from lb.config.source.sources import CandidateFile
+from lb.config.values.secrets import ALLOW_REDACTED
 from lb.errors import ExistsError, ExitCode, OperatorError
 
 

@@ -9,7 +9,7 @@ from lb.cli.admin_client import api_path, resolve_admin_client
 from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, print_result, print_table
 from lb.cli.param_types import HEADER
-from lb.config.toml_writer import format_value
+from lb.config.display.toml_writer import format_value
 from lb.errors import UsageError
 from lb.ipc.worker_reports import WorkerCacheState
 

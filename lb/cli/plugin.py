@@ -16,13 +16,13 @@ import click
 from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import CONFIG_HELP, output_option
 from lb.cli.output import echo, echo_err, print_json, print_result, print_table, wants_json
-from lb.config.diagnostics import ConfigErrors
-from lb.config.find_file import find_config
 from lb.config.load import load
-from lb.config.plugin_sections import iter_plugin_entries
-from lb.config.plugin_settings import check_settings
-from lb.config.plugins import discover_plugins, plugin_error_to_diagnostic, read_plugin_file
-from lb.config.value_types import NAME
+from lb.config.plugins.discovery import discover_plugins, plugin_error_to_diagnostic, read_plugin_file
+from lb.config.plugins.plugin_settings import check_settings
+from lb.config.sections.plugin_sections import iter_plugin_entries
+from lb.config.source.diagnostics import ConfigErrors
+from lb.config.source.find_file import find_config
+from lb.config.values.value_types import NAME
 from lb.errors import ExitCode, OperatorError
 from lb.plugin.api import HOOKS, Plugin, is_async_hook
 from lb.plugin.loader import (

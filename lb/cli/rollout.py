@@ -14,8 +14,8 @@ from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import admin_options, get_option, note_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION, to_api_duration
-from lb.config.find_file import find_config
-from lb.config.rollout import inline_includes, is_partial_config
+from lb.config.source.find_file import find_config
+from lb.config.source.rollout import inline_includes, is_partial_config
 from lb.errors import OperatorError, UsageError
 
 ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.

@@ -16,8 +16,8 @@ import click
 
 from lb import supervisor
 from lb.cli.options import CONFIG_HELP
-from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
-from lb.config.find_file import find_config
+from lb.config.source.find_file import find_config
+from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.errors import StartError, UsageError, error_reason
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lb.cli.output import echo_err
-from lb.config.acme import needs_self_signed_cert
-from lb.config.addresses import BadAddressError, is_host_name, parse_listen_address
-from lb.config.find_file import state_directory
+from lb.config.sections.acme import needs_self_signed_cert
+from lb.config.source.find_file import state_directory
+from lb.config.values.addresses import BadAddressError, is_host_name, parse_listen_address
 from lb.errors import StartError, UsageError, error_reason
 from lb.supervisor.children import child_environment
 from lb.support.host_port import split_host_port

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from lb.config.find_file import DEFAULT_FILES
-from lb.config.permission_hints import DYNAMIC_UIDS
+from lb.config.files.permission_hints import DYNAMIC_UIDS
+from lb.config.source.find_file import DEFAULT_FILES
 
 UNIT_DIRS = tuple(
     Path(each, "systemd/system") for each in ("/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib")

@@ -9,7 +9,7 @@ from lb.cli.admin_client import send_write_request
 from lb.cli.groups import SuggestingCommandGroup
 from lb.cli.options import admin_options, note_option, output_option
 from lb.cli.output import print_result
-from lb.config.secrets import read_secret_file
+from lb.config.values.secrets import read_secret_file
 from lb.errors import UsageError
 
 MIGRATE_TIMEOUT_S = 25.0

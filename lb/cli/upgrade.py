@@ -14,7 +14,7 @@ from lb.cli.lifecycle import is_local_lb_process
 from lb.cli.options import admin_options, get_option, output_option
 from lb.cli.output import echo_err, print_result
 from lb.cli.polling import poll_until
-from lb.config.find_file import find_config
+from lb.config.source.find_file import find_config
 from lb.errors import AccordError, OperatorError, UsageError
 
 # Covers the timeouts for importing the new version and starting its workers.

@@ -27,7 +27,7 @@ from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_
 from lb.cluster.member_state import MemberState
 from lb.cluster.registry_store import RefusedError
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.model import ElectionAlgorithm
 from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, revision_above_any_issued

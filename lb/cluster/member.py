@@ -47,7 +47,7 @@ from lb.cluster.transport.peers import (
 )
 from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
 from lb.cluster.transport.security import TlsFiles, load_credentials
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError, StartError
 from lb.ipc.build_id import BUILD_ID
 from lb.raft.messages import NO_MEMBER, SoftState

@@ -10,7 +10,7 @@ from lb.cluster.last_known_good import ActiveRegistry
 from lb.cluster.member_identity import IdentityAndLogFiles
 from lb.cluster.replica import Replica
 from lb.cluster.transport.peers import PeerTransport
-from lb.config.schema import Cluster
+from lb.config.sections.schema import Cluster
 from lb.registry import Registry
 
 

@@ -19,8 +19,8 @@ from lb.cluster.registry_store import RefusedError, raise_if_refused
 from lb.cluster.store_bootstrap import registry_to_seed_store
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.config.cluster import Cluster as ClusterConfig
-from lb.config.store import parse_store_url
+from lb.config.sections.cluster import Cluster as ClusterConfig
+from lb.config.sections.store import parse_store_url
 from lb.errors import AccordError
 from lb.registry import Actor, MigrateRegistry, Registry
 

@@ -32,7 +32,7 @@ from lb.cluster.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatu
 from lb.cluster.status import Role as RoleName
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
-from lb.config.value_types import NAME
+from lb.config.values.value_types import NAME
 from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
 from lb.registry.migration import registry_moved_reply

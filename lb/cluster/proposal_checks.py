@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Final
 
 from lb.cluster.registry_store import RefusedError
-from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.net.cidr import is_network
 from lb.registry import (
     BackendEntry,

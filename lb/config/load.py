@@ -9,30 +9,30 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from lb.config.certificates import CheckedPairs, check_certificates
-from lb.config.cross_checks import ConfigErrorAtKey, collect_warnings
-from lb.config.diagnostics import ConfigErrors, Problem
-from lb.config.error_pages import read_error_pages
-from lb.config.find_file import find_config, state_directory
-from lb.config.plugins import validate_plugins, validate_plugins_of_invalid_config
-from lb.config.rollout import AppliedRollout, StoredRollout, shared_sections_digest
-from lb.config.rollout_policy import (
+from lb.config.checks.cross_checks import ConfigErrorAtKey, collect_warnings
+from lb.config.files.certificates import CheckedPairs, check_certificates
+from lb.config.files.error_pages import read_error_pages
+from lb.config.files.secret_files import SecretsResult, read_secrets
+from lb.config.files.static_files import (
+    hidden_file_warnings,
+    unreadable_file_warnings,
+    with_never_served_paths,
+)
+from lb.config.plugins.discovery import validate_plugins, validate_plugins_of_invalid_config
+from lb.config.sections.schema import Certificate, Config, Node
+from lb.config.source.diagnostics import ConfigErrors, Problem
+from lb.config.source.find_file import find_config, state_directory
+from lb.config.source.rollout import AppliedRollout, StoredRollout, shared_sections_digest
+from lb.config.source.sources import CandidateFile, ConfigFiles, ParsedFiles
+from lb.config.validation.rollout_policy import (
     files_named_by_rollout,
     find_protected_files,
     find_served_variables,
     protected_paths,
     refuse_secret_variables,
 )
-from lb.config.schema import Certificate, Config, Node
-from lb.config.secret_files import SecretsResult, read_secrets
-from lb.config.sources import CandidateFile, ConfigFiles, ParsedFiles
-from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_never_served_paths
-from lb.config.table_cache import TableCache
-from lb.config.validate import (
-    build_config_errors,
-    find_referenced_files,
-    validate_config,
-)
+from lb.config.validation.table_cache import TableCache
+from lb.config.validation.validate import build_config_errors, find_referenced_files, validate_config
 from lb.support.host_shards import acme_directory_in
 from lb.support.safe_open import ProtectedFiles
 from lb.telemetry.log_receiver import parse_receiver

@@ -22,8 +22,8 @@ from typing import Any
 
 from lb.admin import api_types as api
 from lb.cluster.registry_store import NoQuorum, RefusedError, RegistryStore, UnknownOutcome, WriteNotStored
-from lb.config.schema import Config, Upstream
-from lb.config.section import cached_per_section
+from lb.config.sections.schema import Config, Upstream
+from lb.config.values.section import cached_per_section
 from lb.errors import StartError, error_reason
 from lb.model import State
 from lb.registry import (

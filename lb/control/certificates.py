@@ -28,7 +28,7 @@ from typing import Final
 import orjson
 
 from lb.admin import api_types as api
-from lb.config.certificates import (
+from lb.config.files.certificates import (
     BadCertificateError,
     CaBundle,
     CertKeyPair,
@@ -39,7 +39,7 @@ from lb.config.certificates import (
     read_ca_bundle,
     read_cert_and_key,
 )
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.control.acme.account import AcmeAccount, acme_account_for
 from lb.errors import OperatorError, error_reason
 from lb.ipc.config_snapshot import TLS

@@ -20,7 +20,7 @@ from lb.admin.controller_api import PrimaryState
 from lb.balance.primary import LEASE_S, REPORT_INTERVAL_S, LocalChoice, Rank, Target, View
 from lb.cluster.member import ClusterMember
 from lb.cluster.primaries import PrimaryAgreement
-from lb.config.schema import Config, Upstream
+from lb.config.sections.schema import Config, Upstream
 from lb.health.overrides import UP
 from lb.ipc.backend_endpoints import BackendSettingsRow, backend_hostname, backend_rows
 from lb.ipc.config_snapshot import SnapshotInputs

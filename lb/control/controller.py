@@ -42,8 +42,8 @@ from lb.cluster.calls import GetStatus, InstanceReport
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.registry_store import RefusedError
-from lb.config.acme import Acme
-from lb.config.schema import Config
+from lb.config.sections.acme import Acme
+from lb.config.sections.schema import Config
 from lb.control import certificates
 from lb.control.acme import renewal
 from lb.control.acme.host_dns import lookup_uncached

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from lb.cluster.member import ClusterMember
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.control.publisher import POLL_S
 from lb.discovery.admin_address_guard import AdminEndpointTracker
 from lb.discovery.endpoint_guard import EndpointGuard, GuardInputs

@@ -21,11 +21,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import lru_cache
 
-from lb.config.diagnostics import ConfigErrors
+from lb.config.files.secret_files import secret_file_paths
 from lb.config.load import LoadedConfig
-from lb.config.rollout import AppliedRollout
-from lb.config.secret_files import secret_file_paths
-from lb.config.sources import FILES_MAX
+from lb.config.source.diagnostics import ConfigErrors
+from lb.config.source.rollout import AppliedRollout
+from lb.config.source.sources import FILES_MAX
 from lb.errors import AccordError
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.file_stamp import FileStamps, file_stamps

@@ -17,8 +17,8 @@ import sys
 from contextlib import suppress
 
 from lb.config.load import ConfigErrors, LoadedConfig
-from lb.config.schema import Config
-from lb.config.table_cache import TableCache
+from lb.config.sections.schema import Config
+from lb.config.validation.table_cache import TableCache
 from lb.control.parser_process import (
     PARSE_TIMEOUT_S,
     START_TIMEOUT_S,

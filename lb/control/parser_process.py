@@ -29,9 +29,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, NoReturn, TypedDict
 
-from lb.config import rollout
-from lb.config.certificates import CheckedPairs
-from lb.config.diagnostics import Problem
+from lb.config.files.certificates import CheckedPairs
 from lb.config.load import (
     ConfigErrors,
     LoadCache,
@@ -41,11 +39,13 @@ from lb.config.load import (
     load,
     read_and_validate,
 )
-from lb.config.plugins import preload_builtin_plugins
-from lb.config.schema import Config
-from lb.config.secrets import DUMP_PLAINTEXT
-from lb.config.section import Section, cached_per_section
-from lb.config.table_cache import LARGE_SECTIONS, TableCache, fingerprint
+from lb.config.plugins.discovery import preload_builtin_plugins
+from lb.config.sections.schema import Config
+from lb.config.source import rollout
+from lb.config.source.diagnostics import Problem
+from lb.config.validation.table_cache import LARGE_SECTIONS, TableCache, fingerprint
+from lb.config.values.secrets import DUMP_PLAINTEXT
+from lb.config.values.section import Section, cached_per_section
 from lb.ipc.build_id import build_id_on_disk
 from lb.ipc.forked_process import ForkedProcess
 from lb.ipc.message import Message, encode_message

@@ -22,12 +22,12 @@ from typing import Any
 
 from lb.admin import api_types as api
 from lb.cluster.registry_store import RefusedError, RegistryStore
-from lb.config.diff import ConfigDiff, cluster_auth_keys_needing_restart, diff
-from lb.config.drift import find_backend_drift
+from lb.config.display.diff import ConfigDiff, cluster_auth_keys_needing_restart, diff
+from lb.config.display.drift import find_backend_drift
 from lb.config.load import LoadedConfig
-from lb.config.schema import Cluster, Config
-from lb.config.section import Section, needs_restart
-from lb.config.store import STORE_KEYS
+from lb.config.sections.schema import Cluster, Config
+from lb.config.sections.store import STORE_KEYS
+from lb.config.values.section import Section, needs_restart
 from lb.control.active_config import ActiveConfig
 from lb.control.backend_sync import (
     FileSyncResult,

@@ -24,7 +24,7 @@ from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, Wr
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
 from lb.cluster.transport.rpc import Call
 from lb.config.load import ConfigErrors, LoadedConfig, read_shared_sections_digest
-from lb.config.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout
+from lb.config.source.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout
 from lb.control.backend_sync import FileUpstreams
 from lb.control.parser_client import ParserClient
 from lb.control.reloader import Reloader

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from lb.cluster.registry_store import RegistryStore
 from lb.config.load import LoadedConfig
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.errors import AccordError
 from lb.registry import Actor, SetSplits, Split
 from lb.registry.splits import ROUTES_MAX

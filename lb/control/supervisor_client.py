@@ -21,7 +21,7 @@ from lb.telemetry.daemon_log import LogSettings
 from lb.telemetry.metrics import MetricsSnapshot, OwnerKey
 
 if TYPE_CHECKING:
-    from lb.config.schema import Config
+    from lb.config.sections.schema import Config
     from lb.ipc.child_runtime import SupervisorLink
     from lb.registry import Registry
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import is_not
 from typing import TYPE_CHECKING
 
-from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
+from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.ipc.dial_policy import Ip, endpoint_ip
 from lb.model import HTTPS, TCP
 from lb.net.ip import parse_client_ip
@@ -22,7 +22,7 @@ from lb.net.listen_table import UNIX_PREFIX, is_local_host
 from lb.support.host_port import join_host_port, split_host_port
 
 if TYPE_CHECKING:
-    from lb.config.schema import Config
+    from lb.config.sections.schema import Config
     from lb.registry import Member
 
 ReportedAddresses = Mapping[str, Sequence[str]]  # The other members' listen addresses, by member name.

@@ -12,10 +12,10 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping, 
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from lb.config.admin import Token
-from lb.config.route_overlap import access_control
-from lb.config.routes import Route
-from lb.config.schema import Config
+from lb.config.checks.route_overlap import access_control
+from lb.config.sections.admin import Token
+from lb.config.sections.routes import Route
+from lb.config.sections.schema import Config
 from lb.discovery.endpoint_aliases import Aliases
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.registry import BackendEntry

@@ -15,11 +15,11 @@ from operator import is_
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
-from lb.config.admin import SCOPE_KEYS, Token
-from lb.config.plugin_sections import iter_plugin_entries
-from lb.config.schema import Config, Upstream
-from lb.config.store import parse_store_url
+from lb.config.sections.admin import SCOPE_KEYS, Token
+from lb.config.sections.plugin_sections import iter_plugin_entries
+from lb.config.sections.schema import Config, Upstream
+from lb.config.sections.store import parse_store_url
+from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.discovery.admin_address_guard import ReportedAddresses, member_endpoints
 from lb.discovery.endpoint_aliases import THIS_MACHINE, Aliases, EndpointAliases, host_and_port, port_alias
 from lb.discovery.endpoint_claims import (

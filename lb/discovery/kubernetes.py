@@ -24,7 +24,7 @@ import aiohttp
 import orjson
 
 from lb import __version__
-from lb.config.kubernetes import Kubernetes
+from lb.config.sections.kubernetes import Kubernetes
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import error_reason
 from lb.ipc.backend_endpoints import KUBERNETES

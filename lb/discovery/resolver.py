@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing, contextmanager
 from random import Random
 
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import OperatorError
 from lb.ipc.backend_endpoints import (

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from lb import __version__
-from lb.config.schema import Health
-from lb.config.secrets import reveal
+from lb.config.sections.schema import Health
+from lb.config.values.secrets import reveal
 from lb.health import http1_probe, http2_probe, redis_probe
 from lb.health.connection import ProbeConnection, ProbeError
 from lb.model import ENABLE_TLS_HINT, HTTPS, endpoint_id, sni_from_host

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypedDict
 
 from lb.balance.health import HealthState, SavedHealth
-from lb.config.schema import Config, Upstream
+from lb.config.sections.schema import Config, Upstream
 from lb.errors import InternalError
 from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, WRONG_REPLY, ProbeResult, ProbeTarget, wrong_reply
 from lb.health.redis_probe import SERVER_FULL, RedisMasters

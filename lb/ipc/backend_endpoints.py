@@ -18,7 +18,7 @@ from lb.support.host_port import split_host_port
 from lb.support.reclaim import shrinking_cache
 
 if TYPE_CHECKING:
-    from lb.config import schema
+    from lb.config.sections import schema
     from lb.registry import BackendEntry, UpstreamEntry
     from lb.registry.values import FileBackend
 

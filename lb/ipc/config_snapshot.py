@@ -78,7 +78,7 @@ from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 
 if TYPE_CHECKING:
-    from lb.config import schema
+    from lb.config.sections import schema
     from lb.registry import Block, Registry
 
 FORMAT = 2  # An upgrade passes a snapshot on, so increment `handover.PROTOCOL` together with this.

@@ -14,7 +14,7 @@ from lb.support.host_shards import SHARDS, acme_directory_in
 from lb.support.json_bytes import dumps_to_keep
 
 if TYPE_CHECKING:
-    from lb.config import schema
+    from lb.config.sections import schema
     from lb.registry import HostTable
 
 HOSTS: Final = "hosts/"  # Followed by the index of a shard.

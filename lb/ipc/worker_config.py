@@ -22,7 +22,7 @@ from lb.ipc.site_certificates import FilePair, reserve_site_hosts
 from lb.model import WorkerConfig
 
 if TYPE_CHECKING:
-    from lb.config import schema
+    from lb.config.sections import schema
     from lb.registry import Split
 
 

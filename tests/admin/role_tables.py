@@ -12,7 +12,7 @@ from typing import Final
 
 from lb.admin import server
 from lb.admin.framework.operation_decorator import ROLE_PERMISSIONS, Permission
-from lb.config.admin import ROLES
+from lb.config.sections.admin import ROLES
 from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints
 
 ROOT: Final = Path(__file__).parents[2]

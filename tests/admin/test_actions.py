@@ -15,7 +15,7 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.endpoints import instance_actions as actions
 from lb.admin.explain.explain import ExplainRequest, decode_snapshot, explain_request
 from lb.admin.explain.plugin_dry_run import DryRunResult
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Health
 from lb.registry import Registry

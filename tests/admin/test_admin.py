@@ -30,7 +30,7 @@ from lb.admin.framework.middleware import BODY_BYTES_MAX, strip_port
 from lb.admin.server import openapi_document
 from lb.admin.stats.recent_stats import WINDOW_SAMPLES, RecentStats
 from lb.admin.views import upstream_entry
-from lb.config.schema import Admin
+from lb.config.sections.schema import Admin
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.model import Health
 from lb.registry import Actor, PutBackend

@@ -14,9 +14,9 @@ from admin.conftest import admin_with_tokens, bearer
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.untrusted_writes import check_anonymous_write
 from lb.cli.root import lb
-from lb.config.plugin_settings import annotated_setting_paths
-from lb.config.plugins import discover_plugins
-from lb.config.privileged_settings import find_settings_requiring_token
+from lb.config.plugins.discovery import discover_plugins
+from lb.config.plugins.plugin_settings import annotated_setting_paths
+from lb.config.validation.privileged_settings import find_settings_requiring_token
 from lb.plugin.loader import load_plugin_class
 from lb.registry import Actor, BackendFields, PatchBackend
 

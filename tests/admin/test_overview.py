@@ -27,7 +27,7 @@ from lb.admin.stats.figures import CounterSample, Figures
 from lb.admin.stats.traffic_rates import COLUMNS, TrafficHistory, merge_histories, traffic_rates
 from lb.cli.root import lb
 from lb.cluster.transport.rpc import Replies
-from lb.config.schema import Route
+from lb.config.sections.schema import Route
 from lb.model import Health
 from lb.support import tasks
 from lb.telemetry.exposition import render_metrics, wants_openmetrics
@@ -208,7 +208,7 @@ def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
 
 EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
 LONG = {  # The steps that take a second with thousands of upstreams.
-    "GET /v1/config": "lb.config.schema:Config.model_dump_json",
+    "GET /v1/config": "lb.config.sections.schema:Config.model_dump_json",
     "POST /v1/explain": "lb.admin.endpoints.instance_actions:explain_request",
     "GET /v1/cluster/backup": "admin_harness:to_dict",
     "POST /v1/cluster/restore": "lb.admin.endpoints.cluster:parse_new_backup",

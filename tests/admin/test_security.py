@@ -34,7 +34,7 @@ from lb.admin.framework.operation_decorator import (
     required_permission,
 )
 from lb.admin.server import AdminServer, all_operations
-from lb.config.admin import ROLES, Token
+from lb.config.sections.admin import ROLES, Token
 from lb.registry import Actor, BackendFields, PutBackend
 
 pytestmark = pytest.mark.core

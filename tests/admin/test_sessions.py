@@ -32,7 +32,7 @@ from lb.admin.auth.tokens import (
     TokenLockout,
 )
 from lb.admin.endpoints.events import TICK_S
-from lb.config.admin import Token
+from lb.config.sections.admin import Token
 
 pytestmark = pytest.mark.core
 

@@ -20,7 +20,7 @@ from admin.conftest import TOKENS, author_of, bearer, read_all, tokens, with_adm
 from lb.admin.framework import connections
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cli.root import lb
-from lb.config.admin import AdminTls
+from lb.config.sections.admin import AdminTls
 from lb.control.certificates import CertificateStore
 
 pytestmark = pytest.mark.core

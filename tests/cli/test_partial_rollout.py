@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from lb.cli.root import lb
-from lb.config.rollout import is_partial_config
+from lb.config.source.rollout import is_partial_config
 
 
 @pytest.fixture(autouse=True)

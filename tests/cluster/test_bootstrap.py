@@ -20,7 +20,7 @@ from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
 from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.registry_store import RefusedError
 from lb.cluster.transport.resolver import LOOKUP_TIMEOUT_S
-from lb.config.cluster import Cluster as ClusterConfig
+from lb.config.sections.cluster import Cluster as ClusterConfig
 from lb.errors import StartError
 
 CONFIG = ClusterConfig.model_validate(

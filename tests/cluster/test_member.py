@@ -35,7 +35,7 @@ from lb.cluster.registry_store import DISK_NEARLY_FULL, NoQuorum, RefusedError, 
 from lb.cluster.replica import Replica
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.rpc import Replies
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.registry import (
     FEATURE_LEVEL,

@@ -33,7 +33,7 @@ from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.transport.connection import PeerConnection
 from lb.cluster.transport.handshake import ConnectionPurpose, Refusal
 from lb.cluster.transport.peers import PeerRefused
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.raft.codec import encode
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry, EntryKind, Message, MessageType

@@ -23,7 +23,7 @@ from lb.admin.server import openapi_document
 from lb.cli.root import RootGroup
 from lb.cli.root import lb as command
 from lb.cluster.state_machine import AppliedEntry
-from lb.config.key_docs import describe_key, list_keys
+from lb.config.display.key_docs import describe_key, list_keys
 from lb.errors import ExitCode
 from lb.raft.membership import MemberChange
 from lb.registry import RaiseFeatureLevel, Registry

@@ -10,7 +10,7 @@ from textwrap import dedent
 import jsonschema_rs
 import pytest
 
-from lb.config.key_docs import json_schema
+from lb.config.display.key_docs import json_schema
 from lb.config.load import ConfigErrors, LoadedConfig, Problem, load
 
 SCHEMA = jsonschema_rs.validator_for(json_schema())

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config.diff import diff
+from lb.config.display.diff import diff
+from lb.config.files.secret_files import secret_file_paths
 from lb.config.load import ConfigErrors, LoadedConfig, load
-from lb.config.rollout import StoredRollout
-from lb.config.secret_files import secret_file_paths
+from lb.config.source.rollout import StoredRollout
 
 PLAIN = '[listener.plain]\naddress = ":80"\nupstream = "app"\n'
 GROUP = '[cluster]\nlisten = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'

@@ -9,10 +9,10 @@ import pytest
 import trustme
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config.diff import diff
-from lb.config.key_docs import render_config
-from lb.config.schema import Config
-from lb.config.secrets import ALLOW_REDACTED, read_secret_file
+from lb.config.display.diff import diff
+from lb.config.display.key_docs import render_config
+from lb.config.sections.schema import Config
+from lb.config.values.secrets import ALLOW_REDACTED, read_secret_file
 from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 from lb.control.reloader import keep_restart_only_settings
 
@@ -58,7 +58,7 @@ def test_token_file_may_disappear_after_it_was_read(
         Path(name).unlink()
         return text
 
-    monkeypatch.setattr("lb.config.secret_files.read_secret_file", read)
+    monkeypatch.setattr("lb.config.files.secret_files.read_secret_file", read)
     text = f'{SMALLEST}[admin]\ntokens = {{ name = "ops", token_file = "{path}", role = "read" }}'
     assert workdir.load(text).config.admin.tokens[0].token == DIGEST
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config import plugins
 from lb.config.load import ConfigErrors, load
+from lb.config.plugins import discovery as plugins
 from lb.plugin.loader import PluginError
 
 GOOD = """\

@@ -25,17 +25,17 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
 from config.harness import SCHEMA
-from lb.config import toml_writer
-from lb.config.key_docs import list_keys
+from lb.config.display import toml_writer
+from lb.config.display.key_docs import list_keys
 from lb.config.load import ConfigErrors, load
-from lb.config.plugin_settings import build_settings_section, check_settings
-from lb.config.plugins import discover_plugins
-from lb.config.schema import Config
-from lb.config.secrets import ALLOW_REDACTED
-from lb.config.section import Section, config_keys, find_section_type
-from lb.config.sites.schema import SiteHandling
-from lb.config.validate import _flatten_annotations
-from lb.config.value_types import FileName, Integer, LogOutput, Size, Text
+from lb.config.plugins.discovery import discover_plugins
+from lb.config.plugins.plugin_settings import build_settings_section, check_settings
+from lb.config.sections.schema import Config
+from lb.config.sections.sites_schema import SiteHandling
+from lb.config.validation.validate import _flatten_annotations
+from lb.config.values.secrets import ALLOW_REDACTED
+from lb.config.values.section import Section, config_keys, find_section_type
+from lb.config.values.value_types import FileName, Integer, LogOutput, Size, Text
 from lb.control.parser_process import config_to_dict
 from lb.health.probe import run_probe
 from lb.health.prober import ProbeTargetCollector

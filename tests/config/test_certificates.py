@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
 
 from config.harness import ConfigDir
-from lb.config.match_values import MatchedHeaderName
+from lb.config.values.match_values import MatchedHeaderName
 
 SITE = """
 [listener.web]

@@ -8,9 +8,9 @@ import pytest
 import trustme
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config.diff import diff
-from lb.config.key_docs import describe_key, render_config
-from lb.config.store import StoreLocation, parse_store_url
+from lb.config.display.diff import diff
+from lb.config.display.key_docs import describe_key, render_config
+from lb.config.sections.store import StoreLocation, parse_store_url
 from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 from lb.control.reloader import keep_restart_only_settings
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config.diff import diff
+from lb.config.display.diff import diff
 
 ROUTE = '[route.a]\nupstream = "app"\n'
 

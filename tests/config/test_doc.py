@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config import toml_writer
-from lb.config.key_docs import describe_key, json_schema, list_keys, render_config
-from lb.config.reference import render_page
-from lb.config.sample_config import read_sample_config
+from lb.config.display import toml_writer
+from lb.config.display.key_docs import describe_key, json_schema, list_keys, render_config
+from lb.config.display.reference import render_page
+from lb.config.display.sample_config import read_sample_config
 from lb.errors import OperatorError
 
 FULL = (
@@ -158,10 +158,10 @@ def test_the_sample_is_found_in_a_wheel(workdir: ConfigDir, monkeypatch: pytest.
     workdir.write("# from the wheel", "lb/_conf/lb.toml")
     missing = workdir.path / "missing"
     monkeypatch.setattr(
-        "lb.config.sample_config._SAMPLE_PATHS", (workdir.path / "lb" / "_conf" / "lb.toml", missing)
+        "lb.config.display.sample_config._SAMPLE_PATHS", (workdir.path / "lb" / "_conf" / "lb.toml", missing)
     )
     assert read_sample_config() == "# from the wheel"
-    monkeypatch.setattr("lb.config.sample_config._SAMPLE_PATHS", (missing,))
+    monkeypatch.setattr("lb.config.display.sample_config._SAMPLE_PATHS", (missing,))
     with pytest.raises(OperatorError, match="is missing"):
         read_sample_config()
 

@@ -17,15 +17,15 @@ from lb.admin.endpoints.deploys import _parse_settings
 from lb.cli.deploy import deploy
 from lb.cli.lifecycle import READY_TIMEOUT_S
 from lb.cluster.bootstrap import DEFAULT_ELECTION
-from lb.config.key_docs import EFFECTIVE_DEFAULTS, SITE_DEFAULT, describe_key, list_keys
-from lb.config.plugin_settings import build_settings_section
-from lb.config.plugins import discover_plugins
-from lb.config.reference import render_page
-from lb.config.section import config_keys, fixed_default
+from lb.config.display.key_docs import EFFECTIVE_DEFAULTS, SITE_DEFAULT, describe_key, list_keys
+from lb.config.display.reference import render_page
+from lb.config.plugins.discovery import discover_plugins
+from lb.config.plugins.plugin_settings import build_settings_section
+from lb.config.sections.upstreams import PRIMARY_DEFAULTS, WAITING_DEFAULTS
 from lb.config.sites.routes import INHERITED_KEYS
-from lb.config.upstreams import PRIMARY_DEFAULTS, WAITING_DEFAULTS
-from lb.config.validate import section_class_at_path
-from lb.config.value_types import Duration
+from lb.config.validation.validate import section_class_at_path
+from lb.config.values.section import config_keys, fixed_default
+from lb.config.values.value_types import Duration
 from lb.plugin.loader import load_plugin_class
 
 DOCS = Path(__file__).parents[2] / "docs"

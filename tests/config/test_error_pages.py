@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from config.harness import ConfigDir
-from lb.config.error_pages import PAGE_BYTES_MAX
-from lb.config.key_docs import render_config
-from lb.config.schema import Config
-from lb.config.secrets import DUMP_PLAINTEXT
+from lb.config.display.key_docs import render_config
+from lb.config.files.error_pages import PAGE_BYTES_MAX
+from lb.config.sections.schema import Config
+from lb.config.values.secrets import DUMP_PLAINTEXT
 
 LISTENER = """
 [listener.web]

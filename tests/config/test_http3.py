@@ -21,7 +21,7 @@ ACME = 'tls.acme = "example.com"\n'
 
 @pytest.fixture(autouse=True)
 def _has_binding(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lb.config.listeners.missing_http3_reason", lambda: "")
+    monkeypatch.setattr("lb.config.sections.listeners.missing_http3_reason", lambda: "")
 
 
 def listeners_with_http3(workdir: ConfigDir, text: str) -> list[str]:
@@ -88,7 +88,7 @@ def test_hint_for_a_misplaced_http3_port(workdir: ConfigDir, text: str, hint: st
 def test_without_the_binding_the_error_says_where_to_get_it(
     workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.config.listeners.missing_http3_reason", missing_http3_reason)
+    monkeypatch.setattr("lb.config.sections.listeners.missing_http3_reason", missing_http3_reason)
     monkeypatch.setitem(sys.modules, "lb.net.quic", None)
 
     [problem] = workdir.errors(f"{SHOP}http3 = true")
@@ -102,7 +102,7 @@ def test_without_gnutls_the_error_says_to_install_it(
 ) -> None:
     """The standalone bundle has the binding, so the usual advice would not help."""
     reason = "the libraries for HTTP/3 cannot be loaded: libgnutls.so.30: cannot open shared object file"
-    monkeypatch.setattr("lb.config.listeners.missing_http3_reason", lambda: reason)
+    monkeypatch.setattr("lb.config.sections.listeners.missing_http3_reason", lambda: reason)
 
     [problem] = workdir.errors(f"{SHOP}http3 = true")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from config.harness import ConfigDir
-from lb.config.key_docs import render_config
+from lb.config.display.key_docs import render_config
 
 BASE = {
     "listener.web.address": '":8080"',

@@ -16,8 +16,8 @@ import jsonschema_rs
 import pytest
 
 from config.harness import SCHEMA, SMALLEST
-from lb.config.key_docs import json_schema
-from lb.config.plugins import discover_plugins
+from lb.config.display.key_docs import json_schema
+from lb.config.plugins.discovery import discover_plugins
 from lb.plugin.loader import load_plugin_class
 
 CONF = Path(__file__).parents[2] / "conf"

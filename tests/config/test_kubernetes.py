@@ -7,7 +7,7 @@ import os
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config.kubernetes import ACCOUNT_DIR
+from lb.config.sections.kubernetes import ACCOUNT_DIR
 
 
 def warns(workdir: ConfigDir, server: str, more: str = 'token_file = "cluster.token"') -> bool:

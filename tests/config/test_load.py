@@ -10,11 +10,11 @@ import pytest
 
 from config.harness import SMALLEST, ConfigDir
 from lb.balance import POLICIES
-from lb.config import sources
-from lb.config.diagnostics import PROBLEMS_MAX
 from lb.config.load import ConfigErrors, find_config, load
-from lb.config.schema import Config
-from lb.config.sources import CandidateFile
+from lb.config.sections.schema import Config
+from lb.config.source import sources
+from lb.config.source.diagnostics import PROBLEMS_MAX
+from lb.config.source.sources import CandidateFile
 from lb.errors import UsageError
 from lb.support.safe_open import FIRST_READ_BYTES, read_regular_file
 

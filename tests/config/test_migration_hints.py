@@ -9,9 +9,9 @@ import pytest
 
 from config.harness import ConfigDir
 from lb.balance import POLICIES
-from lb.config.migration_hints import BALANCE_HINTS, KEY_HINTS, TABLE_EXAMPLES
-from lb.config.schema import Config, Section
-from lb.config.section import config_keys, find_section_type
+from lb.config.sections.schema import Config, Section
+from lb.config.validation.migration_hints import BALANCE_HINTS, KEY_HINTS, TABLE_EXAMPLES
+from lb.config.values.section import config_keys, find_section_type
 
 LISTENER = '[listener.web]\naddress = ":80"\n'
 

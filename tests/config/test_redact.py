@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from config.harness import ConfigDir
-from lb.config.diff import diff
-from lb.config.key_docs import render_config
+from lb.config.display.diff import diff
+from lb.config.display.key_docs import render_config
 from lb.config.load import load
-from lb.config.redact import mask_values, value_if_safe_to_show
-from lb.config.secrets import reveal
+from lb.config.source.redact import mask_values, value_if_safe_to_show
+from lb.config.values.secrets import reveal
 
 MARK = "do-not-show-this-0123"
 

@@ -8,7 +8,7 @@ import pytest
 
 from config.harness import SMALLEST, ConfigDir
 from lb.config.load import ConfigErrors, LoadedConfig, load
-from lb.config.rollout import (
+from lb.config.source.rollout import (
     StoredRollout,
     inline_includes,
     read_stored_rollout,

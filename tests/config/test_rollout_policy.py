@@ -9,11 +9,11 @@ import pytest
 
 from config.harness import SMALLEST, ConfigDir
 from lb.admin.explain.plugin_dry_run import dry_run_plugins
-from lb.config.certificates import BadCertificateError
+from lb.config.files.certificates import BadCertificateError
 from lb.config.load import ConfigErrors, LoadedConfig, load
-from lb.config.rollout import LOCAL_SECTIONS, SHARED_SECTIONS, StoredRollout
-from lb.config.schema import Config
-from lb.config.section import config_keys
+from lb.config.sections.schema import Config
+from lb.config.source.rollout import LOCAL_SECTIONS, SHARED_SECTIONS, StoredRollout
+from lb.config.values.section import config_keys
 from lb.control.certificates import CertificateStore
 from lb.ipc.worker_config import build_worker_config
 from lb.ipc.worker_messages import SimulatedRequest

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from lb.config.diagnostics import ConfigErrors
 from lb.config.load import load
+from lb.config.source.diagnostics import ConfigErrors
 from lb.ipc.worker_config import build_worker_config
 from lb.model import RouteCache
 

@@ -9,7 +9,7 @@ import pytest
 from config.harness import ConfigDir
 from lb import model
 from lb.config.load import ConfigErrors, load
-from lb.config.rollout import StoredRollout
+from lb.config.source.rollout import StoredRollout
 from lb.errors import ClientError
 from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import normalise_path

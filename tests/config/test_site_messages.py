@@ -6,9 +6,9 @@ import pytest
 import trustme
 
 from config.harness import ConfigDir
-from lb.config.diff import diff
-from lb.config.schema import Config
-from lb.config.secrets import ALLOW_REDACTED
+from lb.config.display.diff import diff
+from lb.config.sections.schema import Config
+from lb.config.values.secrets import ALLOW_REDACTED
 from lb.model import route_key_path
 
 SHOP = """

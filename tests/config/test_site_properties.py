@@ -10,11 +10,11 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from lb import model
-from lb.config.diagnostics import ConfigErrors
-from lb.config.rollout import StoredRollout
-from lb.config.sources import ConfigFiles
-from lb.config.toml_writer import dumps
-from lb.config.validate import validate_config
+from lb.config.display.toml_writer import dumps
+from lb.config.source.diagnostics import ConfigErrors
+from lb.config.source.rollout import StoredRollout
+from lb.config.source.sources import ConfigFiles
+from lb.config.validation.validate import validate_config
 from lb.errors import ClientError
 from lb.http.route_patterns import path_matches
 from lb.http.routing import Router

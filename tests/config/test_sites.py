@@ -11,10 +11,10 @@ import trustme
 
 from config.harness import ConfigDir
 from lb.config.load import ConfigErrors, LoadedConfig, load
-from lb.config.privileged_settings import find_settings_requiring_token
-from lb.config.rollout import StoredRollout, describe_toml_error, inline_includes, strip_local_sections
-from lb.config.schema import Config
-from lb.config.secrets import DUMP_PLAINTEXT
+from lb.config.sections.schema import Config
+from lb.config.source.rollout import StoredRollout, describe_toml_error, inline_includes, strip_local_sections
+from lb.config.validation.privileged_settings import find_settings_requiring_token
+from lb.config.values.secrets import DUMP_PLAINTEXT
 from lb.ipc.worker_config import build_worker_config
 from lb.registry import Actor, ChangeStamp, Split
 

@@ -6,7 +6,7 @@ import pytest
 import trustme
 
 from config.harness import ConfigDir
-from lb.config.diagnostics import ConfigErrors
+from lb.config.source.diagnostics import ConfigErrors
 
 BASE = """
 upstream.app.backends = "10.0.0.1:80"

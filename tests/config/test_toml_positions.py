@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lb.config.toml_positions import PATH_PARTS_MAX, Position, Positions, ScanError, scan_positions
+from lb.config.source.toml_positions import PATH_PARTS_MAX, Position, Positions, ScanError, scan_positions
 
 ROOT = Path(__file__).resolve().parents[2]
 Keys = tuple[str | int, ...]

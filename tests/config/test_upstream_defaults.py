@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from config.harness import ConfigDir
-from lb.config.diff import diff
-from lb.config.schema import Config
-from lb.config.secrets import DUMP_PLAINTEXT
+from lb.config.display.diff import diff
+from lb.config.sections.schema import Config
+from lb.config.values.secrets import DUMP_PLAINTEXT
 
 SHARED = """
 [upstream_defaults]

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic_core import PydanticCustomError
 
-from lb.config.http_types import (
+from lb.config.values.http_types import (
     BackendHostHeader,
     HeaderName,
     HostPattern,
@@ -19,7 +19,7 @@ from lb.config.http_types import (
     StatusCodeRanges,
     UrlPath,
 )
-from lb.config.value_types import (
+from lb.config.values.value_types import (
     BackendAddress,
     Choice,
     DnsServer,

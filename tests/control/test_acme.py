@@ -17,8 +17,8 @@ from requests import Response
 from e2e.harness import WAIT_TIMEOUT_S
 from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import Replies
-from lb.config.certificates import CertKeyPair
-from lb.config.schema import Config
+from lb.config.files.certificates import CertKeyPair
+from lb.config.sections.schema import Config
 from lb.control.acme.account import AcmeAccount, acme_account_for
 from lb.control.acme.order import format_error
 from lb.control.acme.order_process import CaRefusedError, TransientError

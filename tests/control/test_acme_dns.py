@@ -31,7 +31,7 @@ from acme_servers import (
 from soak.netns import ip, isolate_thread_network
 
 from e2e.harness import free_ports
-from lb.config.acme import AcmeDns
+from lb.config.sections.acme import AcmeDns
 from lb.control.acme import dns_challenge, dns_lookup, dns_providers
 from lb.control.acme.dns_challenge import DnsChallenge
 from lb.control.acme.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord

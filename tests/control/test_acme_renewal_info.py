@@ -23,7 +23,7 @@ from control.test_acme import DAY, NOW, SECRET, lasts
 from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
 from control.test_acme_retries import problem
 from lb.cluster.member import ClusterMember
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.control.acme import order_messages as msg
 from lb.control.acme import renewal
 from lb.control.acme.order import RetryingAcmeHttpClient, ari_identifier, run_order

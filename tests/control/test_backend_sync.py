@@ -13,7 +13,7 @@ import pytest
 
 from cluster.fake_stores import FileStore
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.control.backend_sync import (
     LAST_APPLIED_FILE,
     UPSTREAMS_MAX,

@@ -14,10 +14,10 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
-from lb.config.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
+from lb.config.files.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
 from lb.config.load import load
-from lb.config.schema import Config
-from lb.config.schema import Health as Check
+from lb.config.sections.schema import Config
+from lb.config.sections.schema import Health as Check
 from lb.control.certificates import CertificateStore
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs, pack

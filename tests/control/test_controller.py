@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from lb.config.load import load
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.control.controller import Controller
 from lb.control.endpoint_policy import EndpointPolicy
 from lb.control.publisher import SnapshotPublisher

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.load import LoadedConfig, load
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
+from lb.config.source.diagnostics import ConfigErrors, Problem
 from lb.control.file_watcher import POLL_S, RETRY_POLLS, FileWatcher
 from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 from lb.errors import OperatorError

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import serialization
 from control.test_acme_invalid_responses import account
 from lb.cluster.registry_store import NoQuorum
 from lb.cluster.transport.rpc import Call, Replies
-from lb.config.acme import Acme
+from lb.config.sections.acme import Acme
 from lb.control.acme import holds, host_copies, host_orders
 from lb.control.acme import order_messages as msg
 from lb.control.acme.holds import Holds

@@ -17,11 +17,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from lb.admin.peers.peer_calls import config_hash
-from lb.config.diff import diff
+from lb.config.display.diff import diff
 from lb.config.load import LoadCache
-from lb.config.plugin_sections import GeneratedKey
-from lb.config.schema import Config
-from lb.config.table_cache import TableCache, fingerprint
+from lb.config.sections.plugin_sections import GeneratedKey
+from lb.config.sections.schema import Config
+from lb.config.validation.table_cache import TableCache, fingerprint
 from lb.control.parser_process import (
     ConfigInvalid,
     ParseRequest,

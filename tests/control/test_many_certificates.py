@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from many_certificates import issue, sites_config
 
-from lb.config import certificates as validation
-from lb.config.certificates import BadCertificateError, check_certificates, read_cert_and_key
-from lb.config.schema import Config
+from lb.config.files import certificates as validation
+from lb.config.files.certificates import BadCertificateError, check_certificates, read_cert_and_key
+from lb.config.sections.schema import Config
 from lb.control import certificates
 from lb.control.certificates import POLLED_MAX, CertificateStore
 from lb.control.parser_process import ParseRequest, loaded_config_from_dict, parse

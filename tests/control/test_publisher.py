@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.control.publisher import UNACKED_MAX, SnapshotPublisher
 from lb.ipc.config_snapshot import (
     ConfigSnapshot,

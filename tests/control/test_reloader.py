@@ -18,8 +18,8 @@ from lb.cluster.calls import StatusReport
 from lb.cluster.registry_store import RefusedError, WriteNotStored
 from lb.cluster.transport.rpc import Replies
 from lb.config.load import ConfigErrors, LoadedConfig, load
-from lb.config.rollout import AppliedRollout
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
+from lb.config.source.rollout import AppliedRollout
 from lb.control import reloader as reloaders
 from lb.control import upstream_eviction
 from lb.control.active_config import ActiveConfig

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from lb.config.schema import Upstream
+from lb.config.sections.schema import Upstream
 from lb.control.rollouts import RolloutManager
 from lb.registry import Actor, Command, ProposeRollout, Registry, Reply, apply
 from lb.registry.values import BACKENDS_MAX

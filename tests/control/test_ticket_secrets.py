@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.control import ticket_secrets
 from lb.control.publisher import SnapshotPublisher
 from lb.control.ticket_secrets import ROTATE_S, TicketSecretRotator, rotate_if_due

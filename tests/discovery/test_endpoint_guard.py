@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.discovery.endpoint_aliases import EndpointAliases
 from lb.discovery.endpoint_guard import EndpointGuard, GuardInputs
 from lb.health.prober import ProbeTargetCollector

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from lb.config.kubernetes import Kubernetes
+from lb.config.sections.kubernetes import Kubernetes
 from lb.discovery import kubernetes
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.discovery.kubernetes import KubernetesClient, select_serving_endpoints

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.discovery import resolver as resolving
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.discovery.resolver import ADDRESSES_MAX, Resolver, names_to_resolve

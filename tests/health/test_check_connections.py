@@ -13,12 +13,12 @@ import trustme
 
 from health.test_probe import Backend, reply
 from health.test_prober import sources
-from lb.config.diff import diff
+from lb.config.display.diff import diff
+from lb.config.files.secret_files import secret_file_paths
 from lb.config.load import ConfigErrors, LoadedConfig, load
-from lb.config.privileged_settings import find_settings_requiring_token
-from lb.config.rollout import StoredRollout
-from lb.config.schema import Config
-from lb.config.secret_files import secret_file_paths
+from lb.config.sections.schema import Config
+from lb.config.source.rollout import StoredRollout
+from lb.config.validation.privileged_settings import find_settings_requiring_token
 from lb.control.parser_process import config_to_dict
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import CheckStatus, Prober, ProbeTargetCollector

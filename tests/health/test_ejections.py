@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from lb.balance.outlier import SavedEjections
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.health import ejections
 from lb.health.ejections import OutlierEjector, ejection_pools
 from lb.ipc.config_snapshot import SnapshotInputs

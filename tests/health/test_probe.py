@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import trustme
 
-from lb.config.schema import Health as Check
+from lb.config.sections.schema import Health as Check
 from lb.health import connection, http2_probe
 from lb.health.probe import REASON_MAX, ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import Prober

@@ -14,8 +14,8 @@ from typing import Any, cast
 
 import pytest
 
-from lb.config.schema import Config
-from lb.config.schema import Health as Check
+from lb.config.sections.schema import Config
+from lb.config.sections.schema import Health as Check
 from lb.health import prober as probers
 from lb.health.probe import ProbeResult, ProbeTarget
 from lb.health.prober import CheckStatus as Known

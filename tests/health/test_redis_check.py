@@ -15,7 +15,7 @@ import pytest
 from e2e.harness import free_ports
 from e2e.programs import program
 from e2e.tcp_servers import background, wait_for_port
-from lb.config.schema import Health as Check
+from lb.config.sections.schema import Health as Check
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import Prober
 from lb.model import Health

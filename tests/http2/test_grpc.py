@@ -15,7 +15,7 @@ from h2.connection import H2Connection
 from h2.events import RequestReceived
 
 from http2.harness import h2_script, send_ok
-from lb.config.schema import Health
+from lb.config.sections.schema import Health
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.model import Buffer, Endpoint, ListenerLimits, Upstream, UpstreamTimeouts
 from lb.proxy.clients import client

@@ -9,7 +9,7 @@ from typing import Any
 import orjson
 import pytest
 
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.errors import InternalError
 from lb.ipc import backend_endpoints
 from lb.ipc import backend_endpoints as endpoints

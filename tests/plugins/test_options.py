@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.config.plugins import discover_plugins
+from lb.config.plugins.discovery import discover_plugins
 from lb.plugin import option
 from lb.plugin.loader import load_plugin_class
 from lb.testing import call

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from lb import model
-from lb.config.schema import AccessLog
+from lb.config.sections.schema import AccessLog
 from lb.telemetry.access_log_format import (
     COMBINED,
     FIELD_DESCRIPTIONS,

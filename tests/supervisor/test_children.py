@@ -123,7 +123,7 @@ def test_children_skip_pydantic_plugin_discovery() -> None:
     text = """
 from importlib import metadata
 metadata.distributions = lambda: print("looks") or ()
-import lb.config.schema
+import lb.config.sections.schema
 """
     result = subprocess.run(
         [sys.executable, "-c", text], env=child_environment(), capture_output=True, text=True, check=True

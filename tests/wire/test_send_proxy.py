@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from lb.config.upstreams import Health
+from lb.config.sections.upstreams import Health
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.model import Endpoint, Upstream
 from lb.net.proxy_protocol import ProxyAddresses, encode_proxy_header, parse_proxy_header

@@ -17,7 +17,7 @@ from lb.admin.api_types.registry import (
     LockHolder,
     UnixTime,
 )
-from lb.config import diagnostics
+from lb.config.source import diagnostics
 from lb.support.json_types import JsonDict
 
 

@@ -7,7 +7,7 @@ from inspect import cleandoc
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin, get_type_hints
 
-from lb.config import diagnostics
+from lb.config.source import diagnostics
 from lb.support.json_types import JsonDict
 
 SCALARS: dict[object, JsonDict] = {

@@ -6,7 +6,7 @@ from typing_extensions import TypedDict
 
 from lb.admin.api_types.json_schema import SchemaKeywords
 from lb.admin.api_types.registry import BackendState
-from lb.config import value_types
+from lb.config.values import value_types
 
 Duration = Annotated[str, SchemaKeywords(**value_types.Duration().schema())]
 Count = Annotated[int, SchemaKeywords(minimum=0)]

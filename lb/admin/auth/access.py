@@ -45,9 +45,9 @@ from lb.admin.framework.middleware import (
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission, required_permission, role_allows
-from lb.config.addresses import parse_listen_address
-from lb.config.admin import Token
-from lb.config.schema import Config
+from lb.config.sections.admin import Token
+from lb.config.sections.schema import Config
+from lb.config.values.addresses import parse_listen_address
 from lb.net.tls import format_subject_dn
 from lb.registry import Registry
 

@@ -16,8 +16,8 @@ from lb.admin.auth.tokens import Caller
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.operation_decorator import Permission, role_allows
 from lb.admin.stats.host_status import UNCOVERED
-from lb.config.acme import Acme, needs_self_signed_cert
-from lb.config.value_types import did_you_mean
+from lb.config.sections.acme import Acme, needs_self_signed_cert
+from lb.config.values.value_types import did_you_mean
 from lb.registry.commands import BackendCommand
 from lb.registry.host_backends import requested_hosts
 from lb.registry.host_commands import check_site_and_names

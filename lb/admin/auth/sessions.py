@@ -19,8 +19,8 @@ from typing import Final
 
 from aiohttp import web
 
-from lb.config.admin import Token
-from lb.config.secrets import token_digest
+from lb.config.sections.admin import Token
+from lb.config.values.secrets import token_digest
 from lb.support.host_port import split_host_port
 
 COOKIE: Final = "lb_session"

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from lb.config.admin import Token
-from lb.config.secrets import SECRET_LENGTH_MAX, token_digest
+from lb.config.sections.admin import Token
+from lb.config.values.secrets import SECRET_LENGTH_MAX, token_digest
 from lb.net.admission import RecentlyAuthenticated
 from lb.net.ip import client_network
 from lb.support.log_throttle import LogThrottle

@@ -3,7 +3,7 @@ Checks a rollout or a registry write before it is proposed.
 
 The loader enforces the rules for every rollout. Checking its sections here as well keeps the secrets
 of a local section out of the replicated log. Only the admin API knows the caller, so the rules for
-callers without a token (`lb.config.privileged_settings`) are enforced here.
+callers without a token (`lb.config.validation.privileged_settings`) are enforced here.
 """
 
 from __future__ import annotations
@@ -14,8 +14,11 @@ from typing import Any
 
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.access import token_required_error
-from lb.config.privileged_settings import find_settings_requiring_token, reason_address_requires_token
-from lb.config.rollout import find_forbidden_sections
+from lb.config.source.rollout import find_forbidden_sections
+from lb.config.validation.privileged_settings import (
+    find_settings_requiring_token,
+    reason_address_requires_token,
+)
 from lb.registry import Command, PatchBackend, PatchUpstream, PutBackend, Registry, Restore
 from lb.registry.deploys import StartDeploy
 

@@ -36,7 +36,7 @@ from lb.admin.views import (
 )
 from lb.admin.writes import RegistryWriter, parse_address, request_actor
 from lb.cluster.calls import RenewBackendLease
-from lb.config.value_types import NAME, whole_float_to_int
+from lb.config.values.value_types import NAME, whole_float_to_int
 from lb.model import State
 from lb.registry import (
     Actor,

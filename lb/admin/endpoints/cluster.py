@@ -33,8 +33,8 @@ from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, RegistryWriter, request_acto
 from lb.cluster.calls import TransferLeadership
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
-from lb.config.cluster import MemberAddress
-from lb.config.value_types import NAME
+from lb.config.sections.cluster import MemberAddress
+from lb.config.values.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry.restore import parse_new_backup, restorable_parts
 from lb.storage.data_format import DATA_FORMAT, UnsupportedFormatError, require_backup_format

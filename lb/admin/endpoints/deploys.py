@@ -25,7 +25,7 @@ from lb.admin.peers.deploy_reports import FindListeners, local_listeners, view_d
 from lb.admin.peers.peer_calls import ask_all_members
 from lb.admin.views import deploy_summary_dict, require_upstream, upstream_entry
 from lb.admin.writes import RegistryWriter, parse_address
-from lb.config.http_types import RequestHashKey
+from lb.config.values.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import UNIX, is_endpoint_allowed
 from lb.ipc.worker_config import has_health_check

@@ -36,7 +36,7 @@ from lb.admin.views import linearize_read
 from lb.admin.writes import propose_command, raise_if_refused, request_actor
 from lb.cluster.calls import RenewLock
 from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
-from lb.config.value_types import whole_float_to_int
+from lb.config.values.value_types import whole_float_to_int
 from lb.registry import (
     AcquireLock,
     Actor,

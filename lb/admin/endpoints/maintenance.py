@@ -10,8 +10,8 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_400, read_json_body
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.writes import RegistryWriter
-from lb.config.http_types import Network
-from lb.config.value_types import did_you_mean
+from lb.config.values.http_types import Network
+from lb.config.values.value_types import did_you_mean
 from lb.registry.maintenance import SetMaintenance
 
 PATH = "/v1/sites/{name}/maintenance"

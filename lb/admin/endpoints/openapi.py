@@ -14,7 +14,7 @@ from lb.admin.api_types.json_schema import SCALARS, SchemaKeywords, schema_for
 from lb.admin.api_types.request_bodies import Count, Duration
 from lb.admin.auth.sessions import COOKIE, KEY_HEADER
 from lb.admin.framework.operation_decorator import EVENTS, FILES, PURGE, Operation, Permission
-from lb.config.value_types import NAME
+from lb.config.values.value_types import NAME
 from lb.support.json_types import JsonDict
 
 TYPES = ChainMap(*map(vars, (cluster, dashboard, instance, registry, request_bodies, routing)))

@@ -41,8 +41,8 @@ from lb.admin.views import (
 )
 from lb.cluster.status import ClusterStatus
 from lb.cluster.transport.rpc import Call
-from lb.config.schema import Config, Route
-from lb.config.value_types import Percentage
+from lb.config.sections.schema import Config, Route
+from lb.config.values.value_types import Percentage
 from lb.http.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import find_runtime_split, runtime_split_shares
 from lb.model import TCP, State

@@ -34,7 +34,7 @@ from lb.admin.views import (
     upstream_names,
 )
 from lb.cluster.transport.rpc import Replies
-from lb.config.plugin_sections import iter_plugin_entries
+from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.model import Health
 from lb.registry import BackendEntry, UpstreamEntry
 from lb.support.wall_clock import wall_time

@@ -22,8 +22,8 @@ from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ALL_INSTANCES
 from lb.admin.peers.peer_calls import ask_all_members
 from lb.cluster.transport.rpc import Call, Replies
-from lb.config.schema import Config
-from lb.config.value_types import NAME_MAX, did_you_mean, quote_value
+from lb.config.sections.schema import Config
+from lb.config.values.value_types import NAME_MAX, did_you_mean, quote_value
 from lb.ipc.worker_messages import RequestFilter, RequestListQuery, Selection
 from lb.ipc.worker_reports import PATHS_MAX, TAIL_REQUESTS_MAX, PathTime, RequestList
 from lb.net.ip import unmap_ipv4_network

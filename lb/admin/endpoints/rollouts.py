@@ -25,8 +25,8 @@ from lb.admin.framework.middleware import (
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.views import CHANGES_MAX
 from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, request_actor
-from lb.config.rollout import describe_toml_error, strip_local_sections
-from lb.config.toml_positions import ScanError
+from lb.config.source.rollout import describe_toml_error, strip_local_sections
+from lb.config.source.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutState, to_full_dict
 from lb.support.wall_clock import wall_time
 

@@ -10,7 +10,7 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_400, read_json_body, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.writes import RegistryWriter
-from lb.config.value_types import Percentage
+from lb.config.values.value_types import Percentage
 from lb.registry import SetSplits, Shares, to_full_dict
 
 

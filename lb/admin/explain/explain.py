@@ -17,8 +17,8 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import PrimaryState
 from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import Ejected
-from lb.config.addresses import BadAddressError, parse_listen_address
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
+from lb.config.values.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
 from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path

@@ -32,7 +32,7 @@ from lb.support.typed_json import from_json
 from lb.testing import FakeContext, FakeRequestSource, request_head
 
 if TYPE_CHECKING:
-    from lb.config.schema import Config
+    from lb.config.sections.schema import Config
 
 TIMEOUT_S: Final = 10.0
 PASSES: Final = "allows the request"

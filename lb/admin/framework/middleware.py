@@ -25,8 +25,8 @@ from pydantic_core import PydanticCustomError
 from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem
 from lb.admin.framework.operation_decorator import PURGE
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
-from lb.config.diagnostics import ConfigErrors
-from lb.config.value_types import Duration, ValueType
+from lb.config.source.diagnostics import ConfigErrors
+from lb.config.values.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.route_patterns import host_matches
 from lb.registry import RefusalError

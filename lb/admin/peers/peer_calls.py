@@ -21,10 +21,10 @@ from lb.admin.stats.backend_status import BackendStatus, backend_status
 from lb.admin.views import BackendViews, upstream_entry, upstream_names
 from lb.cluster.calls import GetStatus
 from lb.cluster.transport.rpc import Call, Done, R, Replies, RpcHandler
-from lb.config.schema import Config
-from lb.config.secrets import may_contain_password, redact_passwords
-from lb.config.section import Section, cached_per_section
-from lb.config.table_cache import LARGE_SECTIONS
+from lb.config.sections.schema import Config
+from lb.config.validation.table_cache import LARGE_SECTIONS
+from lb.config.values.secrets import may_contain_password, redact_passwords
+from lb.config.values.section import Section, cached_per_section
 from lb.telemetry.metrics import MetricsSnapshot
 
 ASK_TIMEOUT_S: Final = 1.0  # The longest that an unresponsive member delays a cluster-wide view.

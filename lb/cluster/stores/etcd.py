@@ -31,7 +31,7 @@ from lb.cluster.stores.journal import (
     StoreFull,
     StoreUnavailable,
 )
-from lb.config.store import StoreLocation
+from lb.config.sections.store import StoreLocation
 from lb.support.json_types import JsonDict
 
 ENTRY_BYTES_MAX: Final = 1_400_000  # etcd's default request limit is 1.5 MiB.

@@ -6,10 +6,10 @@ import ssl
 
 from lb.cluster.stores.etcd import EtcdJournal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.config.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
-from lb.config.cluster import Cluster
-from lb.config.secrets import reveal
-from lb.config.store import StoreTls, parse_store_url
+from lb.config.files.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
+from lb.config.sections.cluster import Cluster
+from lb.config.sections.store import StoreTls, parse_store_url
+from lb.config.values.secrets import reveal
 from lb.net.tls import client_context
 
 

@@ -36,7 +36,7 @@ from lb.cluster.stores.journal import (
     StoreFull,
     StoreUnavailable,
 )
-from lb.config.store import StoreLocation, StoreTls
+from lb.config.sections.store import StoreLocation, StoreTls
 from lb.support.host_port import split_host_port
 
 ENTRY_BYTES_MAX: Final = 4 << 20

@@ -36,7 +36,7 @@ from lb.cluster.stores.journal import (
     StoreError,
     StoreUnavailable,
 )
-from lb.config.store import StoreLocation, StoreTls
+from lb.config.sections.store import StoreLocation, StoreTls
 
 ENTRY_BYTES_MAX: Final = 1_000_000  # ZooKeeper closes the connection on requests over 1 MiB.
 CHUNK_BYTES: Final = 512 << 10

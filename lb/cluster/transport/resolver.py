@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from lb.cluster.transport.connection import PeerUnreachable
-from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.config.values.addresses import BadAddressError, parse_backend_address
 
 LOOKUP_TIMEOUT_S: Final = 12.0  # The system resolver tries the next name server after 5 s.
 CACHE_TTL_S: Final = 3.0  # Cache lifetime. Callers reconnect within a second or two.

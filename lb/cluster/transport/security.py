@@ -14,14 +14,14 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from lb.cluster.transport.handshake import AuthMode
-from lb.config.certificates import (
+from lb.config.files.certificates import (
     BadCertificateError,
     CaBundle,
     CertKeyPair,
     read_ca_bundle,
     read_cert_and_key,
 )
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import OperatorError
 from lb.net.tls import load_cert_and_key, new_context
 from lb.support.lazy_import import LazyModule

@@ -1,1 +1,1 @@
-"""`[site.NAME]`: its schema, and its expansion into listeners, routes and upstreams, without I/O."""
+"""The expansion of each `[site.NAME]` into listeners, routes and upstreams, without I/O."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from lb.config.sections.sites_schema import ANY_HOST, Site
 from lb.config.sites.listeners import (
     add_certificates,
     add_implicit_listeners,
@@ -28,9 +29,8 @@ from lb.config.sites.listeners import (
 from lb.config.sites.output import Expansion, Table, Written
 from lb.config.sites.ownership import claim_hosts
 from lb.config.sites.routes import NOT_FOUND, SiteRoutes
-from lb.config.sites.schema import ANY_HOST, Site
-from lb.config.toml_positions import Path
-from lb.config.value_types import quote_value
+from lb.config.source.toml_positions import Path
+from lb.config.values.value_types import quote_value
 
 
 def expand_sites(tree: Table, sites: Mapping[str, Site]) -> Expansion:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from lb.config.acme import Acme, needs_self_signed_cert
-from lb.config.addresses import is_host_name
+from lb.config.sections.acme import Acme, needs_self_signed_cert
+from lb.config.sections.sites_schema import Site
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
-from lb.config.sites.schema import Site
-from lb.config.toml_positions import Path
-from lb.config.value_types import did_you_mean, quote_value
+from lb.config.source.toml_positions import Path
+from lb.config.values.addresses import is_host_name
+from lb.config.values.value_types import did_you_mean, quote_value
 from lb.model import TCP
 from lb.support.host_port import split_host_port
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from lb.config.cross_checks import ConfigErrorAtKey
-from lb.config.plugin_sections import INTERNAL_PREFIX, GeneratedKey
-from lb.config.sites.origins import Origins
-from lb.config.sites.schema import Site
-from lb.config.toml_positions import Path
-from lb.config.value_types import NAME_MAX, quote_value
+from lb.config.checks.cross_checks import ConfigErrorAtKey
+from lb.config.sections.plugin_sections import INTERNAL_PREFIX, GeneratedKey
+from lb.config.sections.sites_schema import Site
+from lb.config.source.sites_origins import Origins
+from lb.config.source.toml_positions import Path
+from lb.config.values.value_types import NAME_MAX, quote_value
 from lb.model import runtime_pattern
 
 Table = dict[str, Any]  # A TOML table that has not been validated.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from lb.config.cross_checks import ConfigErrorAtKey
-from lb.config.route_overlap import describe_protection
-from lb.config.schema import Config, Route
+from lb.config.checks.cross_checks import ConfigErrorAtKey
+from lb.config.checks.route_overlap import describe_protection
+from lb.config.sections.schema import Config, Route
+from lb.config.sections.sites_schema import ANY_HOST
 from lb.config.sites.output import Expansion, PlacedSite
-from lb.config.sites.schema import ANY_HOST
-from lb.config.value_types import quote_value
+from lb.config.values.value_types import quote_value
 from lb.http.host_patterns import patterns_that_cover
 
 

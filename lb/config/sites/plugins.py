@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from lb.config.plugin_sections import PluginEntry
+from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sites.output import PlacedSite, Table, Written, internal_keys
 
 

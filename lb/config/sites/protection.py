@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote
 
-from lb.config.lint_auth_bypass import AUTH_PLUGINS
-from lb.config.plugin_sections import PluginEntry
-from lb.config.route_overlap import access_control, is_below, takes_requests_from
+from lb.config.checks.lint_auth_bypass import AUTH_PLUGINS
+from lb.config.checks.route_overlap import access_control, is_below, takes_requests_from
+from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.sections.sites_schema import Site, SiteRoute
 from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.sites.plugins import entries_named
-from lb.config.sites.schema import Site, SiteRoute
-from lb.config.toml_positions import Path
-from lb.config.value_types import did_you_mean, quote_value
+from lb.config.source.toml_positions import Path
+from lb.config.values.value_types import did_you_mean, quote_value
 from lb.http.route_patterns import path_matches
 from lb.model import MAINTENANCE
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from lb.config.plugin_sections import PluginEntry
+from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.sections.sites_schema import SiteHandling, SiteRoute
 from lb.config.sites.listeners import https_redirect
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
 from lb.config.sites.plugins import inherited_plugins, site_plugins
 from lb.config.sites.protection import check_nested_route, protected_error_pages
-from lb.config.sites.schema import SiteHandling, SiteRoute
-from lb.config.toml_positions import Path
+from lb.config.source.toml_positions import Path
 from lb.model import DENIED, MAINTENANCE, NO_ROUTE
 
 DESTINATIONS: Final = ("upstream", "files", "respond")

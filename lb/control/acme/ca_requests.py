@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from lb.config.acme import Acme
-from lb.config.certificates import format_utc_minute
+from lb.config.files.certificates import format_utc_minute
+from lb.config.sections.acme import Acme
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
 from lb.control.acme.holds import RENEWAL_INFO, Hold, Holds

@@ -19,7 +19,7 @@ from math import inf
 from typing import Final
 
 from lb.cluster.registry_store import PROPOSAL_ERRORS
-from lb.config.certificates import format_utc_minute
+from lb.config.files.certificates import format_utc_minute
 from lb.control.acme import host_schedule as schedule
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount

@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import Final
 
 from lb.cluster.member import ClusterMember
-from lb.config.acme import Acme
+from lb.config.sections.acme import Acme
 from lb.control.acme.account import AcmeAccount
 from lb.control.acme.holds import Holds
 from lb.control.acme.host_dns import Lookup

@@ -30,9 +30,9 @@ from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.cluster.transport.rpc import Call
-from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
-from lb.config.certificates import CertKeyPair, format_utc_minute
-from lb.config.schema import Config
+from lb.config.files.certificates import CertKeyPair, format_utc_minute
+from lb.config.sections.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
+from lb.config.sections.schema import Config
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
 from lb.control.acme.ca_requests import fetch_advice, order_request

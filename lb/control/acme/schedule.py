@@ -7,7 +7,7 @@ from math import inf
 from typing import Final, Protocol
 from zlib import crc32
 
-from lb.config.certificates import CertKeyPair
+from lb.config.files.certificates import CertKeyPair
 
 RENEW_FRACTION: Final = 1 / 3  # Renew when this fraction of the lifetime remains.
 # Short-lived certificates are renewed earlier, so that a six-day one survives a CA outage of three days.

@@ -16,7 +16,7 @@ from e2e.harness import free_ports
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.support.wall_clock import wall_time
 
 SECRET = "a-secret-of-the-tests-0123456789"

@@ -22,8 +22,8 @@ from cluster.stores.test_journals import read
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.config.schema import Cluster as ClusterConfig
-from lb.config.store import StoreTls
+from lb.config.sections.schema import Cluster as ClusterConfig
+from lb.config.sections.store import StoreTls
 
 PASSWORD = "a-password-of-the-tests"
 

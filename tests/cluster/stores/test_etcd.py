@@ -18,7 +18,7 @@ from cluster.stores.test_journals import read
 from lb.cluster.stores.etcd import EtcdJournal
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError, StoreFull, StoreUnavailable
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 
 PASSWORD = "a-password-of-the-tests"
 

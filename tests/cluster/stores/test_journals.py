@@ -13,7 +13,7 @@ from store_servers import SERVERS, Server
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import EntriesCompacted, Journal, JournalEntry, StoreUnavailable
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 
 WAIT_TIMEOUT_S = 60.0
 NUMBERS = count(1)

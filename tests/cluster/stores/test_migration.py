@@ -12,7 +12,7 @@ from cluster.stores.fleet import MemberAdmin, fleet
 from e2e.harness import until
 from lb.cluster import divergence
 from lb.cluster.migration import destination_store_config
-from lb.config.schema import Cluster as ClusterConfig
+from lb.config.sections.schema import Cluster as ClusterConfig
 
 APP = "/v1/upstreams/app"
 FIRST = f"{APP}/backends/127.0.0.1:9001"

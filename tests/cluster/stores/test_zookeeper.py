@@ -17,7 +17,7 @@ from cluster.stores.test_journals import journals, read
 from e2e.harness import until
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.journal import StoreError, StoreUnavailable
-from lb.config.store import parse_store_url
+from lb.config.sections.store import parse_store_url
 
 MANY = 400  # More requests than kazoo queues before it blocks.
 

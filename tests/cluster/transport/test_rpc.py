@@ -48,7 +48,7 @@ from lb.cluster.transport.rpc import (
     decode_message,
     encode_message,
 )
-from lb.config.schema import Config
+from lb.config.sections.schema import Config
 from lb.discovery.admin_address_guard import AdminEndpointTracker
 from lb.support.sanitize import sanitize
 

@@ -30,7 +30,7 @@ from lb.cluster.transport.connection import PeerConnection
 from lb.cluster.transport.handshake import ConnectionPurpose
 from lb.cluster.transport.peers import PeerCredentials, PeerRefused, PeerUnreachable
 from lb.cluster.transport.security import cert_names
-from lb.config.certificates import BadCertificateError
+from lb.config.files.certificates import BadCertificateError
 from lb.errors import OperatorError
 
 CA, OTHER_CA = trustme.CA(), trustme.CA()

@@ -1,0 +1,467 @@
+"""
+Finds settings that are valid on their own, but have no effect in combination with other settings.
+
+Such a setting is an error, because the behaviour that it asks for would silently not happen. Four
+cases are harmless and are accepted (see docs/decisions/0068-accepted-settings-have-an-effect.md):
+
+- The setting has its default value, as in the output of `lb config show`.
+- An upstream inherits the setting from `[upstream_defaults]`.
+- A route inherits the setting from its site.
+- The setting tunes a feature that the same table explicitly turns off.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import partial, reduce
+from typing import Final, NamedTuple
+
+from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
+from lb.config.sections.schema import Config, Health, Listener, ListenerLimits, Route, Upstream
+from lb.config.sections.store import parse_store_url
+from lb.config.sections.upstreams import CHECK_TYPES
+from lb.config.source.toml_positions import Path
+from lb.config.values.addresses import parse_backend_address
+from lb.config.values.section import Section, cached_per_section, fixed_default
+from lb.config.values.value_types import Size, quote_value
+from lb.errors import ClientError
+from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
+from lb.http.route_patterns import normalise_path_pattern, path_matches
+from lb.model import TCP
+from lb.telemetry.access_log_format import FIELDS, HEADER_FIELDS, TEMPLATE_FIELDS, Redaction, parse_template
+from lb.telemetry.json_template import DEFAULT_FIELDS
+
+# The health check keys that only some types of check use.
+_HEALTH_KEY_TYPES: Final = {
+    "path": ("http",),
+    "expect": ("http",),
+    "method": ("http",),
+    "body": ("http", "tcp"),
+    "send": ("tcp",),
+    "headers": ("http", "grpc"),
+    "headers_file": ("http", "grpc"),
+    "username": ("redis",),
+    "password": ("redis",),
+    "password_file": ("redis",),
+    "tls": CHECK_TYPES,
+    "proxy_protocol": CHECK_TYPES,
+    "host": ("http", "grpc"),
+    "service": ("grpc",),
+}
+_OIDC_CALLBACK: Final = "/-/login"  # The oidc plugin's default.
+# The text that starts every match of an anchored regular expression without alternatives.
+_LITERAL_START: Final = re.compile(r"~\^([A-Za-z0-9_/-]*)(?![?*{])[^|]*")
+_REMOVE: Final = "remove it"
+_BUILTIN_DEFAULTS: Final = Upstream(health=Health())
+_NO_DEFAULTS: Final = Upstream()
+
+
+class IneffectiveSetting(NamedTuple):
+    """A setting without effect: its key path, the reason and the fix."""
+
+    path: Path
+    message: str
+    hint: str
+
+
+def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
+    """Yield the settings that have no effect. The config must be free of other errors."""
+    yield from _check_token_store_and_kubernetes(config)
+    yield from _check_access_log_fields(config)
+    yield from _check_access_log_redact(config)
+    for name, listener in config.listener.items():
+        yield from _prepend_key_path(("listener", name), _check_listener(listener))
+    for name, route in config.route.items():
+        yield from _prepend_key_path(("route", name), _check_route_and_plugins(route, config))
+    for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
+        yield from _prepend_key_path(path, _check_trace_plugin_endpoint(entry))
+        if entry.id is not None and not (path[0] == "route" and config.route[str(path[1])].site):
+            yield from _prepend_key_path(path, iter([no_effect_finding("id", "outside a site")]))
+    defaults = config.upstream_defaults or _NO_DEFAULTS
+    for name, upstream in config.upstream.items():
+        if found := _upstream_findings(upstream, defaults):
+            yield from _prepend_key_path(("upstream", name), iter(found))
+
+
+def unused_section_warnings(config: Config) -> Iterator[str]:
+    """
+    Warn about shared settings that nothing uses at present.
+
+    They are not errors, because removing the last route or listener that uses one must not make the
+    rest of the config invalid.
+    """
+    if non_default_keys(config.cache) and not any(route.cache for route in config.route.values()):
+        yield "[cache] is not used, because no route has cache = true"
+    if not config.cache.memory:  # This turns caching off without a change to each route.
+        for name, route in config.route.items():
+            if route.cache and "cache" not in route.inherited:
+                yield f"{route.key_path(name)}.cache is not used, because cache.memory is 0"
+    certificates = (each for listener in config.listener.values() for each in listener.tls)
+    if non_default_keys(config.acme) and not any(each.uses_acme for each in certificates):
+        yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
+    if config.cluster is not None and config.cluster.store is not None:
+        for key in non_default_keys(config.cluster, "voter", "voters", "election"):
+            yield f"cluster.{key} is not used while cluster.store is set, because the members do not vote"
+    catch_all = {name: route for name, route in config.route.items() if _matches_everything(route)}
+    for name, listener in config.listener.items():
+        implied = [name] if listener.protocol != TCP else []  # The listeners of a route that names none.
+        routes = [key for key, route in catch_all.items() if name in (route.listener or implied)]
+        if routes and listener.upstream not in (None, *catch_all[routes[0]].upstream_names()):
+            winner = catch_all[routes[0]].key_path(routes[0])
+            yield f"listener.{name}.upstream is not used, because {winner} matches every request"
+
+
+def _matches_everything(route: Route) -> bool:
+    if route.host or (route.path and "/" not in route.path):
+        return False
+    conditions = (value for key, value in route.conditions().items() if key != "listeners")
+    return not any(conditions)
+
+
+def _prepend_key_path(prefix: Path, found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
+    return (each._replace(path=(*prefix, *each.path)) for each in found)
+
+
+def no_effect_finding(key: str, reason: str, hint: str = _REMOVE) -> IneffectiveSetting:
+    """Describe a dotted key that has no effect. `reason` continues "KEY has no effect"."""
+    return IneffectiveSetting(tuple(key.split(".")), f"{key} has no effect {reason}", hint)
+
+
+def non_default_keys(section: Section, *keys: str) -> list[str]:
+    """Return those of `keys`, or of all keys, whose value differs from the default."""
+    fields = type(section).model_fields
+    return [key for key in keys or fields if getattr(section, key) != fixed_default(fields[key])]
+
+
+def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSetting]:
+    for index, token in enumerate(config.admin.tokens):
+        if token.role != "register" and non_default_keys(token, "weight_max"):
+            yield IneffectiveSetting(
+                ("admin", "tokens", index, "weight_max"),
+                f"weight_max has no effect on a token with role {token.role}",
+                'remove it, or set role = "register"',
+            )
+        if not token.sites and non_default_keys(token, "hosts_max"):
+            yield IneffectiveSetting(
+                ("admin", "tokens", index, "hosts_max"),
+                "hosts_max has no effect on a token without sites",
+                'remove it, or set role = "register" and sites',
+            )
+    cluster = config.cluster
+    if cluster is not None and cluster.store and (cluster.store_password or cluster.store_password_file):
+        store = parse_store_url(cluster.store)
+        if not store.user and store.kind != "redis":  # Redis has a default user.
+            yield IneffectiveSetting(
+                ("cluster", "store"),
+                f"the store password has no effect, because the {store.kind} URL has no user name",
+                f'add the user, as in "{store.kind}://accord@{store.servers[0]}"',
+            )
+    kubernetes = config.kubernetes
+    if (kubernetes.server or "").startswith("http://") and non_default_keys(kubernetes, "ca"):
+        yield no_effect_finding("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
+
+
+def _logged_headers(config: Config) -> set[str]:
+    """Return the headers that the access log's template or fields name."""
+    log = config.access_log
+    if log.format in ("json", "combined"):
+        return {field.partition(":")[2] for field in log.fields}
+    return {header for _, _, header in parse_template(log.format)}
+
+
+def _check_access_log_fields(config: Config) -> Iterator[IneffectiveSetting]:
+    log = config.access_log
+    if log.fields and log.format != "json":
+        yield no_effect_finding(
+            "access_log.fields", "with this format", 'set format = "json", or remove fields'
+        )
+    for index, field in enumerate(log.fields):
+        if field in FIELDS and DEFAULT_FIELDS in log.fields:
+            message = f'{quote_value(field)} is already one of the "default" fields'
+            yield IneffectiveSetting(("access_log", "fields", index), message, "remove it")
+    for index, name in enumerate(log.reveal):
+        path = ("access_log", "reveal", index)
+        if name in log.redact:
+            yield IneffectiveSetting(path, f"{quote_value(name)} is also in redact", "remove one of them")
+        elif not Redaction(()).hides(name):
+            yield IneffectiveSetting(path, f"{quote_value(name)} is not masked by default", "remove it")
+        elif name not in _logged_headers(config):
+            hint = f'add "header:{name}" to access_log.fields or to the template'
+            yield IneffectiveSetting(path, f"the header {quote_value(name)} is not logged", hint)
+
+
+def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
+    """Find log fields in `redact`, which would be taken for header names and still be logged."""
+    headers = _logged_headers(config) | {"query", *HEADER_FIELDS.values()}
+    for index, name in enumerate(map(str.lower, config.access_log.redact)):
+        if name in TEMPLATE_FIELDS and name not in headers:
+            hint = "to omit this field, list the others in access_log.fields, or use a template without it"
+            yield IneffectiveSetting(
+                ("access_log", "redact", index),
+                f'{quote_value(name)} is a field of the access log, but only "query" and headers can be'
+                " redacted",
+                f'write "{HEADER_FIELDS[name]}"' if name in HEADER_FIELDS else hint,
+            )
+
+
+def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
+    limits = listener.limits
+    if limits.request_line > max(limits.header_size, ListenerLimits().request_line):
+        yield no_effect_finding(
+            "limits.request_line",
+            f"above limits.header_size ({Size().serialize(limits.header_size)}), which includes the"
+            " request line",
+            "increase limits.header_size too",
+        )
+    on_unix = [address.startswith("unix:") for address in listener.address]
+    if all(on_unix) and limits.connections_per_client and not listener.proxy_protocol:
+        yield no_effect_finding(
+            "limits.connections_per_client",
+            "on a Unix socket, whose clients have no IP address",
+            "use limits.connections, or enable proxy_protocol",
+        )
+    trusted = {network == "unix" for network in listener.trusted_proxies}
+    if listener.proxy_protocol and trusted.isdisjoint(on_unix):
+        yield IneffectiveSetting(
+            ("trusted_proxies",),
+            "no client of this listener can match trusted_proxies, so proxy_protocol rejects every"
+            " connection",
+            'add "unix"' if all(on_unix) else 'add the network of the proxy, such as "10.0.0.0/8"',
+        )
+
+
+def _check_route_and_plugins(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    yield from (each for each in _check_route(route, config) if each.path[0] not in route.inherited)
+    for index, entry in enumerate(route.plugins):
+        if not entry.owner:
+            yield from _prepend_key_path(("plugins", index), _check_route_plugin(entry, route, config))
+            yield from _prepend_key_path(("plugins", index), _check_strip_prefix(index, route, config))
+
+
+def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    upstreams = [config.upstream[name] for name in route.upstream_names()]
+    has_upgrades = bool(route.upgrade and non_default_keys(route, "upgrade"))
+    if not upstreams:
+        # With one upstream, `split_by` applies to the splits that `lb split set` creates.
+        for key in (
+            non_default_keys(route, "split_by", "body_max", "replace_errors", "response_timeout")
+            + ["upgrade"] * has_upgrades
+        ):
+            yield no_effect_finding(key, "on a route without an upstream")
+    elif has_upgrades and all(each.protocol == "h2" for each in upstreams):
+        yield no_effect_finding(
+            "upgrade",
+            'with an upstream that has protocol = "h2", because HTTP/2 has no Upgrade header',
+            "remove it, or use an HTTP/1.1 upstream for this route",
+        )
+    if route.respond is not None and route.timeout:
+        yield no_effect_finding("timeout", "on a fixed response")
+    methods = set(route.method)
+    if methods and not methods & {"GET", "HEAD"}:
+        # With `cache`, a write invalidates the responses that other routes have cached.
+        keys = ("files", "cache") if methods <= {"OPTIONS", "TRACE"} else ("files",)
+        for key in non_default_keys(route, *keys):
+            yield no_effect_finding(
+                key, "on a route that matches neither GET nor HEAD", 'add "GET" to method'
+            )
+
+
+def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[IneffectiveSetting]:
+    """Check what a plugin cannot check itself, because it does not see which keys were written."""
+    settings = entry.settings
+    if entry.use == "trace" and "endpoint" not in settings:  # An empty one turns exporting off.
+        for key in ("sample", "service"):
+            if key in settings:
+                hint = 'add endpoint = "http://127.0.0.1:4318/v1/traces"'
+                yield no_effect_finding(key, "without an endpoint to export spans to", hint)
+
+
+def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    """Check a built-in plugin against the route that it is on."""
+    upstreams = [config.upstream[name] for name in route.upstream_names()]
+    # A rewrite also has an effect through later plugins, and through the redirects that it reverses.
+    only_rewrites = (
+        entry.use == "rewrite" and entry is route.plugins[-1] and "redirects" not in entry.settings
+    )
+    if entry.use == "sticky" and not upstreams:
+        yield IneffectiveSetting(
+            (), "the sticky plugin has no effect on a route without an upstream", _REMOVE
+        )
+    elif only_rewrites and route.respond is not None:
+        yield IneffectiveSetting(
+            (),
+            "the rewrite plugin has no effect on a fixed response",
+            "remove it; to redirect to a rewritten path, use the redirect plugin",
+        )
+    elif only_rewrites and "host" in entry.settings:
+        if upstreams and all(each.host_header != "preserve" for each in upstreams):
+            yield no_effect_finding(
+                "host", "here, because the upstream's host_header replaces it", "remove one of them"
+            )
+    elif entry.use == "oidc":
+        callback = entry.settings.get("callback", _OIDC_CALLBACK)
+        if isinstance(callback, str) and not _has_oidc_route(config, callback):
+            yield IneffectiveSetting(
+                ("callback",),
+                f"no route with the oidc plugin matches the callback path {quote_value(callback)}, so"
+                " no login can finish",
+                "set callback and logout to paths that this route matches, or add them to its path",
+            )
+
+
+def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    """Find a `strip_prefix`, in the route's plugin at `index`, that no request of the route has."""
+    entry = route.plugins[index]
+    written = entry.settings.get("strip_prefix")
+    if entry.use != "rewrite" or not route.path or not isinstance(written, str):
+        return
+    listeners = [config.listener[name] for name in route.listener or config.listener]
+    earlier = [
+        *config.plugins.use,
+        *(use for each in listeners for use in each.plugins),
+        *route.plugins[:index],
+    ]
+    if any(use.use == "rewrite" or config.plugins.dirs or config.plugins.enable for use in earlier):
+        return  # An earlier plugin may change the path.
+    try:
+        prefix = _canonical_url_prefix(normalise_path(written))
+    except ClientError:
+        return  # The plugin reports an invalid path, and also a wildcard.
+    if "*" not in written and not any(_may_match_under_prefix(pattern, prefix) for pattern in route.path):
+        yield no_effect_finding(
+            "strip_prefix",
+            f"here, because no path that this route matches is {quote_value(written)} or lies below it",
+            "use whole segments from the start of the route's path, or remove it",
+        )
+
+
+def _may_match_under_prefix(pattern: str, prefix: str) -> bool:
+    """Whether a route's path pattern may match a path below `prefix`, which ends with a slash."""
+    if pattern[0] == "~":
+        literal = _LITERAL_START.fullmatch(pattern)
+        start = literal[1] if literal else ""
+    else:
+        start = _canonical_url_prefix((normalise_path_pattern(pattern) or "").removeprefix("="))
+    return start.startswith(prefix) or (pattern[0] != "=" and prefix.startswith(start))
+
+
+def _canonical_url_prefix(path: str) -> str:
+    """Return one spelling for all equivalents of a normalised path, with a trailing slash."""
+    return decode_punctuation(normalise_aggressively(path)).rstrip("/") + "/"
+
+
+def _has_oidc_route(config: Config, callback: str) -> bool:
+    try:
+        path = normalise_path(callback)
+    except ClientError:
+        return True  # The plugin reports an invalid path.
+    return any(
+        path_matches(pattern, path)
+        for route in config.route.values()
+        if any(entry.use == "oidc" for entry in route.plugins)
+        for pattern in route.paths()
+    )
+
+
+@cached_per_section
+def _upstream_findings(upstream: Upstream, defaults: Upstream) -> tuple[IneffectiveSetting, ...]:
+    return (*_check_upstream(upstream, defaults), *_check_upstream_tls(upstream, defaults))
+
+
+def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+    own = partial(overridden_keys, upstream, defaults)
+    if upstream.balance != "hash" and own("hash_key"):
+        yield no_effect_finding("hash_key", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
+    if upstream.balance == "hash" and own("slow_start"):
+        yield no_effect_finding(
+            "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
+        )
+    yield from _check_queue(upstream, defaults)
+    if upstream.retries.attempts == 1 and upstream.retries.statuses and own("retries.statuses"):
+        yield no_effect_finding(
+            "retries.statuses",
+            "with attempts = 1, which counts the first attempt and so disables retries",
+            "set retries.attempts to 2 or more",
+        )
+    if not upstream.outlier.errors and not defaults.outlier.errors:
+        for key in own("outlier.within", "outlier.eject", "outlier.ejected_max"):
+            yield no_effect_finding(
+                key, "while [upstream_defaults] disables outlier detection", "add errors = 5 to outlier"
+            )
+    if upstream.protocol == "h2" and own("keepalive.idle_max"):
+        yield no_effect_finding(
+            "keepalive.idle_max",
+            'with protocol = "h2", because requests share connections',
+            "remove it; keepalive.idle sets how long an idle connection stays open",
+        )
+    if upstream.health is not None:
+        own_keys = own(*(f"health.{key}" for key in Health.model_fields))
+        yield from _check_health(upstream, upstream.health, own_keys, has_defaults=bool(defaults.health))
+
+
+def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+    if upstream.limits.wait_for_backend:
+        if not upstream.limits.queue:
+            yield no_effect_finding("limits.wait_for_backend", "with queue = 0", "remove one of them")
+    elif not upstream.limits.requests_per_backend and upstream.limits.queue:
+        for key in overridden_keys(upstream, defaults, "limits.queue", "limits.queue_timeout"):
+            yield no_effect_finding(
+                key,
+                "without limits.requests_per_backend or limits.wait_for_backend, because no request"
+                " is ever queued",
+                "add requests_per_backend or wait_for_backend = true to limits",
+            )
+
+
+def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+    """Find TLS settings for backends that all use plain HTTP. An empty upstream may get any backend."""
+    keys = overridden_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
+    checks_use_tls = upstream.health is not None and upstream.health.active and upstream.health.tls
+    if keys and upstream.backends and not checks_use_tls:
+        addresses = [parse_backend_address(each.address) for each in upstream.backends]
+        if not any(each.secure or (each.service and upstream.tls.discovered) for each in addresses):
+            yield no_effect_finding(
+                "tls",
+                "here, because no backend uses TLS, so requests would be sent as plain text",
+                "put https:// before each backend's address, set health.tls = true if only the health"
+                " checks use TLS, or remove tls",
+            )
+
+
+def _check_health(
+    upstream: Upstream, health: Health, own_keys: list[str], *, has_defaults: bool
+) -> Iterator[IneffectiveSetting]:
+    if not health.active:
+        if own_keys or not has_defaults:
+            hint = 'add path = "/healthz", or type = "tcp"'
+            if health.service:
+                hint = 'add type = "grpc"'
+            elif health.password or health.password_file:
+                hint = 'add type = "redis"'
+            yield no_effect_finding("health", "without a path or a type, because no health checks run", hint)
+        return
+    for key, types in _HEALTH_KEY_TYPES.items():
+        if health.type not in types and f"health.{key}" in own_keys:
+            hint = f'remove it, or set type = "{types[0]}"'
+            yield no_effect_finding(f"health.{key}", f'on a health check of type "{health.type}"', hint)
+    addresses = [each.address for each in upstream.backends or ()]
+    if "health.port" in own_keys and addresses and all(each.startswith("unix:") for each in addresses):
+        yield no_effect_finding("health.port", "on backends that are Unix sockets")
+
+
+def overridden_keys(upstream: Upstream, defaults: Upstream, *keys: str) -> list[str]:
+    """Return the dotted keys whose value is neither inherited nor the built-in default."""
+    return [key for key in keys if _value_at(upstream, key) not in _default_values(defaults, key)]
+
+
+def _value_at(upstream: Upstream, key: str) -> object:
+    return reduce(getattr, key.split("."), upstream)
+
+
+def _default_values(defaults: Upstream, key: str) -> list[object]:
+    """Return the built-in default of an upstream's dotted key, and its inherited value."""
+    builtin = _value_at(_BUILTIN_DEFAULTS, key)
+    if key.startswith("health.") and defaults.health is None:
+        return [builtin]
+    return [builtin, _value_at(defaults, key)]

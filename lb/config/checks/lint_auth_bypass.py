@@ -1,0 +1,156 @@
+"""Warns if access control on `/admin` misses `/admin.php`, which it would cover in nginx."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Final
+
+from lb import model
+from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.sections.schema import Config, Route
+from lb.config.values.section import cached_per_section
+from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
+from lb.http.route_patterns import header_cookie_query_patterns, normalise_path_pattern
+from lb.http.routing import Match, Router
+
+# Access control plugins by what they check. Plugins of one class count as equivalent.
+AUTH_PLUGINS: Final = {
+    "basic_auth": "login",
+    "forward_auth": "login",
+    "jwt": "login",
+    "oidc": "login",
+    "ip_filter": "address",
+}
+_PROBE_SUFFIX: Final = ".php"  # the most common suffix that follows without a slash
+
+
+def build_routes_for_lint(config: Config) -> list[model.Route]:
+    """Return the routes in the router's model, one per path and without plugins."""
+    return [each for name, route in config.route.items() for each in _routes_for_lint(route, name)]
+
+
+@cached_per_section
+def _routes_for_lint(route: Route, name: str) -> list[model.Route]:
+    return [
+        model.Route(
+            name=name,
+            path=path,
+            **route.conditions(),
+            passthrough=route.passthrough,
+            refusal=route.refusal,
+            respond=None if route.respond is None else model.Respond(route.respond.status),
+        )
+        for path in route.paths()
+    ]
+
+
+def find_auth_bypasses(config: Config) -> Iterator[str]:
+    """
+    Yield a warning for each protected prefix that a longer file name can bypass.
+
+    Only a bypass to the same upstream counts, because the protected resource is reachable there. A
+    prefix such as `/admin/` means a directory, as it does in nginx, and gets no warning.
+    """
+    protected = {
+        name: (route, paths)
+        for name, route in config.route.items()
+        if _auth_kinds(route.plugins)
+        and (paths := [each for each in route.path if _is_bypassable_prefix(each)])
+    }
+    if not protected:
+        return
+    listeners = [
+        model.Listener(name, tuple(listener.address), listener.upstream, protocol=listener.protocol)
+        for name, listener in config.listener.items()
+    ]
+    router = Router(
+        [_regexes_to_exact_matches(each) for each in build_routes_for_lint(config)],
+        listeners,
+        config.upstream,
+    )
+    for name, (route, paths) in protected.items():
+        for path in paths:
+            bypass = next(_find_bypasses(config, router, route, path), None)
+            if bypass is not None:
+                handler, fix = bypass
+                plugins = ", ".join(use.use for use in route.plugins if use.use in AUTH_PLUGINS)
+                yield (
+                    f'{route.key_path(name)}: {plugins} protects "{path}" and the paths below it but,'
+                    f' unlike in nginx, not "{path}{_PROBE_SUFFIX}": {handler} '
+                    "forwards that path to the same"
+                    f' upstream unprotected; {fix}, or write "{path}/" if the backend has no such'
+                    " path"
+                )
+
+
+def find_spoofable_header_matches(config: Config) -> Iterator[str]:
+    """Yield a warning for each route that serves requests by a header that names a user or an address."""
+    for name, route in config.route.items():
+        for header in route.header if route.respond is None else ():
+            folded = punctuation_to_dashes(header.encode())
+            is_identity = is_identity_header(folded) or folded in (b"forwarded", b"x-real-ip")
+            if is_identity and not is_url_override_header(folded):
+                yield (
+                    f"{route.key_path(name)} matches the header {header} as it was received, so any client"
+                    " that can reach the listener can select this route; to restrict access, use a plugin"
+                    " such as ip_filter or forward_auth"
+                )
+
+
+def _regexes_to_exact_matches(route: model.Route) -> model.Route:
+    """
+    Make each regular expression for a value match its own source text.
+
+    The probe sends the text of each pattern as its value. It then also matches the other routes
+    that have the same regular expression.
+    """
+    headers, cookies, query = (
+        tuple((name, "=" + pattern[1:] if pattern[:1] == "~" else pattern) for name, pattern in pairs)
+        for pairs in (route.headers, route.cookies, route.query)
+    )
+    return replace(route, headers=headers, cookies=cookies, query=query)
+
+
+def _is_bypassable_prefix(path: str) -> bool:
+    """Whether nginx would also match this prefix against the start of a longer name."""
+    return path[0] == "/" and path[-1] != "/" and "." not in path.rpartition("/")[2]
+
+
+def _auth_kinds(uses: Iterable[PluginEntry]) -> set[str]:
+    return {AUTH_PLUGINS[use.use] for use in uses if use.use in AUTH_PLUGINS}
+
+
+def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> Iterator[tuple[str, str]]:
+    """Yield (route or listener, fix) for each unprotected handler of `path` + ".php"."""
+    conditions = header_cookie_query_patterns(model.Route("", **route.conditions()))
+    values = {key: [pattern.text] for key, pattern in conditions}
+    method = route.method[0] if route.method else "GET"
+    for name, listener in config.listener.items():
+        if listener.protocol == model.TCP or (route.listener and name not in route.listener):
+            continue
+        required = _auth_kinds(route.plugins) - _auth_kinds([*config.plugins.use, *listener.plugins])
+        for host in route.host or [""]:
+            probe_host = host.replace("*", "any")
+            match = router.route(
+                name, probe_host, path + _PROBE_SUFFIX, method, lambda each: values.get(each, [])
+            )
+            winner = config.route[match.route.name] if match.route is not None else None
+            if not _matched_shorter_prefix(match, path) or not required - _auth_kinds(
+                winner.plugins if winner else []
+            ):
+                continue
+            targets = winner.upstream_names() if winner else [listener.upstream]
+            if set(targets) & set(route.upstream_names()):
+                prefix = normalise_path_pattern(match.route.path) if match.route is not None else None
+                handler = winner.key_path(match.route.name) if winner and match.route else "the listener"
+                if prefix in (None, "/"):  # A regex takes precedence only over these.
+                    yield handler, f'add "~^{path.replace(".", "[.]")}" to its path'
+                else:
+                    yield handler, f"protect {handler} too"
+
+
+def _matched_shorter_prefix(match: Match, path: str) -> bool:
+    """Whether nginx would prefer `path`: the match is a shorter prefix or has no path."""
+    other = normalise_path_pattern(match.route.path) if match.route is not None else None
+    return other is None or (other[0] == "/" and len(other) < len(path))

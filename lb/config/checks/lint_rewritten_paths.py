@@ -1,0 +1,115 @@
+"""Warns if a `rewrite` in a site gives a protected path a second URL without that protection."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Final
+
+from lb import model
+from lb.config.checks.route_overlap import access_control, as_model, common_start
+from lb.config.sections.routes import Route
+from lb.http.route_patterns import normalise_path_pattern
+from lb.http.routing import Router
+from lb.model import DENIED
+
+PROBES_MAX: Final = 20_000  # Pairs of a rewrite and a protected path, so that large sites load quickly.
+_LISTENER: Final = model.Listener("any", ())
+
+
+def find_rewrites_to_protected_paths(routes: Mapping[str, Route]) -> Iterator[str]:
+    """
+    Yield a warning for each protected path that a route reaches by changing a prefix.
+
+    Rules apply to the client's path, so with `strip_prefix = "/v1"`, `/v1/admin` avoids those for
+    `/admin`. A rewrite by regular expression cannot be inverted, and is not checked.
+    """
+    rewriting = {name: route for name, route in routes.items() if route.site and _prefix_changes(route)}
+    sites: dict[str, dict[str, Route]] = {route.site: {} for route in rewriting.values()}
+    for name, route in routes.items() if sites else ():
+        if route.site in sites and route.host == routes[route.site].host and not route.internal:
+            sites[route.site][name] = route
+    left = PROBES_MAX
+    for own in sites.values():
+        site = _Site(own)
+        for name in (each for each in own if each in rewriting):
+            left -= len(site.protected_paths)
+            if left < 0:
+                return
+            yield from site.find_second_urls(name)
+
+
+class _Site:
+    """The routes of one site that handle its hosts."""
+
+    def __init__(self, routes: Mapping[str, Route]) -> None:
+        self._routes = routes
+        models = [
+            replace(as_model(name, route, path), refusal=route.refusal)
+            for name, route in routes.items()
+            for path in route.paths()
+        ]
+        self._router = Router(models, [_LISTENER], ())
+        self._without_deny = Router([each for each in models if each.refusal != DENIED], [_LISTENER], ())
+        self.protected_paths = [
+            (name, example)
+            for name, route in routes.items()
+            if route.refusal == DENIED or _checks(route)
+            for path in route.path
+            if (example := _example_path(path))
+        ]
+
+    def find_second_urls(self, name: str) -> Iterator[str]:
+        route = self._routes[name]
+        # A rule for a second URL is the fix, and does not protect a further path of the backend.
+        fixes = {_client_path(route, path) for _, path in self.protected_paths}
+        for guard_name, path in self.protected_paths:
+            guard, url = self._routes[guard_name], _client_path(route, path)
+            method = guard.method[0] if guard.method else "GET"
+            if not url or path in fixes or _find(self._router, url, method) != name:
+                continue
+            if guard.refusal != DENIED and _checks(guard) <= _checks(route):
+                continue
+            owner = self._routes.get(_find(self._without_deny, path, method))
+            is_guarded = _find(self._router, path, method) == guard_name
+            if is_guarded and owner and set(owner.upstream_names()) & set(route.upstream_names()):
+                where = guard.key_path(guard_name)
+                rule = "deny" if guard.refusal == DENIED else f"the access control of {where}"
+                fix = f'add "{url}" to deny' + ("" if guard.refusal == DENIED else ", or protect it too")
+                yield (
+                    f'{route.key_path(name)} rewrites "{url}" to "{path}", so clients can avoid {rule},'
+                    f" which applies to the path before the rewrite; {fix}"
+                )
+
+
+def _find(router: Router, path: str, method: str) -> str:
+    route = router.find(_LISTENER.name, "", path, method, lambda _: []).route
+    return route.name if route is not None else ""
+
+
+def _checks(route: Route) -> set[str]:
+    """Return the names of a route's kinds of access control."""
+    plugins = {each.use for each in access_control(route.plugins)}
+    return plugins | {"client_auth"} if route.client_auth == "require" else plugins
+
+
+def _example_path(pattern: str) -> str:
+    """Return a path that may match a pattern, or "" if none is known."""
+    normal = normalise_path_pattern(pattern) or ""
+    return normal[1:] if normal[0] == "=" else common_start(normal)
+
+
+def _prefix_changes(route: Route) -> list[tuple[str, str]]:
+    """Return the prefix that each of a route's rewrites strips, and the one that it adds."""
+    rewrites = (each.settings for each in route.plugins if each.use == "rewrite")
+    pairs = ((str(each.get("strip_prefix", "")), str(each.get("add_prefix", ""))) for each in rewrites)
+    return [(strip.rstrip("/"), add.rstrip("/")) for strip, add in pairs if strip or add]
+
+
+def _client_path(route: Route, path: str) -> str:
+    """Return the path that a route rewrites to `path`, or "" if there is none or it is deliberate."""
+    for strip, add in reversed(_prefix_changes(route)):
+        if not path.startswith(add + "/") or path == add + "/":
+            return ""
+        path = strip + path[len(add) :]
+    return path

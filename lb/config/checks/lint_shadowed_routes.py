@@ -1,0 +1,102 @@
+"""Warnings about shadowed routes, whose requests go to another route."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from lb.config.sections.schema import Route
+from lb.http.route_patterns import normalise_path_pattern
+from lb.http.value_patterns import ValuePattern
+
+# `_LITERAL_PREFIX` matches a regex's literal prefix. `_NESTED` matches the escapes, classes and
+# groups in which "|" is not a top-level alternation.
+_LITERAL_PREFIX: Final = re.compile(r"~\^((?:[\w/~%-]|\\[^\w])+)")
+_NESTED: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()]*\)")
+
+
+def find_shadowed_routes(routes: Mapping[str, Route]) -> Iterator[str]:
+    """Yield a warning for each shadowed route, naming the winning route and a fix."""
+    yield from _shadowed_by_host(routes)
+    yield from _shadowed_by_prefix(routes)
+
+
+def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
+    """
+    Find routes for a path on all hosts that a host's catch-all route shadows.
+
+    With an ACME challenge path, the mistake goes unnoticed until a certificate renewal fails.
+    """
+    catch_alls = {
+        name: route
+        for name, route in routes.items()
+        if route.host
+        and set(route.paths()) <= {None, "/"}
+        and not (route.method or route.header or route.cookie or route.query)
+    }
+    for name, route in routes.items():
+        if route.host or route.site or route.internal or set(route.paths()) & {None, "/"}:
+            continue
+        for other, winner in catch_alls.items():
+            if not route.listener or not winner.listener or {*route.listener} & {*winner.listener}:
+                fix = "add the route to that site" if winner.site else f"list the hosts in route.{name} too"
+                yield (
+                    f"route.{name} has no host, so {winner.key_path(other)} takes precedence for every path"
+                    f" on {winner.host[0]}; to change that, {fix}"
+                )
+                break
+
+
+def _shadowed_by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
+    """Find regex routes that another route's prefix shadows. In nginx the regex would win."""
+    prefixes: dict[tuple[str, str | None], list[tuple[str, Route]]] = {}
+    for name, route in routes.items():
+        for path in route.path:
+            for host in route.host or [""] if path[0] == "/" else ():
+                prefixes.setdefault((host, normalise_path_pattern(path)), []).append((name, route))
+    for name, route in routes.items():
+        for path in route.path:
+            for prefix in _covering_prefixes(path):
+                candidates = prefixes.get(("".join(route.host[:1]), prefix), ())
+                if winner := next((other for other, each in candidates if _shadows(each, route)), ""):
+                    yield (
+                        f'{route.key_path(name)}: "{path}" never matches, because the prefix "{prefix}" of'
+                        f" {routes[winner].key_path(winner)} takes precedence over regular expressions;"
+                        " write that prefix as"
+                        f' ["={prefix}", "~^{prefix.replace(".", "[.]")}/"]'
+                    )
+                    break
+
+
+def _covering_prefixes(path: str) -> Iterator[str]:
+    """Yield the path prefixes, other than "/", that cover every match of a regex."""
+    start = _LITERAL_PREFIX.match(path)
+    if start is None:
+        return
+    text, rest = start[1], path[start.end() :]
+    if rest[:1] in ("*", "?", "{"):
+        text = text[:-1]  # The quantifier may make the last character optional.
+    outside, before = path, ""
+    while outside != before:
+        outside, before = _NESTED.sub("", outside), outside
+    if "|" in outside:
+        return
+    text = re.sub(r"\\(.)", r"\1", text)
+    for end, char in enumerate(text):
+        if char == "/" and end:
+            yield text[:end]
+
+
+def _shadows(winner: Route, route: Route) -> bool:
+    """Whether, paths aside, `winner` matches every request of `route` at the same precedence."""
+    for wanted, given in ((winner.listener, route.listener), (winner.method, route.method)):
+        if wanted and not (given and set(given) <= set(wanted)):
+            return False
+    same_level = bool(winner.host) == bool(route.host) and set(route.host) <= set(winner.host)
+    tables = ((winner.header, route.header), (winner.cookie, route.cookie), (winner.query, route.query))
+    return same_level and all(
+        name in given and ValuePattern(pattern).covers(ValuePattern(given[name]))
+        for wanted, given in tables
+        for name, pattern in wanted.items()
+    )

@@ -1,0 +1,114 @@
+"""
+Decides whether one route takes requests from another route of the same host.
+
+It cannot be decided in general whether two regular expressions overlap. In doubt they count as
+overlapping, because the callers look for lost protection.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from lb import model
+from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.sections.routes import RouteHandling, RouteMatch
+from lb.http.route_order import route_precedence
+from lb.http.route_patterns import header_cookie_query_patterns, normalise_path_pattern, path_matches
+from lb.http.routing import NON_AUTH_PLUGINS
+from lb.http.value_patterns import PatternKind
+
+# The text that starts every match of an anchored regular expression without alternatives.
+_LITERAL_START: Final = re.compile(r"~\^([A-Za-z0-9_/-]*)(?![?*{])")
+# The escapes, classes and groups in which "|" is not a top-level alternation.
+_NESTED: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()\\[]*\)")
+
+
+def access_control(plugins: Iterable[PluginEntry]) -> list[PluginEntry]:
+    """Return the entries that may control access, which includes all plugins that are not built in."""
+    return [each for each in plugins if each.use not in NON_AUTH_PLUGINS]
+
+
+def describe_protection(route: RouteHandling) -> str:
+    """Name what keeps clients from the requests of a route, as in "basic_auth", or return ""."""
+    if entries := access_control(route.plugins):
+        return entries[0].use
+    if route.client_auth == "require":
+        return "client_auth"
+    # With a plugin such as `redirect`, the fixed response is only a fallback.
+    answering = (each.use for each in route.plugins if not each.settings.get("https"))
+    is_fallback = any(use in ("redirect", "cors") for use in answering)
+    if route.respond is not None and route.respond.status >= 400 and not is_fallback:
+        return f"{route.respond.status} response"
+    return ""
+
+
+def takes_requests_from(name: str, route: RouteMatch, other_name: str, other: RouteMatch) -> bool:
+    """Whether some request may match both routes, and `route` then takes precedence."""
+    return any(
+        path_takes_requests_from(as_model(name, route, path), as_model(other_name, other, other_path))
+        for path in route.paths()
+        for other_path in other.paths()
+        if paths_overlap(path, other_path)
+    )
+
+
+def path_takes_requests_from(route: model.Route, other: model.Route) -> bool:
+    """Like `takes_requests_from`, for two routes with one path each, if the paths overlap."""
+    if route.methods and other.methods and set(route.methods).isdisjoint(other.methods):
+        return False
+    patterns = dict(header_cookie_query_patterns(route))
+    for key, theirs in header_cookie_query_patterns(other):
+        ours = patterns.get(key)
+        if ours is not None and ours.kind is theirs.kind is PatternKind.EXACT and ours.text != theirs.text:
+            return False  # The router rejects a request that sends both values to avoid protection.
+    return route_precedence(route) < route_precedence(other)
+
+
+def as_model(name: str, route: RouteMatch, path: str | None) -> model.Route:
+    """Return one path of a route in the router's model, without its hosts and listeners."""
+    return model.Route(
+        name,
+        path=path,
+        methods=tuple(route.method),
+        headers=tuple((header.lower(), value) for header, value in route.header.items()),
+        cookies=tuple(route.cookie.items()),
+        query=tuple(route.query.items()),
+    )
+
+
+def paths_overlap(one: str | None, other: str | None) -> bool:
+    """Whether some path may match both patterns. None matches all paths."""
+    one, other = normalise_path_pattern(one) or "/", normalise_path_pattern(other) or "/"
+    if one[0] == "=":
+        return path_matches(other, one[1:])
+    if other[0] == "=":
+        return path_matches(one, other[1:])
+    first, second = common_start(one), common_start(other)
+    return first.startswith(second) or second.startswith(first)
+
+
+def is_below(path: str, outer: str) -> bool:
+    """Whether every path that matches the pattern `path` is known to match the pattern `outer`."""
+    path, outer = normalise_path_pattern(path) or "/", normalise_path_pattern(outer) or "/"
+    if outer in (path, "/"):
+        return True
+    if path[0] == "=":
+        return path_matches(outer, path[1:])
+    if outer[0] == "/":
+        return common_start(path).startswith(f"{outer}/")
+    # A match within a prefix also holds for longer paths, unless it depends on what follows.
+    looks_ahead = re.search(r"\$|\\[ZzbB]|\(\?[=!>]|[*+?}]\+", outer)
+    return outer[0] == "~" and path[0] == "/" and not looks_ahead and path_matches(outer, f"{path}/")
+
+
+def common_start(pattern: str) -> str:
+    """Return the text that all paths of a prefix or regular expression start with, plus a final slash."""
+    if pattern[0] == "/":
+        return pattern.rstrip("/") + "/"
+    outside, before = pattern, ""
+    while outside != before:
+        outside, before = _NESTED.sub("", outside), outside
+    literal = _LITERAL_START.match(pattern)
+    return literal[1] if literal and "|" not in outside else ""

@@ -1,0 +1,1 @@
+"""Showing a config to people: diffs, TOML output, the sample file and the key reference."""

@@ -1,0 +1,245 @@
+"""Describes the differences between two configs, and which of them need a restart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, get_origin
+
+from lb.config.display import toml_writer
+from lb.config.display.sites_grouping import SiteParts, group_routes_by_site
+from lb.config.sections.schema import Config, Route
+from lb.config.validation.validate import section_class_at_path
+from lb.config.values.secrets import DUMP_DIGESTS, redact_passwords, strip_secret_fingerprints
+from lb.config.values.section import Section, needs_restart
+
+NAMED_SECTIONS = [key for key, each in Config.model_fields.items() if get_origin(each.annotation) is dict]
+TOKENS_KEY = "admin.tokens"
+CODE_KEY = "plugins.code"
+VALUE_CHARS_MAX = 200  # characters of a value that are quoted in a change
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigDiff:
+    """
+    Changes that a reload applies (`changed`), and those that need a restart or `lb upgrade`.
+
+    `backend_by_line` maps each line of `changed` that concerns a backend to (upstream, backend
+    key).
+    """
+
+    changed: list[str] = field(default_factory=list)
+    needs_restart: list[str] = field(default_factory=list)
+    backend_by_line: dict[str, tuple[str, str]] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.changed or self.needs_restart)
+
+    def to_dict(self) -> dict[str, list[str]]:
+        """Return the diff as JSON-compatible values."""
+        return {"changed": self.changed, "needs_restart": self.needs_restart}
+
+
+def diff(old: Config, new: Config) -> ConfigDiff:
+    """Compare two configurations, key by key, in the order of the schema."""
+    changes = ConfigDiff()
+    before, after = (
+        each.model_dump(mode="json", context=DUMP_DIGESTS, exclude=set(NAMED_SECTIONS)) for each in (old, new)
+    )
+    auth_keys = cluster_auth_keys_needing_restart(old, new)
+    for key in Config.model_fields:
+        if key in ("site", "upstream_defaults"):
+            continue  # Their effects appear in the individual listeners, routes and upstreams.
+        if key in NAMED_SECTIONS:
+            tables = getattr(old, key), getattr(new, key)
+            if key == "route":
+                (flat_before, sites_before), (flat_after, sites_after) = map(group_routes_by_site, tables)
+                changes.changed.extend(_diff_sites(sites_before, sites_after))
+                tables = flat_before, flat_after
+            for line, backend in _diff_named_tables(key, *tables):
+                changes.changed.append(line)
+                if backend is not None:
+                    changes.backend_by_line[line] = backend
+            continue
+        for path, line in _diff_values(key, before[key], after[key]):
+            if _needs_restart(path) or (auth_keys and path.startswith(auth_keys)):
+                changes.needs_restart.append(line)
+            else:
+                changes.changed.append(line)
+    return changes
+
+
+def _diff_named_tables(
+    section: str, old: Mapping[str, Section], new: Mapping[str, Section]
+) -> Iterator[tuple[str, tuple[str, str] | None]]:
+    for name in sorted(each for each in old.keys() | new.keys() if old.get(each) is not new.get(each)):
+        if name not in old:
+            yield f"{section}.{name} added", None
+        elif name not in new:
+            yield f"{section}.{name} removed", None
+        else:
+            before, after = _dump_differing_keys(old[name], new[name])
+            backends = before.pop("backends", None), after.pop("backends", None)
+            for _, line in _diff_values(f"{section}.{name}", before, after):
+                yield line, None
+            for line, key in _diff_backends(f"{section}.{name}.backends", *backends):
+                yield line, None if key is None else (name, key)
+
+
+def _diff_sites(old: Mapping[str, SiteParts], new: Mapping[str, SiteParts]) -> Iterator[str]:
+    """Describe the changes to the routes of sites in terms of the keys that generate those routes."""
+    for name in sorted(old.keys() | new.keys()):
+        if name not in old or name not in new:
+            yield f"site.{name} {'added' if name in new else 'removed'}"
+            continue
+        before, after = old[name], new[name]
+        main = _dump_site_routes(before.main, after.main)
+        keys = (dump | site.generating_keys() for dump, site in zip(main, (before, after), strict=True))
+        yield from (line for _, line in _diff_values(f"site.{name}", *keys))
+        if bool(before.redirecting) != bool(after.redirecting):
+            yield f"site.{name} {'now' if after.redirecting else 'no longer'} redirects to HTTPS"
+        for route in sorted(before.nested.keys() | after.nested.keys()):
+            path = f"site.{name}.route.{route}"
+            if route not in before.nested or route not in after.nested:
+                yield f"{path} {'added' if route in after.nested else 'removed'}"
+            else:
+                dumps = _dump_site_routes(before.nested[route], after.nested[route])
+                yield from (line for _, line in _diff_values(path, *_without_site_changes(dumps, main)))
+
+
+def _dump_site_routes(old: Route, new: Route) -> list[dict[str, Any]]:
+    """Dump the differences of a site's route, without the hosts and listeners, which are the site's."""
+    dumps = [{}, {}] if old is new else _dump_differing_keys(old, new)
+    return [{key: value for key, value in each.items() if key not in ("host", "listener")} for each in dumps]
+
+
+def _without_site_changes(route: list[dict[str, Any]], site: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Remove from the old and new dumps of a nested route the changes that it inherits from its site."""
+    pairs = list(zip(route, site, strict=True))
+    inherited = {key for key in site[0] if all(own.get(key) == shared.get(key) for own, shared in pairs)}
+    own = [{key: value for key, value in each.items() if key not in inherited} for each in route]
+    if "plugins" in own[0] and "plugins" in site[0]:
+        for dump, shared in zip(own, site, strict=True):
+            dump["plugins"] = [each for each in dump["plugins"] if each not in shared["plugins"]]
+    return own
+
+
+def _dump_differing_keys(old: Section, new: Section) -> list[dict[str, Any]]:
+    """Dump two versions of a table without the keys that are equal, because dumping is slow."""
+    before, after = vars(old), vars(new)
+    keys = {key for key, value in before.items() if value is not after[key] and value != after[key]}
+    dumps = (each.model_dump(mode="json", context=DUMP_DIGESTS, include=keys) for each in (old, new))
+    return [redact_passwords(each, marked=True) for each in dumps]
+
+
+def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
+    """Yield (key path, description) per difference, recursing into tables that both have."""
+    if old == new:
+        return
+    if path == TOKENS_KEY:
+        yield from _diff_tokens(old, new)
+    elif path == CODE_KEY:
+        yield from _diff_plugin_code(old, new)
+    elif path.endswith(".tls") and isinstance(old, list) and isinstance(new, list):
+        yield from ((path, line) for line in _diff_certificates(path, old, new))
+    elif isinstance(old, dict) and isinstance(new, dict):
+        for key in [*old, *(key for key in new if key not in old)]:
+            yield from _diff_values(f"{path}.{key}", old.get(key), new.get(key))
+    elif old is None:
+        yield path, f"{path} set to {_format_value(new)}"
+    elif new is None:
+        yield path, f"{path} no longer set"
+    else:
+        yield path, f"{path} {_format_value(old)} -> {_format_value(new)}"
+
+
+def _diff_tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
+    before, after = ({each["name"]: each for each in tokens} for tokens in (old, new))
+    for name in [*before, *(name for name in after if name not in before)]:
+        if name not in after:
+            yield TOKENS_KEY, f"{TOKENS_KEY} - {name}"
+        elif name not in before:
+            yield TOKENS_KEY, f"{TOKENS_KEY} + {name}"
+        else:
+            for path, line in _diff_values(f"{TOKENS_KEY} {name}", before[name], after[name]):
+                is_secret = path.endswith(".token")
+                yield TOKENS_KEY, f"{TOKENS_KEY} {name}: token changed" if is_secret else line
+
+
+def _diff_certificates(path: str, old: Any, new: Any) -> Iterator[str]:
+    """List the certificates that a listener gains and loses, which include those of its sites."""
+    before, after = ([*_describe_certificates(each)] for each in (old, new))
+    removed, added = set(before) - set(after), set(after) - set(before)
+    yield from (f"{path} - {each}" for each in before if each in removed)
+    yield from (f"{path} + {each}" for each in after if each in added)
+    if [each for each in before if each not in removed] != [each for each in after if each not in added]:
+        yield f"{path} has its certificates in a new order, starting with {after[0]}"
+
+
+def _describe_certificates(entries: Any) -> Iterator[str]:
+    for entry in entries:
+        yield from (f"{name} (ACME)" for name in entry.get("acme", ()))
+        yield from (f"{name} (self-signed)" for name in entry.get("self_signed", ()))
+        if "cert" in entry:
+            hosts = f" for {_format_value(entry['hosts'])}" if "hosts" in entry else ""
+            yield f"{entry['cert']} (key {entry['key']}){hosts}"
+        elif not entry:  # See `Certificate.runtime`.
+            yield "runtime host names (ACME)"
+
+
+def _diff_plugin_code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
+    """Describe code changes. "health_check:greeting" is a health check, and "tea" a plugin."""
+    for name in [*old, *(name for name in new if name not in old)]:
+        if old.get(name) != new.get(name):
+            kind, _, short_name = name.rpartition(":")
+            change = "removed" if name not in new else "added" if name not in old else "has new code"
+            yield CODE_KEY, f"{kind.replace('_', ' ') or 'plugin'} {short_name} {change}"
+
+
+def _diff_backends(path: str, old: Any, new: Any) -> Iterator[tuple[str, str | None]]:
+    if old is None or new is None:
+        if old is not None:
+            yield f"{path} no longer set: the config file no longer manages these backends", None
+        elif new is not None:
+            yield f"{path} set: {len(new)} listed", None
+        return
+    before = {_backend_key(backend): backend for backend in old}
+    after = {_backend_key(backend): backend for backend in new}
+    for key in [*before, *(key for key in after if key not in before)]:
+        if key not in after:
+            yield f"{path} - {key}", key
+        elif key not in before:
+            yield f"{path} + {key}", key
+        else:
+            for _, line in _diff_values(f"{path} {key}", before[key], after[key]):
+                yield line.replace(f"{path} {key}.", f"{path} {key}: "), key
+
+
+def _backend_key(backend: Mapping[str, Any]) -> str:
+    return str(backend["name"] or backend["address"])
+
+
+def _format_value(value: Any) -> str:
+    text = strip_secret_fingerprints(toml_writer.format_value(value))
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."
+
+
+def cluster_auth_keys_needing_restart(old: Config, new: Config) -> tuple[str, ...]:
+    """
+    Return the `[cluster]` keys that need a restart because the authentication mode changes.
+
+    A new secret applies immediately. Removing it does not, because the listen address stays bound.
+    """
+    if old.cluster is None or new.cluster is None or old.cluster.security == new.cluster.security:
+        return ()
+    return ("cluster.tls", "cluster.secret")
+
+
+def _needs_restart(path: str) -> bool:
+    parts = path.split(".")
+    for length in range(len(parts)):
+        found = section_class_at_path(parts[:length]).model_fields.get(parts[length])
+        # Adding or removing a table may need a restart even if most of its keys do not.
+        if needs_restart(found) and (length or len(parts) == 1):
+            return True
+    return False

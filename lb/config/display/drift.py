@@ -1,0 +1,64 @@
+"""Compares the backends of a running instance with those in a config file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from lb.config.sections.schema import Config
+
+FIELDS: Final = ("address", "weight", "state", "backup")
+
+
+def find_backend_drift(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> list[str]:
+    """
+    Return one line per difference. `upstreams` has the format of the admin API.
+
+    Backends with a lease register themselves, so they are not expected in the file.
+    """
+    lines = []
+    for upstream in upstreams:
+        configured = config.upstream.get(upstream["name"])
+        if configured is None or configured.backends is None:
+            continue
+        declared = {each.key: each for each in configured.backends}
+        live = {each["name"] or each["address"]: each for each in upstream["backends"]}
+        prefix = f"upstream.{upstream['name']}.backends"
+        for key, backend in live.items():
+            in_file = declared.get(key)
+            if in_file is None:
+                if backend["ttl"] is None:
+                    lines.append(
+                        f"{prefix} {key}: in the running instance, but not in the config"
+                        f" file{_format_changed_by(backend)}"
+                    )
+                continue
+            # The file has no `state` key, so a listed backend is expected to be active.
+            expected = {name: getattr(in_file, name, "active") for name in FIELDS}
+            lines += [
+                f"{prefix} {key}: {name} is {_format_value(backend[name])} in "
+                "the running instance, but"
+                f" {_format_value(expected[name])} in the config file{_format_changed_by(backend)}"
+                for name in FIELDS
+                if backend[name] != expected[name]
+            ]
+        lines += [
+            f"{prefix} {key}: in the config file, but not in the running instance"
+            for key in declared
+            if key not in live
+        ]
+    return lines
+
+
+def _format_value(value: object) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _format_changed_by(backend: Mapping[str, Any]) -> str:
+    """Describe who last changed a backend."""
+    if backend["changed"] is None:
+        return ""
+    by = backend["changed"]["by"]
+    actor = by["token"] or by["member"] or "an unknown user"
+    note = f": {by['note']}" if by["note"] else ""
+    return f" (changed by {actor} via {by['source']} at revision {backend['changed']['revision']}{note})"

@@ -1,0 +1,70 @@
+"""Custom error pages. They are read with the config, so that workers need no disk access."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from lb.config.checks.cross_checks import ConfigErrorAtKey
+from lb.config.sections.schema import Config
+from lb.config.source.toml_positions import Path
+from lb.plugin.loader import source_digest
+from lb.support.safe_open import protect, read_regular_file
+
+PAGE_BYTES_MAX: Final = 64 * 1024
+
+
+@dataclass(slots=True)
+class ErrorPagesResult:
+    """`config` includes the pages if `findings` is empty. `files` maps paths to contents."""
+
+    config: Config
+    findings: list[ConfigErrorAtKey] = field(default_factory=list)
+    files: dict[str, bytes] = field(default_factory=dict)
+
+
+def read_error_pages(config: Config, *, rolled_out: bool = False) -> ErrorPagesResult:
+    """
+    Read the error pages of listeners and routes, whose paths must already be absolute.
+
+    Any authorised admin API client can send a rollout, so a rollout may only name world-readable
+    files.
+    """
+    protected = protect(config.node.protected)
+    result = ErrorPagesResult(config)
+    pages: dict[str, dict[str, str]] = {}  # By file name.
+    for path, file in _iter_error_pages(config):
+        if file in pages:
+            continue
+        try:
+            page = read_regular_file(file, PAGE_BYTES_MAX, protected=protected, public=rolled_out)
+            if len(page) > PAGE_BYTES_MAX:
+                raise ValueError(f"the error page is larger than {PAGE_BYTES_MAX // 1024} KiB")
+            pages[file] = {"digest": source_digest(page), "text": page.decode()}
+            result.files[file] = page
+        except (OSError, ValueError) as error:
+            reason = error.strerror if isinstance(error, OSError) else str(error)
+            result.findings.append(ConfigErrorAtKey(path, f"{file}: {reason}"))
+    if pages and not result.findings:
+        result.config = _with_pages(config, pages)
+    return result
+
+
+def _iter_error_pages(config: Config) -> Iterator[tuple[Path, str]]:
+    for name, listener in config.listener.items():
+        for status, file in listener.error_pages.items():
+            yield ("listener", name, "error_pages", status), file
+    for name, route in config.route.items():
+        for status, file in route.error_pages.items():
+            yield ("route", name, "error_pages", status), file
+
+
+def _with_pages(config: Config, pages: dict[str, dict[str, str]]) -> Config:
+    listeners = {}
+    for name, listener in config.listener.items():
+        own = {status: pages[file] for status, file in listener.error_pages.items()}
+        listeners[name] = listener.model_copy(update={"pages": own}) if own else listener
+    of_routes = {file: pages[file] for route in config.route.values() for file in route.error_pages.values()}
+    node = config.node.model_copy(update={"route_pages": of_routes})
+    return config.model_copy(update={"listener": listeners, "node": node})

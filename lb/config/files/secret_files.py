@@ -1,0 +1,238 @@
+"""Reads the secrets that `*_file` keys name into the config."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from pydantic_core import PydanticCustomError
+
+from lb.config.checks.cross_checks import ConfigErrorAtKey
+from lb.config.files.permission_hints import permission_hint
+from lb.config.sections.acme import DnsProvider
+from lb.config.sections.admin import Token
+from lb.config.sections.cluster import Cluster
+from lb.config.sections.schema import Acme, AcmeDns, Config
+from lb.config.sections.upstreams import CheckHeaderName, Health, Upstream
+from lb.config.source.rollout import LOCAL_SECTIONS
+from lb.config.source.toml_positions import Path
+from lb.config.values.http_types import TOKEN
+from lb.config.values.secrets import (
+    WEAK_LENGTH,
+    BearerToken,
+    SharedSecrets,
+    UnhashedSecret,
+    read_secret_file,
+    weak_secret_warnings,
+)
+from lb.config.values.section import Section
+from lb.config.values.value_types import ValueType
+from lb.support.safe_open import describe_read_error, protect
+
+S = TypeVar("S", bound=Section)
+P = TypeVar("P", bound=DnsProvider)
+
+
+@dataclass(slots=True)
+class SecretsResult:
+    """The config with its secrets filled in. It is usable only if `findings` is empty."""
+
+    config: Config
+    findings: list[ConfigErrorAtKey] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    texts: dict[str, str] = field(default_factory=dict)  # File contents, by the dotted name of the setting.
+
+
+def secret_file_paths(config: Config) -> tuple[str, ...]:
+    """Return the paths of a config's secret files. A change to one is a config change."""
+    cluster, acme = config.cluster, config.acme
+    paths = [each.token_file for each in config.admin.tokens]
+    paths += [acme.secret_file, acme.eab_key_file]
+    paths += [each.token_file for each in config.acme_dns.by_path().values()] if config.acme_dns else []
+    paths += [cluster.secret_file, cluster.store_password_file] if cluster else []
+    for check in _checks_with_files(config).values():
+        paths += [check.password_file, check.headers_file]
+    return tuple(dict.fromkeys(filter(None, paths)))
+
+
+def _checks_with_files(config: Config) -> dict[str, Health]:
+    """Return the health checks that name a secret file, by upstream."""
+    return {
+        name: check
+        for name, upstream in config.upstream.items()
+        if (check := upstream.health) is not None and (check.password_file or check.headers_file)
+    }
+
+
+def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
+    """Read all secret files, whose paths must be absolute. `tree` is the config as written."""
+    reader = _SecretReader(config, tree)
+    update: dict[str, Any] = {"admin": reader.load_admin_tokens()}
+    if config.acme.secret_file or config.acme.eab_key_file:
+        update["acme"] = reader.load_acme_secrets()
+    if config.acme_dns is not None:
+        update["acme_dns"] = reader.load_dns_tokens(config.acme_dns)
+    if config.cluster is not None:
+        update["cluster"] = reader.load_cluster_secrets()
+    if checks := _checks_with_files(config):
+        update["upstream"] = config.upstream | reader.load_check_secrets(checks)
+    resolved = config.model_copy(update=update)
+    warnings = reader.warnings + list(weak_secret_warnings(tree, reader.texts))
+    return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], reader.texts)
+
+
+class _SecretReader:
+    def __init__(self, config: Config, tree: Mapping[str, Any]) -> None:
+        self._config = config
+        self._tree = tree
+        self.findings: list[ConfigErrorAtKey] = []
+        self.warnings: list[str] = []
+        self.texts: dict[str, str] = {}
+        self._check_files: dict[str, str] = {}  # The contents of the files of health checks, by name.
+
+    def load_cluster_secrets(self) -> Cluster:
+        cluster = self._config.cluster
+        assert cluster is not None
+        path: Path = ("cluster",)
+        cluster = self._fill_from_file(cluster, (*path, "secret_file"), SharedSecrets(), "secret")
+        return self._fill_from_file(cluster, (*path, "store_password_file"), UnhashedSecret(), "password")
+
+    def load_acme_secrets(self) -> Acme:
+        acme = self._fill_from_file(self._config.acme, ("acme", "secret_file"), UnhashedSecret(), "secret")
+        return self._fill_from_file(acme, ("acme", "eab_key_file"), UnhashedSecret(), "key")
+
+    def load_dns_tokens(self, dns: AcmeDns) -> AcmeDns:
+        providers = {
+            name: self._load_dns_token(each, ("acme_dns", "providers", name))
+            for name, each in dns.providers.items()
+        }
+        dns = self._load_dns_token(dns, ("acme_dns",))
+        return dns.model_copy(update={"providers": providers}) if providers else dns
+
+    def _load_dns_token(self, dns: P, path: Path) -> P:
+        dns = self._fill_from_file(dns, (*path, "token_file"), UnhashedSecret(), "token")
+        if dns.provider == "rfc2136":
+            try:
+                base64.b64decode(dns.token.encode(), validate=True)
+            except ValueError:
+                self._add_finding(
+                    (*path, "token_file" if dns.token_file else "token"),
+                    "the TSIG secret is not valid Base64",
+                    "use only the value of `secret` in the key's definition, without the quotes",
+                )
+        return dns
+
+    def load_check_secrets(self, checks: Mapping[str, Health]) -> dict[str, Upstream]:
+        """Return the upstreams that `checks` names, with the secrets of their health checks."""
+        upstreams = {}
+        for name, check in checks.items():
+            path: Path = ("upstream", name, "health")
+            filled = self._fill_from_file(check, (*path, "password_file"), UnhashedSecret(), "password")
+            if check.headers_file:
+                headers = self._read_headers((*path, "headers_file"), check.headers_file)
+                filled = filled.model_copy(update={"headers": check.headers | headers})
+            upstreams[name] = self._config.upstream[name].model_copy(update={"health": filled})
+        return upstreams
+
+    def _read_headers(self, path: Path, name: str) -> dict[str, str]:
+        headers = {}
+        text = self._read_file(path, name, ".".join(map(str, path)))
+        for number, line in enumerate(text.splitlines(), 1):
+            if not line.strip():
+                continue
+            header, colon, value = line.partition(":")
+            # The error must not quote the line, which may be a bare secret.
+            if not colon or not TOKEN.fullmatch(header) or "*" in header:
+                self._add_finding(path, f"{name}: line {number} is not a header", "write Name: value")
+                continue
+            try:
+                headers[CheckHeaderName().parse(header)] = UnhashedSecret().parse(value)
+            except PydanticCustomError as error:
+                self._add_finding(path, f"{name}: line {number}: {error.message()}")
+        return headers
+
+    def load_admin_tokens(self) -> Any:
+        admin = self._config.admin
+        raw = self._tree.get("admin", {}).get("tokens")
+        seen: dict[str, str] = {}
+        tokens = []
+        for index, token in enumerate(admin.tokens):
+            path: Path = ("admin", "tokens", *([index] if isinstance(raw, list) else []))
+            resolved = self._resolve_token(token, path)
+            if resolved.token and resolved.token in seen:
+                self._add_finding(path, f'"{token.name}" has the same token as "{seen[resolved.token]}"')
+            seen[resolved.token] = token.name
+            tokens.append(resolved)
+        return admin.model_copy(update={"tokens": tokens})
+
+    def _resolve_token(self, token: Token, path: Path) -> Token:
+        if token.token_file is None:
+            if not token.token:
+                hint = f'add token_file = "{token.name}.token"'
+                self._add_finding(path, f'token "{token.name}" has neither token nor token_file', hint)
+            return token
+        label = f"admin.tokens {token.name}"
+        return self._fill_from_file(token, (*path, "token_file"), BearerToken(), "token", label)
+
+    def _fill_from_file(self, section: S, path: Path, kind: ValueType, noun: str, label: str = "") -> S:
+        """Return `section` with KEY read from `KEY_file`, or unchanged if that is unset."""
+        key = str(path[-1])
+        name, target = getattr(section, key), key.removesuffix("_file")
+        if name is None:
+            return section
+        if getattr(section, target):
+            self._add_finding(
+                path, f"the {noun} must be set either inline or in a file, not both", "remove one of them"
+            )
+            return section
+        text = self._read_file(path, name, label or ".".join(map(str, path)))
+        try:
+            return section.model_copy(update={target: kind.parse(text.strip())})
+        except PydanticCustomError as error:
+            self._add_finding(path, f"{name}: {error.message()}")
+            return section
+
+    def _read_file(self, path: Path, name: str, label: str) -> str:
+        """Return a file's content, or record an error and return an empty string."""
+        if path[0] != "upstream":
+            return self._read_file_from_disk(path, name, label)
+        if name not in self._check_files:  # Thousands of upstreams can inherit one file.
+            self._check_files[name] = self._read_file_from_disk(path, name, label)
+        return self._check_files[name]
+
+    def _read_file_from_disk(self, path: Path, name: str, label: str) -> str:
+        reason = hint = ""
+        protected = None if path[0] in LOCAL_SECTIONS else protect(self._config.node.protected)
+        try:
+            text = self.texts[label] = read_secret_file(name, protected)
+        except FileNotFoundError as error:
+            base = os.path.basename(name)
+            if len(base) >= WEAK_LENGTH and "." not in base:  # more like a secret than a file name
+                key = str(path[-1])
+                message = "no such file; the value looks like a secret rather than a file name"
+                hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
+                self.findings.append(ConfigErrorAtKey(path, message, hint, secret=True))
+                return ""
+            reason = describe_read_error(error)
+        except OSError as error:
+            reason, hint = describe_read_error(error), permission_hint(error, name)
+        except UnicodeDecodeError:
+            reason = "invalid UTF-8"
+        except ValueError as error:
+            reason = str(error)
+        else:
+            with suppress(OSError):  # The file may be in the middle of being replaced.
+                if os.stat(name).st_mode & 0o007:
+                    self.warnings.append(f"{name} is world-readable: restrict it with `chmod o=`")
+            if text.strip():
+                return text
+            reason = "the file is empty"
+        self._add_finding(path, f"{name}: {reason}", hint)
+        return ""
+
+    def _add_finding(self, path: Path, message: str, hint: str = "") -> None:
+        self.findings.append(ConfigErrorAtKey(path, message, hint))

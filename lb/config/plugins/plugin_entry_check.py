@@ -1,0 +1,205 @@
+"""
+Validates one plugin entry, and reports each error at the setting that causes it.
+
+A plugin rejects its settings by raising one ValueError, so it reports only its first error and no
+position. This module finds the setting from the message. It then removes that setting and validates
+the entry again, so that one run finds the other errors too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from pydantic_core import ErrorDetails
+
+from lb.config.checks.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey
+from lb.config.plugins.plugin_settings import (
+    annotated_setting_paths,
+    build_settings_section,
+    check_settings,
+    secret_setting_paths,
+)
+from lb.config.sections.plugin_sections import PluginEntry, key_paths_overlap, strings_at
+from lb.config.source.toml_positions import Path
+from lb.config.validation.rollout_policy import find_protected_files
+from lb.config.values.secrets import redact_text
+from lb.config.values.value_types import did_you_mean, redact_password
+from lb.errors import error_reason
+from lb.plugin import Plugin
+from lb.plugin.loader import PluginError, dry_run_plugin
+from lb.support.safe_open import ProtectedFiles, read_regular_file
+
+PUBLIC_SETTING_TYPES: Final = ("served", "header_name", "url_path")  # setting types that clients can see
+_FIRST_WORD: Final = re.compile(r"`?(\w+)")
+
+
+@dataclass(frozen=True, slots=True)
+class RolloutLimits:
+    """The files that a rollout must not use, and the key paths of its values that contained variables."""
+
+    protected: ProtectedFiles
+    substituted: Collection[Path]
+
+
+@dataclass(slots=True)
+class EntryCheck:
+    """Checks the entry `use` at `key_path` against the plugin `cls`, whose source is in `file`."""
+
+    cls: type[Plugin[Any]]
+    file: str
+    key_path: Path
+    use: PluginEntry
+    directory: str  # Relative file names are resolved against it.
+    warnings: list[str] = field(default_factory=list)
+
+    def run(self, rollout: RolloutLimits | None) -> PluginEntry | list[ConfigErrorAtKey]:
+        """Return the entry with complete settings, or its errors. Raises PluginError for a faulty plugin."""
+        settings = self.use.settings
+        outcome = self._attempt(settings, rollout)
+        if isinstance(outcome, dict):
+            return self.use.model_copy(update={"values": outcome, "secrets": secret_setting_paths(self.cls)})
+        findings, latest = list(outcome), outcome
+        while faulty := {key for key in map(self._setting_of, latest) if key in settings}:
+            settings = {key: value for key, value in settings.items() if key not in faulty}
+            outcome = self._attempt(settings, rollout)
+            errors = outcome if isinstance(outcome, list) else []
+            latest = [each for each in errors if self._is_independent(each, settings)]
+            findings += latest
+        return findings
+
+    def file_settings(self, values: object, *kinds: str) -> Iterator[tuple[Path, str]]:
+        """Yield the key path and the file name of each setting in `values` with one of the types `kinds`."""
+        for each in annotated_setting_paths(self.cls, *kinds):
+            for name in filter(None, strings_at(values, each.split("."))):
+                yield (*self.key_path, *each.split(".")), name
+
+    def _attempt(
+        self, settings: Mapping[str, Any], rollout: RolloutLimits | None
+    ) -> dict[str, Any] | list[ConfigErrorAtKey]:
+        values = check_settings(self.cls, settings, self.directory)
+        if isinstance(values, list):
+            return [self._convert_error(each, settings) for each in values]
+        if rollout and (leaks := list(self._find_leaks(values, rollout))):
+            return leaks
+        try:
+            messages = dry_run_plugin(self.cls, values, self.file)
+        except PluginError as error:
+            # A ValueError about a setting, such as a missing file, is not a fault in the plugin's code.
+            reason = error.message.removeprefix(f"plugin {self.cls.name} failed: ValueError: ")
+            if reason != error.message and (rejected := self._locate(reason, settings)):
+                return [rejected]
+            where = f" ({error.location})" if error.line else ""
+            finding = self._locate(error.message, settings) or ConfigErrorAtKey(
+                (*self.key_path, "use"), self._redact(error.message)
+            )
+            return [replace(finding, message=finding.message + where, hint=error.hint)]
+        section = ".".join(map(str, self.key_path[:2]))
+        self.warnings = [f"{section}: {self._redact(each)}" for each in messages]
+        return values
+
+    def _setting_of(self, finding: ConfigErrorAtKey) -> str:
+        """Return the setting that an error is about, or "" if it is about the whole entry."""
+        depth = len(self.key_path)
+        return str(finding.path[depth]) if len(finding.path) > depth else ""
+
+    def _is_independent(self, finding: ConfigErrorAtKey, settings: Mapping[str, Any]) -> bool:
+        """Whether an error is about one of the remaining `settings`, and not caused by a removed one."""
+        removed = self.use.settings.keys() - settings.keys()
+        words = re.findall(r"\w+", finding.message)
+        return self._setting_of(finding) in settings and removed.isdisjoint(words)
+
+    def _locate(self, message: str, settings: Mapping[str, Any]) -> ConfigErrorAtKey | None:
+        """Return an error at the setting that a message starts with, or else the only one it refers to."""
+        first = _FIRST_WORD.match(message)
+        text = self._redact(message)
+        if first and first[1] in settings:
+            key = first[1]
+        else:
+            keys = [key for key, value in settings.items() if self._quotes(message, value)]
+            if len(keys) == 1:
+                text = f"{keys[0]}: {text}"
+            elif not keys:
+                keys = [key for key in settings if self._names(message, key)]
+            if len(keys) != 1:
+                return None
+            key = keys[0]
+        return ConfigErrorAtKey((*self.key_path, key), text, secret=self._is_secret((key,)))
+
+    def _names(self, message: str, key: str) -> bool:
+        """Whether a message names a setting. Its value cannot identify a secret, so a plain word does."""
+        return f"`{key}`" in message or (self._is_secret((key,)) and key in re.findall(r"\w+", message))
+
+    def _quotes(self, message: str, value: object) -> bool:
+        """Whether a message has one of the strings in `value`, as written or as the path of a file."""
+        if isinstance(value, dict | list):
+            inner = value.values() if isinstance(value, dict) else value
+            return any(self._quotes(message, each) for each in inner)
+        if not isinstance(value, str) or not value:
+            return False
+        spellings = [f'"{value}"', repr(value), os.path.join(self.directory, value)]
+        if not value.isalnum():  # A plain word may be part of the sentence by chance.
+            spellings.append(value)
+        return any(re.search(rf"(?<!\S){re.escape(each)}(?![^\s:;,])", message) for each in spellings)
+
+    def _find_leaks(self, values: Mapping[str, Any], rollout: RolloutLimits) -> Iterator[ConfigErrorAtKey]:
+        """Find settings through which a rollout would expose variables or private files."""
+        served = [each.split(".") for each in annotated_setting_paths(self.cls, *PUBLIC_SETTING_TYPES)]
+        key_path = self.key_path
+        for path in rollout.substituted:
+            # A single entry written in place of a list has no index.
+            at = key_path if path[: len(key_path)] == key_path else key_path[:-1]
+            location = path[len(at) :]
+            is_here = path[: len(at)] == at and location and not isinstance(location[0], int)
+            if is_here and any(key_paths_overlap(location, each) for each in served):
+                yield ConfigErrorAtKey(path, *SERVED_VARIABLE_ERROR)
+        yield from find_protected_files(self.file_settings(values, "file"), rollout.protected)
+        for path, name in self.file_settings(values, "served_file"):
+            try:
+                read_regular_file(name, 0, protected=rollout.protected, public=True)
+            except OSError as error:
+                yield ConfigErrorAtKey(path, f"{name}: {error_reason(error)}")
+
+    def _is_secret(self, location: Path) -> bool:
+        return any(key_paths_overlap(location, path.split(".")) for path in secret_setting_paths(self.cls))
+
+    def _redact(self, message: str) -> str:
+        """Redact secrets from a plugin's message, which may quote an invalid value."""
+        message = redact_password(message)
+        for path in secret_setting_paths(self.cls):
+            for text in strings_at(self.use.settings, path.split(".")):
+                message = redact_text(message, text)
+        return message
+
+    def _convert_error(self, error: ErrorDetails, settings: Mapping[str, Any]) -> ConfigErrorAtKey:
+        """Convert a pydantic error for a plugin setting, as `validate` does for other keys."""
+        context, name = error.get("ctx", {}), self.cls.name
+        location = tuple(part for part in error["loc"] if part != "[key]")
+        path = (*self.key_path, *location, *context.get("at", ()))
+        match error["type"]:
+            case "accord":
+                if not location and (located := self._locate(context["message"], settings)):
+                    return located
+                at_key = not location or error["loc"][-1] == "[key]"
+                message = self._redact(context["message"])
+                return ConfigErrorAtKey(
+                    path, message, context["hint"], at_key=at_key, secret=self._is_secret(location)
+                )
+            case "extra_forbidden":
+                key = str(location[-1])
+                hint = did_you_mean(key, [*build_settings_section(self.cls).model_fields, "use", "on_error"])
+                return ConfigErrorAtKey(path, f'unknown key "{key}" in plugin {name}', hint, at_key=True)
+            case "missing":
+                message = f"plugin {name} requires {location[-1]}"
+                return ConfigErrorAtKey(self.key_path, message, "add it", at_key=True)
+            case "model_type" | "dict_type" | "model_attributes_type":
+                hint = f"write {location[-1]} = {{ ... }}"
+                return ConfigErrorAtKey(
+                    path, "this value must be a table", hint, secret=self._is_secret(location)
+                )
+            case _:
+                message = f"{error['msg'][:1].lower()}{error['msg'][1:]}"
+                return ConfigErrorAtKey(path, message, secret=self._is_secret(location))

@@ -1,0 +1,213 @@
+"""Schema of `[cluster]`: the members, and how they authenticate each other."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal, get_args
+
+from pydantic import model_validator
+
+from lb.config.sections.store import StoreTls, StoreUrl
+from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
+from lb.config.values.secrets import SharedSecrets, UnhashedSecret
+from lb.config.values.section import File, NameStr, OneOrMany, Section, restart_only_setting, setting
+from lb.config.values.value_types import (
+    Choice,
+    Integer,
+    ListenAddress,
+    ValueType,
+    is_number,
+    quote_value,
+    value_error,
+)
+from lb.model import ElectionAlgorithm
+
+VOTERS_MAX = 7
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterListenAddress(ListenAddress):
+    """The cluster listen address. It must be TCP, as other members are on other machines."""
+
+    description = 'address, such as "10.0.0.1:9901" or ":9901"'
+
+    def parse(self, value: object) -> str:
+        """Parse a listen address, rejecting Unix sockets."""
+        text = ListenAddress.parse(self, value)
+        if parse_listen_address(text).path:
+            raise value_error(
+                "the cluster address must be a TCP address, not a Unix socket", 'for example "127.0.0.1:9901"'
+            )
+        return text
+
+
+@dataclass(frozen=True, slots=True)
+class MemberAddress(ValueType):
+    """The address at which other members reach a member."""
+
+    description = 'address, such as "10.0.0.2:9901" or "lb-2.example:9901"'
+
+    def parse(self, value: object) -> str:
+        """Parse `host:port`."""
+        if is_number(value):
+            raise value_error(f"{quote_value(value)} is not an address", 'for example "10.0.0.2:9901"')
+        try:
+            address = parse_backend_address(self.require_str(value))
+        except BadAddressError as error:
+            hint = error.hint.replace(":80", ":9901")
+            raise value_error(str(error), hint) from None
+        if address.path or address.secure or address.service:
+            raise value_error(
+                f"{quote_value(value)} is not a valid member address", 'for example "10.0.0.2:9901"'
+            )
+        return str(address)
+
+
+@dataclass(frozen=True, slots=True)
+class BoolOrAuto(ValueType):
+    """Whether this instance votes."""
+
+    description = 'true, false or "auto"'
+
+    def parse(self, value: object) -> bool | str:
+        """Parse a boolean, the string "true" or "false", or "auto"."""
+        if isinstance(value, bool) or value == "auto":
+            return value
+        if value in ("true", "false"):
+            return value == "true"
+        raise value_error(f'{quote_value(value)} is not true, false or "auto"')
+
+    def schema(self) -> dict[str, Any]:
+        return {"enum": [True, False, "auto"]}
+
+
+class ClusterTls(Section):
+    """Mutual TLS (mTLS) between cluster members."""
+
+    noun = "[cluster] tls"
+
+    cert: File = setting(
+        ..., "Certificate of this member (PEM file). It must be issued for the member's node.name.", "a.pem"
+    )
+    key: File = setting(..., "Private key of the certificate (PEM file, without a passphrase).", "a.key")
+    ca: File = setting(
+        ...,
+        "CA certificate (PEM file) for verifying other members. No other CA is trusted.",
+        "cluster-ca.pem",
+    )
+
+
+class Cluster(Section):
+    """Clustering: replicate the backends and their state between instances."""
+
+    noun = "[cluster]"
+
+    listen: Annotated[str, ClusterListenAddress()] = restart_only_setting(
+        ..., "Address on which this instance accepts connections from other cluster members.", "10.0.0.1:9901"
+    )
+    members: dict[NameStr, Annotated[str, MemberAddress()]] = restart_only_setting(
+        {},
+        "Initial members that bootstrap the cluster. Each entry maps a member's node.name to the"
+        " address at which the other members reach it.",
+        {"a": "10.0.0.1:9901", "b": "10.0.0.2:9901", "c": "10.0.0.3:9901"},
+    )
+    join: OneOrMany[Annotated[str, MemberAddress()]] = restart_only_setting(
+        [],
+        "Addresses of members of an existing cluster to join. You can set this key with or without"
+        " `members`.",
+        ["10.0.0.2:9901"],
+    )
+    voter: Annotated[Literal["auto"] | bool, BoolOrAuto()] = restart_only_setting(
+        "auto",
+        'Whether this instance is a voting member. With "auto", it becomes a voter if the cluster'
+        " has fewer voters than `voters`.",
+        False,
+    )
+    voters: Annotated[int, Integer(1, VOTERS_MAX)] = restart_only_setting(
+        3,
+        "Target number of voting members, which must be odd. 3 voters tolerate one failure, and 5"
+        " tolerate two.",
+    )
+    election: Annotated[ElectionAlgorithm, Choice(get_args(ElectionAlgorithm))] | None = setting(
+        None,
+        'Leader election algorithm: "paxos" or "raft". A new cluster uses "paxos" by default. A'
+        " running cluster switches once the config files of all members specify the same"
+        " algorithm.",
+        "raft",
+    )
+    store: Annotated[str, StoreUrl()] | None = setting(
+        None,
+        "URL of an external etcd, ZooKeeper or Redis store. The cluster then keeps its shared state (the"
+        " registry) in that store instead of on the members' disks. The scheme is etcd://, zookeeper:// or"
+        " redis://. Put the password in store_password, not in the URL.",
+        "etcd://10.0.0.9:2379,10.0.0.10:2379",
+    )
+    store_password: Annotated[str, UnhashedSecret()] = setting(
+        "", "Password of the user in the `store` URL.", repr=False
+    )
+    store_password_file: File | None = setting(
+        None,
+        "File that contains the store password, as an alternative to `store_password`.",
+        "store.password",
+    )
+    store_tls: StoreTls | None = setting(
+        None,
+        "Connect to the external store over TLS.",
+        {"ca": "store-ca.pem", "cert": "a.pem", "key": "a.key"},
+    )
+    tls: ClusterTls | None = setting(
+        None,
+        "Authenticate cluster members with mutual TLS (mTLS). Certificates are reloaded when their"
+        " files change.",
+        {"cert": "a.pem", "key": "a.key", "ca": "cluster-ca.pem"},
+    )
+    secret: Annotated[tuple[str, ...], SharedSecrets()] = setting(
+        (),
+        "Shared secret that authenticates cluster members. To rotate the secret, give two secrets on"
+        " separate lines. This member then authenticates with the first secret, and accepts either secret"
+        " from other members.",
+        repr=False,
+    )
+    secret_file: File | None = setting(
+        None,
+        "File that contains the shared secret, as an alternative to `secret`. It is read again on reload.",
+        "cluster.secret",
+    )
+
+    @property
+    def security(self) -> Literal["tls", "secret", "none"]:
+        """How members authenticate each other."""
+        if self.tls is not None:
+            return "tls"
+        return "secret" if self.secret or self.secret_file else "none"
+
+    @model_validator(mode="after")
+    def _check_membership(self) -> Cluster:
+        if self.store is None and not self.members and not self.join:
+            raise value_error(
+                "[cluster] requires members, join or store to find the other members",
+                'add members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901" }',
+            )
+        if self.store is not None and self.join:
+            raise value_error(
+                "join cannot be used with store, because the store records the members",
+                "remove join",
+                at=("join",),
+            )
+        if self.voters % 2 == 0:
+            raise value_error(
+                f"voters (the number of members that elect the leader) must be odd: {self.voters} "
+                f"voters tolerate no more failures than {self.voters - 1}",
+                f"use {self.voters - 1} or {self.voters + 1}",
+                at=("voters",),
+            )
+        seen: dict[str, str] = {}
+        for name, address in self.members.items():
+            if address in seen:
+                raise value_error(
+                    f"{quote_value(address)} is already the address of member {seen[address]}",
+                    "each member needs its own address",
+                    at=("members", name),
+                )
+            seen[address] = name
+        return self

@@ -1,0 +1,436 @@
+"""The config schema of `[route.NAME]`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+from pydantic import (
+    Discriminator,
+    Tag,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_validator,
+)
+
+from lb.config.sections import static_file_keys
+from lb.config.sections.plugin_sections import GeneratedKey, PluginEntry, SectionWithInternalFields
+from lb.config.sections.runtime_hosts import RuntimeHosts
+from lb.config.values.http_types import (
+    CookieOrQueryNamePattern,
+    ErrorStatus,
+    HostPattern,
+    Location,
+    Method,
+    Network,
+    PathPattern,
+    RequestHashKey,
+    UpgradeProtocolName,
+    UrlPath,
+)
+from lb.config.values.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
+from lb.config.values.section import (
+    Bool,
+    Bytes,
+    File,
+    NameStr,
+    OneOrMany,
+    PositiveSeconds,
+    Seconds,
+    Section,
+    internal_field,
+    setting,
+)
+from lb.config.values.value_types import (
+    Choice,
+    Integer,
+    Name,
+    Percentage,
+    PublicText,
+    quote_value,
+    value_error,
+)
+from lb.model import MAINTENANCE, NO_RESPONSE, RUNTIME_PREFIX, route_key_path
+
+# The internal fields that `Route.redact` adds to a dump, by their key there.
+_DUMPED_SITE_KEYS = {"site": "*site", "skip": "*skipped", "runtime_hosts": "*runtime_hosts"}
+
+REDIRECTS = {301, 302, 303, 307, 308}
+BODILESS = {204, 205, 304}
+
+
+class RouteCache(Section):
+    """HTTP caching of a route's responses."""
+
+    noun = "a route's cache"
+
+    default_ttl: Seconds = setting(
+        0.0,
+        "How long to cache a 200 or 301 response that has no caching headers. This applies only to requests"
+        ' without cookies or credentials. With "0s", responses without caching headers are not cached.',
+        "1s",
+    )
+    stale: Seconds = setting(
+        0.0,
+        "How long an expired response may still be served while it is refreshed in the background or"
+        " while the backends are failing.",
+        "1m",
+    )
+    stale_if_error: Seconds = setting(
+        0.0,
+        "Like `stale`, but applies only while the backends are failing.",
+        "1h",
+    )
+    ignore_cookies: OneOrMany[Annotated[str, CookieOrQueryNamePattern("cookie")]] = setting(
+        list,
+        "Cookies to remove from GET and HEAD requests, so that they do not prevent caching. A name"
+        " that ends in `*` matches by prefix.",
+        ["_ga*", "_gid", "_fbp"],
+    )
+    ignore_query: OneOrMany[Annotated[str, CookieOrQueryNamePattern("query parameter")]] = setting(
+        list,
+        "Query parameters to remove from GET and HEAD requests, so that they do not create separate cache"
+        " entries. A name that ends in `*` matches by prefix.",
+        ["utm_*", "gclid", "fbclid"],
+    )
+    body_max: Bytes = setting(
+        1024 * 1024,
+        "Maximum size of a response body to cache. Larger responses are forwarded but not cached.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _true_to_defaults(cls, value: object) -> object:
+        return {} if value is True else value
+
+    @model_validator(mode="after")
+    def _check_stale_if_error(self) -> RouteCache:
+        if 0 < self.stale_if_error <= self.stale:
+            raise value_error(
+                "stale_if_error has no effect, because stale already covers backend failures for as long",
+                "remove it, or make it longer than stale",
+                at=("stale_if_error",),
+            )
+        return self
+
+
+class Respond(Section):
+    """A fixed response that Accord returns without contacting an upstream."""
+
+    noun = "a fixed response"
+
+    status: Annotated[int, Integer(200, 599)] = setting(
+        ..., "HTTP status code of the response. With 444, the connection is closed without a response.", 308
+    )
+    location: Annotated[str, Location()] | None = setting(
+        None, "Redirect target, sent in the Location header.", "https://example.com/"
+    )
+    body: Annotated[str, PublicText(multiline=True, allow_empty=True)] = setting(
+        "", "Response body, sent as plain text."
+    )
+
+    @model_validator(mode="after")
+    def _check_status(self) -> Respond:
+        if self.status in REDIRECTS and self.location is None:
+            raise value_error(f"a {self.status} response requires a location", 'add location = "https://..."')
+        if self.status in BODILESS and self.body:
+            raise value_error(f"a {self.status} response must not have a body", "remove body", at=("body",))
+        if self.status == NO_RESPONSE and (self.body or self.location):
+            key = "body" if self.body else "location"
+            raise value_error(
+                f"{key} has no effect, because status {NO_RESPONSE} sends no response", "remove it", at=(key,)
+            )
+        return self
+
+
+def _upstream_name_or_split_tag(value: object) -> str:
+    return "<split>" if isinstance(value, dict) else "<name>"
+
+
+Target = Annotated[
+    Annotated[Annotated[str, Name()], Tag("<name>")]
+    | Annotated[dict[Annotated[str, Name()], Annotated[float, Percentage()]], Tag("<split>")],
+    Discriminator(_upstream_name_or_split_tag),
+]
+
+
+class _RouteScope(Section):
+    """The conditions that a nested route takes from its site."""
+
+    listener: OneOrMany[NameStr] = setting(
+        list,
+        "Match only requests on these listeners. By default, the route applies to all HTTP listeners.",
+        ["secure"],
+    )
+    host: OneOrMany[Annotated[str, HostPattern()]] = setting(
+        list,
+        'Match only requests for these host names. A name can start with the wildcard "*.". On a TCP'
+        " listener or a passthrough route, the names are compared with the TLS server name (SNI).",
+        ["api.example.com", "*.api.example.com"],
+    )
+
+
+class RouteMatch(Section):
+    """The conditions that both flat and nested routes can have."""
+
+    path: OneOrMany[Annotated[str, PathPattern()]] = setting(
+        list,
+        'Match only requests for these paths: "/v1" is a prefix of whole path segments, "=/x" is'
+        ' an exact match, and "~^/x$" is a regular expression. The request path is normalised'
+        " before matching.",
+        "/v1/",
+        ["/v1/", "/v2/"],
+    )
+    method: OneOrMany[Annotated[str, Method()]] = setting(
+        list,
+        "Match only these HTTP methods. Requests with other methods get a 405 response unless"
+        " another route matches them.",
+        ["GET", "POST"],
+    )
+    header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, ValueMatchPattern()]] = setting(
+        dict,
+        "Match only requests that have all of these headers. Each value is either an exact string or a"
+        ' pattern: "a*" matches a prefix, "*a" a suffix, "*a*" a substring, and "*" any value. A leading'
+        ' tilde, as in "~^a+$", marks an RE2 regular expression. A leading "=" forces an exact match.',
+        {"x-canary": "1"},
+        {"content-type": "application/grpc*"},
+    )
+    cookie: dict[Annotated[str, CookieName()], Annotated[str, ValueMatchPattern(source="cookie")]] = setting(
+        dict,
+        "Match only requests that have all of these cookies. Values have the same syntax as in `header`.",
+        {"canary": "always"},
+    )
+    query: dict[Annotated[str, ParameterName()], Annotated[str, ValueMatchPattern(source="query")]] = setting(
+        dict,
+        "Match only requests that have all of these query parameters. Values have the same syntax as in"
+        " `header`. Names and values are percent-decoded before matching.",
+        {"version": "2"},
+    )
+
+    @field_validator("header", mode="before")
+    @classmethod
+    def _check_unique_headers(cls, value: object) -> object:
+        seen: set[str] = set()
+        for name in value if isinstance(value, dict) else ():
+            if str(name).lower() in seen:
+                raise value_error(
+                    f"{quote_value(name)} is listed twice", "header names are case-insensitive", at=(name,)
+                )
+            seen.add(str(name).lower())
+        return value
+
+    def paths(self) -> Sequence[str | None]:
+        """Return the path patterns. A single None matches all paths."""
+        return self.path or (None,)
+
+
+class RouteHandling(Section):
+    """The keys that say how requests are handled. Routes, sites and nested routes all have them."""
+
+    upstream: Target | None = setting(
+        None,
+        "Upstream that receives the requests. For a traffic split (canary), use a table of"
+        " upstreams and percentages that add up to 100%.",
+        "api",
+        {"api": "99%", "canary": "1%"},
+    )
+    split_by: Annotated[str, RequestHashKey(("client_ip", "request"))] = setting(
+        "client_ip",
+        'How a traffic split recognises a client, to keep it on one upstream: "client_ip", "cookie:NAME" or'
+        ' "header:NAME". If the cookie or header is missing, the client IP address is used. With "request",'
+        " each request is assigned at random.",
+    )
+    respond: Respond | None = setting(
+        None,
+        "Return a fixed response or redirect instead of forwarding the request.",
+        {"status": 308, "location": "https://example.com/"},
+    )
+    files: File | None = static_file_keys.FILES
+    fallback: Annotated[str, UrlPath()] | None = static_file_keys.FALLBACK
+    cache_control: Annotated[str, static_file_keys.HeaderValue()] | None = static_file_keys.CACHE_CONTROL
+    types: dict[
+        Annotated[str, static_file_keys.FileExtension()], Annotated[str, static_file_keys.ContentType()]
+    ] = static_file_keys.TYPES
+    external_symlinks: Bool = static_file_keys.EXTERNAL_SYMLINKS
+    allow_dotfiles: OneOrMany[Annotated[str, static_file_keys.DotfilePattern()]] = (
+        static_file_keys.ALLOW_DOTFILES
+    )
+    x_accel_redirect: OneOrMany[NameStr] = static_file_keys.X_ACCEL_REDIRECT
+    body_max: Bytes | None = setting(
+        None,
+        "Maximum size of a request body. Larger requests get a 413 response. By default, there is no limit.",
+        "10MiB",
+    )
+    timeout: Seconds = setting(
+        0.0, 'Timeout for the entire request and response, including retries. "0s" means no timeout.'
+    )
+    response_timeout: PositiveSeconds | None = setting(
+        None,
+        "How long to wait for a backend's response headers, and for each further part of its response. It"
+        " overrides the upstream's timeouts.response_header and timeouts.stall.",
+        "5m",
+    )
+    upgrade: OneOrMany[Annotated[str, UpgradeProtocolName()]] = setting(
+        ["websocket"],
+        "Protocols that a request may upgrade to. An Upgrade header for any other protocol is removed.",
+        ["websocket"],
+    )
+    access_log: Bool = setting(
+        True,
+        "Write this route's requests to the access log. The metrics count them either way.",
+    )
+    cache: RouteCache | None = setting(
+        None,
+        "Cache the responses that backends mark as cacheable. Set it to true, or to a table of"
+        " cache settings.",
+        True,
+        {"default_ttl": "1s", "stale": "1m"},
+    )
+
+    error_pages: dict[Annotated[str, ErrorStatus()], File] = setting(
+        dict,
+        "Custom HTML pages, by status code, for the errors that Accord generates itself. They take"
+        " precedence over the listener's error_pages.",
+        {"502": "down.html", "503": "down.html"},
+    )
+    replace_errors: OneOrMany[Annotated[int, Integer(400, 599)]] | None = setting(
+        None,
+        "Status codes for which Accord replaces a backend's own response with an error page. By default, the"
+        " listener's replace_errors applies.",
+        [502, 503],
+    )
+    client_auth: Annotated[str, Choice(("none", "require"))] = setting(
+        "none",
+        'With "require", requests without a verified client certificate get a 403 response. The listener'
+        " must have client_auth and client_ca.",
+    )
+    plugins: OneOrMany[PluginEntry] = setting(
+        list,
+        "Plugins that run, in this order, for requests on this route. They run after the listener's plugins.",
+        [{"use": "rate_limit", "rate": "100/s"}],
+    )
+
+    @field_validator("cache", mode="before")
+    @classmethod
+    def _false_to_none(cls, value: object) -> object:
+        return None if value is False else value
+
+
+class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
+    """A route, which decides how matching requests are handled. By default, it matches all."""
+
+    noun = "a route"
+
+    internal: Bool = static_file_keys.INTERNAL
+    passthrough: Bool = setting(
+        False,
+        "Relay TLS connections to the upstream without decrypting them. Accord selects the route by server"
+        " name (SNI), so other routes on the listener can still terminate TLS.",
+    )
+    allow: OneOrMany[Annotated[str, Network()]] = setting(
+        list,
+        "Clients that may use a passthrough route or a route of a TCP listener: networks, IP addresses, or"
+        ' "unix". By default, all clients are allowed.',
+        ["10.0.0.0/8"],
+    )
+    # `lb.config.sites` sets the remaining fields on the routes that it generates.
+    site: str = internal_field("", "*site")
+    inherited: list[str] = internal_field(list, "*inherited")  # The keys whose values come from the site.
+    inherits_destination: bool = internal_field(False, "*inherits_destination")
+    skipped: list[str] = internal_field(list, "*skipped")  # The nested route's `skip`.
+    needs_certificate: bool = internal_field(False, "*needs_certificate")  # The site uses TLS.
+    refusal: str = internal_field("", "*refusal")  # See `lb.model.Route`.
+    # Only the route with a site's own name has these. The second lists the site's `tls` by file or name.
+    runtime_hosts: RuntimeHosts | None = internal_field(None, "*runtime_hosts")
+    site_certificates: list[str] = internal_field(list, "*site_certificates")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _read_dumped_site_keys(cls, value: object, info: ValidationInfo) -> object:
+        """Accept the keys that `redact` adds to a dump, but not from a file."""
+        if isinstance(value, dict) and "site" in value and "folder" not in (info.context or {}):
+            return {_DUMPED_SITE_KEYS.get(key, key): each for key, each in value.items()}
+        return value
+
+    @field_validator("host", mode="wrap")
+    @classmethod
+    def _keep_runtime_patterns(
+        cls, value: object, handler: ValidatorFunctionWrapHandler, info: ValidationInfo
+    ) -> object:
+        """Accept the placeholders for runtime names from a site or another process, but not from a file."""
+        trusted = GeneratedKey if "folder" in (info.context or {}) else str
+        items = value if isinstance(value, list) else []
+        patterns = [each for each in items if isinstance(each, trusted) and each.startswith(RUNTIME_PREFIX)]
+        if not patterns:
+            return handler(value)
+        return handler([each for each in items if each not in patterns]) + list(map(str, patterns))
+
+    @model_validator(mode="after")
+    def _check_destination(self) -> Route:
+        if self.upstream is not None and self.respond is not None:
+            raise value_error(
+                "a route must not have both upstream and respond", "remove one of them", at=("respond",)
+            )
+        static_file_keys.validate_static_files(self)
+        if self.upstream is None and self.respond is None and self.files is None:
+            hint = "add upstream, files or respond"
+            if self.plugins:
+                hint += ", such as { status = 404 } for requests that no plugin answers"
+            raise value_error("this route has no destination", hint)
+        if self.upstream is None and self.cache is not None:
+            raise value_error("cache has no effect without an upstream", "remove it", at=("cache",))
+        if isinstance(self.upstream, dict):
+            total = sum(self.upstream.values())
+            if abs(total - 1) > 1e-6:
+                raise value_error(
+                    f"the percentages add up to {Percentage().serialize(round(total, 6))}",
+                    "they must add up to 100%",
+                    at=("upstream",),
+                )
+        return self
+
+    @property
+    def skips_maintenance(self) -> bool:
+        """Whether the route stays available while its site is in maintenance mode."""
+        return MAINTENANCE in self.skipped
+
+    @property
+    def divided_upstream(self) -> str:
+        """The upstream in which each runtime name of the site has its own backends, or ""."""
+        is_divided = self.runtime_hosts is not None and self.runtime_hosts.own_backends
+        return self.upstream if is_divided and isinstance(self.upstream, str) else ""
+
+    def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
+        """
+        Add the site's keys that may change nothing else about the route.
+
+        Unmarked dumps need them too, for `lb config diff` and the config hash.
+        """
+        if self.site:
+            dump["site"] = self.site
+        if self.skipped:
+            dump["skip"] = self.skipped
+        if self.runtime_hosts is not None:
+            dump["runtime_hosts"] = self.runtime_hosts.model_dump()
+
+    def key_path(self, name: str) -> str:
+        """Return where this route, whose name is `name`, is written, as in "site.shop.route.api"."""
+        return route_key_path(name, self.site)
+
+    def conditions(self) -> dict[str, Any]:
+        """Return the match conditions other than the path, as arguments for `lb.model.Route`."""
+        return {
+            "listeners": tuple(self.listener),
+            "hosts": tuple(self.host),
+            "methods": tuple(self.method),
+            "headers": tuple((header.lower(), value) for header, value in self.header.items()),
+            "cookies": tuple(self.cookie.items()),
+            "query": tuple(self.query.items()),
+        }
+
+    def upstream_names(self) -> list[str]:
+        """Return the names of the upstreams that this route can forward to."""
+        if self.upstream is None:
+            return []
+        return [self.upstream] if isinstance(self.upstream, str) else list(self.upstream)

@@ -1,0 +1,380 @@
+"""
+The config schema: every key with its type, default and description.
+
+Attribute names are the key names. `lb check`, `lb config doc`, the JSON Schema and the list of keys
+that need a restart all derive from this schema. A planned key that this release does not support is
+listed in its section's `planned_keys`, so that it gets a specific error.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Collection
+from typing import Annotated, Any, Literal
+
+from pydantic import (
+    SerializationInfo,
+    SerializerFunctionWrapHandler,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
+
+from lb.config.sections.acme import Acme, AcmeDns, Certificate
+from lb.config.sections.admin import Admin, AdminTls, Token
+from lb.config.sections.cluster import Cluster, ClusterTls
+from lb.config.sections.kubernetes import Kubernetes
+from lb.config.sections.listeners import Listener, ListenerLimits, ListenerTimeouts
+from lb.config.sections.plugin_sections import PluginEntry, Plugins, SectionWithInternalFields
+from lb.config.sections.routes import Respond, Route, RouteCache, Target
+from lb.config.sections.runtime_hosts import describe_divided_upstream
+from lb.config.sections.sites_schema import Site
+from lb.config.sections.upstreams import (
+    Backend,
+    Drain,
+    Health,
+    Keepalive,
+    Retries,
+    Upstream,
+    UpstreamTimeouts,
+    UpstreamTls,
+)
+from lb.config.values.http_types import HeaderName
+from lb.config.values.secrets import redact_passwords
+from lb.config.values.section import (
+    Bool,
+    Bytes,
+    NameStr,
+    OneOrMany,
+    Seconds,
+    Section,
+    String,
+    internal_field,
+    restart_only_setting,
+    setting,
+)
+from lb.config.values.value_types import (
+    NAME_MAX,
+    Choice,
+    DnsServer,
+    Integer,
+    LogField,
+    LogFormat,
+    LogOutput,
+    WorkerCount,
+    value_error,
+)
+from lb.model import TCP
+from lb.support.linux import available_cpus
+
+__all__ = [
+    "AccessLog",
+    "Acme",
+    "AcmeDns",
+    "Admin",
+    "AdminTls",
+    "Backend",
+    "Certificate",
+    "Cluster",
+    "ClusterTls",
+    "Config",
+    "Drain",
+    "Health",
+    "Keepalive",
+    "Listener",
+    "ListenerLimits",
+    "ListenerTimeouts",
+    "Log",
+    "Node",
+    "PluginEntry",
+    "Plugins",
+    "Respond",
+    "Retries",
+    "Route",
+    "RouteCache",
+    "Section",
+    "Target",
+    "Token",
+    "Upstream",
+    "UpstreamTimeouts",
+    "UpstreamTls",
+]
+
+WORKERS_MAX = 256
+
+
+def default_node_name() -> str:
+    """Return the host name, sanitised to a valid name. This is the default of `node.name`."""
+    name = re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:NAME_MAX]
+    return name if name.strip(".") else "lb"
+
+
+class Node(SectionWithInternalFields):
+    """Settings of this instance, which are never shared with other cluster members."""
+
+    noun = "[node]"
+
+    name: NameStr = restart_only_setting(
+        default_node_name,
+        "Name of this instance. It must be unique within the cluster. Defaults to the host name.",
+        "a",
+    )
+    data_dir: String = restart_only_setting(
+        "lb-data",
+        "Directory for persistent state, such as backends added at runtime. Defaults to $STATE_DIRECTORY if"
+        " that is set. A relative path is relative to the config file.",
+        "/var/lib/lb",
+    )
+    resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
+        [],
+        'DNS servers to query, as "IP" or "IP:PORT". If empty, the system\'s DNS servers are used.',
+        ["127.0.0.1:5353"],
+    )
+    workers: Annotated[int | Literal["auto"], WorkerCount(WORKERS_MAX)] = restart_only_setting(
+        "auto",
+        'Number of worker processes. "auto" starts one per CPU core, or fewer if a container or'
+        " systemd unit has a CPU limit.",
+        4,
+    )
+    shutdown_delay: Seconds = setting(
+        5.0,
+        "On shutdown, how long to keep accepting connections while readiness checks fail, so that load"
+        " balancers in front can stop sending traffic. The delay is skipped if no readiness check has"
+        " arrived in the last 30 seconds.",
+    )
+    drain_timeout: Seconds = setting(30.0, "On shutdown, how long to wait for in-flight requests to finish.")
+    needs_backends: Bool = setting(
+        False,
+        "Fail readiness checks whenever this instance has no usable backend. By default, such an instance"
+        " fails them only if another cluster member has a usable backend and can take over the traffic.",
+    )
+    watch: Bool = setting(False, "Reload automatically when a config file changes.")
+    # The error pages of routes, by file name. Many routes share each page.
+    route_pages: dict[str, dict[str, str]] = internal_field({}, "*route_pages")
+    private: list[str] = internal_field([], "*private")  # See `with_never_served_paths`.
+    protected: list[str] = internal_field([], "*protected")  # See `rollout_policy.protected_paths`.
+    public_files: bool = internal_field(False, "*public_files")
+    # configured path -> real path
+    served_directories: dict[str, str] = internal_field({}, "*served_directories")
+
+    def worker_count(self) -> int:
+        """Return the number of workers to start on this machine."""
+        if self.workers == "auto":
+            return min(WORKERS_MAX, available_cpus())
+        return self.workers
+
+
+class Log(Section):
+    """The daemon log, which records events and errors. Requests go to the access log."""
+
+    noun = "[log]"
+
+    level: Annotated[str, Choice(("debug", "info", "warning", "error"))] = restart_only_setting(
+        "info", "Minimum severity of the messages to log."
+    )
+    output: Annotated[str, LogOutput(options=("stderr", "stdout"))] = restart_only_setting(
+        "stderr",
+        'Destination of the log: "stderr", "stdout", a file, syslog or journald. For syslog and journald,'
+        " use the same values as in `access_log.output`. A relative path is relative to the config file.",
+    )
+    format: Annotated[str, Choice(("text", "json"))] = restart_only_setting(
+        "text", 'Log format: "text" for human-readable lines, or "json" for one JSON object per line.'
+    )
+
+
+class AccessLog(Section):
+    """The access log, which has one line per request."""
+
+    noun = "[access_log]"
+
+    output: Annotated[str, LogOutput(options=("stdout", "off"))] = setting(
+        "stdout",
+        'Destination of the access log: "stdout", a file, or "off" to disable it. A relative path is'
+        ' relative to the config file. "journald" and "syslog" send the log to the local journald or syslog'
+        ' daemon. "syslog://HOST:PORT" (UDP) and "syslog+tcp://HOST:PORT" send it to a remote syslog server.',
+        "/var/log/lb/access.log",
+        "syslog+tcp://logs.internal:514?facility=local7&tag=edge",
+    )
+    format: Annotated[str, LogFormat()] = setting(
+        "json",
+        'Access log format: "json", "combined" (the combined log format of nginx and Apache), or a'
+        " custom template.",
+        "combined",
+        '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}',
+    )
+    fields: OneOrMany[Annotated[str, LogField()]] = setting(
+        [],
+        'Fields of the "json" format, in order. The entry "default" stands for all fields of the standard'
+        ' JSON line. "header:NAME" and "response_header:NAME" log a request or response header.',
+        ["default", "user_agent", "header:x-tenant", "response_header:content-type"],
+    )
+    reveal: OneOrMany[Annotated[str, HeaderName()]] = setting(
+        [],
+        'Credential headers, such as Authorization, to log in full instead of as "***".',
+    )
+    redact: OneOrMany[Annotated[str, HeaderName()]] = setting(
+        [],
+        'Values to mask in the access log: "query" for query strings, or the names of headers.',
+        ["query", "referer"],
+    )
+
+
+class Cache(Section):
+    """The HTTP response cache. Enable caching with the `cache` key of a route."""
+
+    noun = "[cache]"
+
+    memory: Bytes = setting(
+        64 * 1024 * 1024,
+        "Maximum memory for cached responses on this instance. All workers share this memory. When the cache"
+        " is full, older responses that have not been requested recently are evicted first. Changing the"
+        " size empties the cache. Responses that are still being transferred use memory in addition to this"
+        " limit.",
+    )
+
+
+class Config(Section):
+    """The Accord config file."""
+
+    noun = "the config file"
+
+    serial: Annotated[int, Integer(0, 2**53)] | None = setting(
+        None,
+        "Version number of this config file. Increase it with each change if you deploy by replacing"
+        " machines. A new member's file changes the cluster's backends only if its serial is higher than"
+        " that of the last file applied.",
+    )
+    node: Node = setting(
+        Node(), "Settings of this instance, which are never shared with other cluster members."
+    )
+    admin: Admin = setting(Admin(), "The admin API, which serves the CLI, the dashboard and the metrics.")
+    log: Log = setting(Log(), "The daemon log, which records events and errors.")
+    access_log: AccessLog = setting(AccessLog(), "The access log, which has one line per request.")
+    cluster: Cluster | None = restart_only_setting(
+        None,
+        "Clustering: replicate the backends and their state between instances. Without this"
+        " section, the instance runs standalone.",
+    )
+    acme: Acme = setting(
+        Acme(), "The ACME CA for automatic HTTPS certificates. The default is Let's Encrypt."
+    )
+    acme_dns: AcmeDns | None = setting(
+        None,
+        "The DNS provider for the ACME DNS-01 challenge, which wildcard certificates require. `lb rollout`"
+        " does not distribute this section; each instance reads it from its own config file.",
+    )
+    kubernetes: Kubernetes = setting(
+        Kubernetes(), "Access to the Kubernetes API, for discovering kubernetes:// backends."
+    )
+    plugins: Plugins = setting(
+        Plugins(), "Where to load plugins from, and which plugins run for all requests."
+    )
+    cache: Cache = setting(
+        Cache(), "The HTTP response cache. Enable caching with the `cache` key of a route."
+    )
+    # This is empty in a loaded config, because `lb.config.sites` replaces sites with flat tables.
+    site: dict[NameStr, Site] = setting(
+        {},
+        "A site serves a set of host names, like a virtual host. Accord obtains certificates for these"
+        " names, and the site's routes inherit its plugins and limits.",
+        exclude=True,
+    )
+    listener: dict[NameStr, Listener] = setting({}, "Listeners, which accept client connections.")
+    route: dict[NameStr, Route] = setting(
+        {},
+        "Routes, which match requests and decide how to handle them. The most specific route wins,"
+        " regardless of the order in the file.",
+    )
+    upstream: dict[NameStr, Upstream] = setting({}, "Upstreams, which are named pools of backend servers.")
+    upstream_defaults: Upstream | None = setting(
+        None,
+        "Default settings for all upstreams. This section accepts every key of [upstream.NAME] except"
+        " `backends`, and an upstream can override each key.",
+        {"balance": "least_requests", "health": {"path": "/healthz"}},
+    )
+
+    def site_names(self) -> list[str]:
+        """Return the names of the sites that the routes were generated from."""
+        return list(dict.fromkeys(route.site for route in self.route.values() if route.site))
+
+    def relays_tcp(self, route: Route) -> bool:
+        """Whether a route handles whole connections instead of HTTP requests."""
+        for name in route.listener:
+            listener = self.listener.get(name)
+            if listener is not None and listener.protocol == TCP:
+                return True
+        return route.passthrough
+
+    def implicit_upstream(self) -> str | None:
+        """Return the upstream of listeners that name none: the only one, in a config without routes."""
+        return next(iter(self.upstream)) if len(self.upstream) == 1 and not self.route else None
+
+    def runtime_split_problem(self, route: str, upstreams: Collection[str]) -> tuple[str, str] | None:
+        """Return why a route's traffic must not be split among `upstreams` and a hint, or else None."""
+        for name in upstreams:
+            if name not in self.upstream:
+                return f"there is no upstream {name}", f"configured upstreams: {', '.join(self.upstream)}"
+        for name in (*self.route[route].upstream_names(), *upstreams):
+            if self.upstream[name].primary:
+                return (
+                    f"upstream {name} has primary, so a split would send writes to two backends",
+                    f"to move its connections, use `lb upstream switch {name} ADDRESS`",
+                )
+        own_site = self.route[route].site
+        for each in self.route.values():
+            if each.runtime_hosts and each.site != own_site and each.divided_upstream in upstreams:
+                return describe_divided_upstream(each.site, each.divided_upstream), "use another upstream"
+        return None
+
+    def upstreams_by_use(self) -> tuple[set[str], set[str]]:
+        """Return the names of the upstreams that get TCP connections, and of those that get requests."""
+        tcp: set[str] = set()
+        http: set[str] = set()
+        for listener in self.listener.values():
+            if name := listener.upstream or self.implicit_upstream():
+                (tcp if listener.protocol == TCP else http).add(name)
+        for route in self.route.values():
+            (tcp if self.relays_tcp(route) else http).update(route.upstream_names())
+        return tcp, http
+
+    @model_serializer(mode="wrap")
+    def _dump(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:
+        data = handler(self)
+        mode = (info.context or {}).get("secrets")
+        return data if mode == "plain" else redact_passwords(data, marked=mode == "marked")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _apply_upstream_defaults(cls, value: object) -> object:
+        defaults = value.get("upstream_defaults") if isinstance(value, dict) else None
+        if not isinstance(value, dict) or not isinstance(defaults, dict):
+            return value
+        upstreams = value.get("upstream")
+        if not isinstance(upstreams, dict):
+            return value
+        merged = {name: _merge_defaults(each, defaults) for name, each in upstreams.items()}
+        return {**value, "upstream": merged}
+
+    @field_validator("upstream_defaults")
+    @classmethod
+    def _reject_default_backends(cls, value: Upstream | None) -> Upstream | None:
+        if value is not None and value.backends is not None:
+            raise value_error(
+                "backends cannot be set in [upstream_defaults]",
+                "move them to an [upstream.NAME] table",
+                ("backends",),
+            )
+        return value
+
+
+def _merge_defaults(table: Any, defaults: dict[str, Any]) -> Any:
+    """Merge `defaults` into `table` recursively. A non-table is left for validation."""
+    if not isinstance(table, dict):
+        return table
+    inner = {
+        key: _merge_defaults(table[key], value)
+        for key, value in defaults.items()
+        if key in table and isinstance(value, dict)
+    }
+    return {**defaults, **table, **inner}

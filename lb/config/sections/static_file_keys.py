@@ -1,0 +1,168 @@
+"""The static file keys of a route."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from lb.config.values.section import config_keys, setting
+from lb.config.values.value_types import (
+    PublicText,
+    Text,
+    ValueType,
+    quote_value,
+    suggestion_hint,
+    value_error,
+)
+from lb.http.static_paths import non_hidden_file_name
+
+if TYPE_CHECKING:
+    from lb.config.sections.routes import Route
+
+# The keys that have an effect on an internal route, which never handles a client's request.
+INTERNAL_KEYS: Final = (
+    *("listener", "host", "path", "files", "internal"),
+    *("cache_control", "types", "external_symlinks", "allow_dotfiles"),
+)
+
+FILES: Final = setting(
+    None,
+    "Directory to serve static files from. Accord removes the route's `path` from the start of the request"
+    " path, and looks up the remainder in this directory. If the file does not exist and the route has an"
+    " `upstream`, the request is forwarded there.",
+    "/srv/shop/static",
+)
+FALLBACK: Final = setting(
+    None,
+    "Page in `files` to serve when the requested page does not exist, typically a single-page application's"
+    " index. It is sent with Cache-Control: no-cache. A page named `404.html` is sent with status 404.",
+    "/index.html",
+)
+CACHE_CONTROL: Final = setting(
+    None, "Cache-Control header to send with static files.", "public, max-age=31536000, immutable"
+)
+TYPES: Final = setting(
+    {}, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
+)
+EXTERNAL_SYMLINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
+ALLOW_DOTFILES: Final = setting(
+    [],
+    "Glob patterns for the dotfiles and dot directories to serve. A pattern with a slash is relative to"
+    " `files`. Other patterns match at any depth. Wildcards never match sensitive names such as `.env` and"
+    " `.git`.",
+    [".pnpm-*", "/.vite/manifest.json"],
+)
+INTERNAL: Final = setting(
+    False,
+    "Serve a file from this route's `files` directory only when a backend asks for it with an"
+    " X-Accel-Redirect header. Clients that request this route's path get a 404 response.",
+    True,
+)
+X_ACCEL_REDIRECT: Final = setting(
+    [],
+    "Names of routes with `internal = true`. A backend can return an X-Accel-Redirect header to make Accord"
+    " send a file from one of them. Without this key, Accord forwards the header to a trusted proxy, and"
+    " returns 502 to any other client.",
+    ["downloads"],
+)
+
+
+@dataclass(frozen=True, slots=True)
+class DotfilePattern(Text):
+    """A glob pattern for names that start with a dot."""
+
+    description = 'glob pattern, such as ".pnpm-*"'
+
+    def parse(self, value: object) -> str:
+        """Accept a pattern that can match a hidden name, and remove any trailing slash."""
+        text = Text.parse(self, value).rstrip("/")
+        parts = text.removeprefix("/").split("/")
+        if "**" in text:
+            hint = 'a pattern without a slash, such as ".pnpm-*", matches at any depth'
+            raise value_error(f"{quote_value(value)} contains **, which is not supported", hint)
+        if any(part in ("", ".", "..") for part in parts):
+            hint = 'write a name such as ".pnpm-*", or a path such as "/assets/.pnpm-*"'
+            raise value_error(f"{quote_value(value)} has an empty, . or .. segment", hint)
+        if not any(part[0] == "." for part in parts):
+            hint = 'write the leading dot, as in ".pnpm-*"'
+            raise value_error(f"{quote_value(value)} has no name that starts with a dot", hint)
+        return text
+
+
+@dataclass(frozen=True, slots=True)
+class HeaderValue(PublicText):
+    """An HTTP header value."""
+
+    def parse(self, value: object) -> str:
+        """Accept only printable ASCII."""
+        text = PublicText().parse(value)
+        if not text.isascii():
+            raise value_error(f"{quote_value(text)} is not ASCII, which header values must be")
+        return text
+
+
+@dataclass(frozen=True, slots=True)
+class FileExtension(ValueType):
+    """A file extension."""
+
+    description = 'file extension, such as "pdf"'
+
+    def parse(self, value: object) -> str:
+        """Accept an extension with or without its leading dot, and lowercase it."""
+        text = self.require_str(value).removeprefix(".").lower()
+        if not text or "." in text or "/" in text:
+            raise value_error(f"{quote_value(value)} is not a valid file extension")
+        return text
+
+
+@dataclass(frozen=True, slots=True)
+class ContentType(HeaderValue):
+    """A MIME type."""
+
+    description = 'MIME type, such as "application/pdf"'
+
+    def parse(self, value: object) -> str:
+        """Accept `type/subtype` with optional parameters."""
+        text = HeaderValue.parse(self, value)
+        kind, slash, rest = text.partition("/")
+        if not slash or not kind or not rest or " " in text.partition(";")[0].strip():
+            raise value_error(
+                f"{quote_value(text)} is not a MIME type", suggestion_hint("application/octet-stream")
+            )
+        return text
+
+
+def validate_static_files(route: Route) -> None:
+    """Reject invalid combinations of a route's static file keys."""
+    if route.internal and route.files is not None:
+        _validate_internal_route(route)
+    if route.x_accel_redirect and route.upstream is None:
+        hint = "set it on the route that forwards requests to the application"
+        raise value_error("x_accel_redirect has no effect without upstream", hint, at=("x_accel_redirect",))
+    if route.files is None:
+        for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal"):
+            if getattr(route, key):
+                raise value_error(f"{key} has no effect without files", "add files", at=(key,))
+    elif route.respond is not None:
+        raise value_error(
+            "a route must not have both files and respond", "remove one of them", at=("respond",)
+        )
+    elif route.fallback and route.upstream is not None:
+        hint = "remove one of them"
+        raise value_error(
+            "a route must not have both fallback and upstream, because each handles missing files",
+            hint,
+            at=("fallback",),
+        )
+    elif route.fallback:
+        name = non_hidden_file_name(route.fallback.encode(), "") or ""
+        if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
+            message = f"{quote_value(route.fallback)} is not the path of a file with an extension"
+            raise value_error(message, suggestion_hint("/index.html"), at=("fallback",))
+
+
+def _validate_internal_route(route: Route) -> None:
+    for key, field in config_keys(type(route)).items():
+        if key not in INTERNAL_KEYS and getattr(route, key) != field.get_default(call_default_factory=True):
+            hint = "remove it, or move it to the route that sets x_accel_redirect"
+            raise value_error(f"{key} has no effect on an internal route", hint, at=(key,))

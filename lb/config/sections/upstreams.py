@@ -1,0 +1,626 @@
+"""Schema of `[upstream.NAME]`: backends, health checks, retries, timeouts and limits."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Annotated, Any
+
+from pydantic import model_validator
+
+from lb.balance import POLICIES
+from lb.balance.outlier import FAILURES_MAX
+from lb.config.values.addresses import is_host_name_or_ip
+from lb.config.values.http_types import (
+    BackendHostHeader,
+    HeaderName,
+    HostHeader,
+    KeywordOrPluginName,
+    Method,
+    RequestHashKey,
+    StatusCodeRanges,
+    UrlPath,
+)
+from lb.config.values.secrets import UnhashedSecret
+from lb.config.values.section import (
+    Bool,
+    Bytes,
+    File,
+    Fraction,
+    NameStr,
+    OneOrMany,
+    PositiveSeconds,
+    Seconds,
+    Section,
+    String,
+    require_cert_and_key,
+    setting,
+)
+from lb.config.values.value_types import (
+    BackendAddress,
+    Choice,
+    FileName,
+    Integer,
+    Text,
+    quote_value,
+    value_error,
+)
+from lb.model import FOLLOW, SNI_FROM_HOST, STOP
+
+WEIGHT_MAX = 1000
+CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.
+CHECK_TYPES = ("http", "tcp", "grpc", "redis")
+# The headers that describe the connection or the body of a health check, and so are Accord's to set.
+_RESERVED_CHECK_HEADERS = (
+    "connection", "content-length", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade",
+)  # fmt: skip
+# A restart takes longer than a busy backend needs to finish a request, so more requests wait for longer.
+WAITING_DEFAULTS = {"queue": 1000, "queue_timeout": "10s"}
+# The defaults of an upstream with `primary`, which must notice a failover soon and hold clients meanwhile.
+PRIMARY_DEFAULTS: dict[str, dict[str, object]] = {
+    "health": {"interval": "1s"},
+    "limits": {"wait_for_backend": True},
+}
+STATUS_RANGES_CACHE_SIZE = 256  # Distinct values of `health.expect`.
+
+
+class Backend(Section):
+    """A backend server of an upstream."""
+
+    noun = "a backend"
+    planned_keys = frozenset({"ttl", "labels"})
+
+    address: Annotated[str, BackendAddress()] = setting(
+        ...,
+        "Address of the backend. Prefix it with https:// to connect over TLS. For service"
+        " discovery, use a srv:// or kubernetes:// address.",
+        "10.0.0.5:80",
+    )
+    name: NameStr | None = setting(
+        None, "Name that identifies the backend even if its address changes.", "app-1"
+    )
+    weight: Annotated[int, Integer(0, WEIGHT_MAX)] = setting(
+        1,
+        "Share of the traffic, relative to the weights of the other backends. A backend with"
+        " weight 0 receives no new requests.",
+    )
+    backup: Bool = setting(False, "Use this backend only if no regular backend is available.")
+
+    @property
+    def key(self) -> str:
+        """The backend's identifier in URLs, metrics and hashing."""
+        return self.name if self.name is not None else self.address
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_shorthand(cls, value: object) -> object:
+        return {"address": value} if isinstance(value, str | int | float) else value
+
+
+@dataclass(frozen=True, slots=True)
+class CheckHeaderName(HeaderName):
+    """The name of a header that a health check may send."""
+
+    def parse(self, value: object) -> str:
+        """Accept a header name and lowercase it, unless the probe sets that header itself."""
+        name = HeaderName.parse(self, value)
+        if name == "host":
+            raise value_error("the Host header has its own setting", "use health.host")
+        if name in _RESERVED_CHECK_HEADERS:
+            raise value_error(f"a health check cannot set the header {quote_value(name)}", "remove it")
+        return name
+
+
+class Health(Section):
+    """An active health check. It runs only if `path` is set or `type` is not "http"."""
+
+    noun = "a health check"
+
+    type: Annotated[str, KeywordOrPluginName(CHECK_TYPES)] = setting(
+        "http",
+        'Type of health check. "http" sends a request for `path`. "tcp" checks that the port is open, and'
+        ' can match the reply against `body`. "grpc" calls the gRPC health service. "redis" passes only if'
+        " the backend is the Redis master. Plugins can add other types.",
+    )
+    path: Annotated[str, UrlPath(query=True)] | None = setting(
+        None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
+    )
+    interval: PositiveSeconds = setting(5.0, "Time between health checks, with up to 20% of random jitter.")
+    timeout: PositiveSeconds = setting(2.0, "Timeout for one health check, including the time to connect.")
+    rise: Annotated[int, Integer(1, 100)] = setting(
+        2, "Number of consecutive successful checks that mark a backend healthy."
+    )
+    fall: Annotated[int, Integer(1, 100)] = setting(
+        3, "Number of consecutive failed checks that mark a backend unhealthy."
+    )
+    expect: Annotated[str, StatusCodeRanges()] = setting(
+        "200-399", "Status codes that count as a successful check."
+    )
+    port: Annotated[int, Integer(1, 65535)] | None = setting(
+        None, "Port to send health checks to. Defaults to the backend's port.", 8081
+    )
+    tls: Bool | None = setting(
+        None,
+        "Use TLS for health checks, with the settings of the upstream's tls table. By default, checks use"
+        " TLS if requests to the same backend do.",
+        True,
+    )
+    proxy_protocol: Bool | None = setting(
+        None,
+        "Send a PROXY protocol header with each health check. It uses version 1 unless the upstream's"
+        ' `proxy_protocol` is "v2". By default, checks send the header if the upstream uses the PROXY'
+        " protocol and `health.port` is not set.",
+        True,
+    )
+    method: Annotated[str, Method()] = setting("GET", 'Request method of an "http" health check.')
+    headers: dict[Annotated[str, CheckHeaderName()], Annotated[str, UnhashedSecret()]] = setting(
+        dict,
+        "Additional request headers for health checks. Their values are treated as secrets.",
+        {"X-Api-Key": "${HEALTH_KEY}"},
+    )
+    headers_file: File | None = setting(
+        None, "File with further request headers, one `Name: value` per line.", "health.headers"
+    )
+    host: Annotated[str, HostHeader()] | None = setting(
+        None,
+        "Host header for health checks. Defaults to the upstream's host_header if that is a host name, and"
+        " otherwise to the backend's address.",
+    )
+    body: Annotated[str, Text(multiline=True, bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
+        None, 'Text that the response body, or the reply to a "tcp" check, must contain.', "ok"
+    )
+    send: Annotated[str, Text(multiline=True, bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
+        None, 'Text that a "tcp" health check sends after it has connected.', "PING\r\n"
+    )
+    username: String | None = setting(
+        None,
+        'User name for a "redis" health check. Omit it to use the Redis default user.',
+        "health",
+    )
+    password: Annotated[str, UnhashedSecret()] = setting(
+        "", 'Password for a "redis" health check.', "${REDIS_PASSWORD}"
+    )
+    password_file: File | None = setting(
+        None, "File that contains the Redis password, as an alternative to `password`.", "redis.password"
+    )
+
+    service: Annotated[str, Text(bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
+        None,
+        'Service name to query in a "grpc" health check. By default, the whole server is checked.',
+        "helloworld.Greeter",
+    )
+
+    close: Bool = setting(
+        False,
+        "Reset a backend's TCP connections when it becomes unhealthy, so that clients reconnect to another"
+        ' backend. This key requires panic_threshold = "0%", and does not affect HTTP requests.',
+    )
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> Health:
+        if self.type == "http" and self.method == "HEAD" and self.body is not None:
+            raise value_error(
+                "the response to a HEAD request has no body, so every check would fail",
+                "remove method or body",
+                at=("body",),
+            )
+        if self.type == "redis" and self.username and not (self.password or self.password_file):
+            raise value_error("username requires a password", "add password_file", at=("username",))
+        return self
+
+    @property
+    def connects_only(self) -> bool:
+        """Whether the check only finds out if the port is open, without exchanging any data."""
+        return self.type == "tcp" and not (self.send or self.body or self.tls or self.proxy_protocol)
+
+    @property
+    def active(self) -> bool:
+        """Whether health checks run."""
+        return self.type != "http" or self.path is not None
+
+    @property
+    def plugin_check_type(self) -> str:
+        """The name of a plugin's health check type, or "" for a built-in type."""
+        return "" if self.type in CHECK_TYPES else self.type
+
+    @property
+    def expected(self) -> tuple[tuple[int, int], ...]:
+        """The expected status codes, as inclusive ranges."""
+        return _parse_status_ranges(self.expect)
+
+
+@lru_cache(maxsize=STATUS_RANGES_CACHE_SIZE)  # Every health check needs the result.
+def _parse_status_ranges(text: str) -> tuple[tuple[int, int], ...]:
+    found = (part.split("-") for part in text.split(","))
+    return tuple((int(ends[0]), int(ends[-1])) for ends in found)
+
+
+class Outlier(Section):
+    """Outlier detection (passive health checks), which ejects backends whose requests fail."""
+
+    noun = "outlier ejection"
+
+    errors: Annotated[int, Integer(0, FAILURES_MAX)] = setting(
+        5,
+        "Number of consecutive failed requests, counted per worker, that eject a backend. 0"
+        " disables outlier detection.",
+    )
+    within: PositiveSeconds = setting(10.0, "Time window in which the consecutive failures must occur.")
+    eject: PositiveSeconds = setting(
+        10.0,
+        "Base ejection time. It is multiplied by the number of consecutive ejections, but does not grow"
+        " beyond five minutes.",
+    )
+    ejected_max: Fraction = setting(
+        0.5,
+        "Maximum percentage of backends that can be ejected at the same time. Accord can eject one backend"
+        ' even if that exceeds the percentage. It never ejects the last usable backend. "0%" disables'
+        " ejection.",
+    )
+
+
+class Retries(Section):
+    """Retries of failed requests on another backend."""
+
+    noun = "an upstream's retries"
+
+    attempts: Annotated[int, Integer(1, 10)] = setting(
+        2, "Maximum number of attempts per request, including the first. 1 disables retries."
+    )
+    budget: Fraction = setting(
+        0.2,
+        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight requests. If a"
+        " backend crashes, Accord may exceed the budget to retry its in-flight requests.",
+    )
+    statuses: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
+        [],
+        "Response status codes that cause an idempotent request to be retried on another backend. For"
+        " example, list 404 if the backends are mirrors and some may not have a new file yet.",
+        [502, 503, 504],
+    )
+    non_idempotent: Bool = setting(
+        False,
+        "Also retry non-idempotent requests, such as POST. Enable this only if the backends can"
+        " safely receive a request twice.",
+    )
+
+
+class UpstreamTimeouts(Section):
+    """Timeouts for connections and requests to backends."""
+
+    noun = "an upstream's timeouts"
+
+    connect: PositiveSeconds = setting(
+        3.0, "Timeout for connecting to a backend. If it expires, the next backend is tried."
+    )
+    response_header: PositiveSeconds = setting(
+        60.0,
+        "Maximum time between sending a request and receiving all response headers. If it expires,"
+        " the client gets a 504 response.",
+    )
+    stall: PositiveSeconds = setting(60.0, "Maximum time between two reads of a response body.")
+    tunnel: PositiveSeconds = setting(
+        3600.0, "Idle timeout for WebSocket connections, server-sent event streams and TCP connections."
+    )
+
+
+class Keepalive(Section):
+    """The pool of idle keep-alive connections to backends."""
+
+    noun = "an upstream's keepalive"
+
+    idle_max: Annotated[int, Integer(0, 10_000)] = setting(
+        128,
+        "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time"
+        " can keep extra connections for up to a second.",
+    )
+    idle: Seconds = setting(
+        4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
+    )
+
+
+class Drain(Section):
+    """Time limits for the in-flight requests of a backend that is drained or removed."""
+
+    noun = "an upstream's drain"
+
+    soft: Seconds = setting(
+        30.0,
+        "Time from the start of draining during which in-flight requests are unaffected. After this time,"
+        " they can still finish, but Accord closes the client's connection after the response. WebSocket and"
+        " TCP connections are closed gradually between the `soft` and `force` times.",
+    )
+    force: Seconds = setting(
+        300.0,
+        "Time from the start of draining after which the remaining requests, WebSocket"
+        " connections and TCP connections are aborted.",
+    )
+
+    @model_validator(mode="after")
+    def _check_force_after_soft(self) -> Drain:
+        if self.force < self.soft:
+            raise value_error(
+                "drain.force must not be shorter than drain.soft",
+                "increase force or decrease soft",
+                at=("force",),
+            )
+        return self
+
+
+class UpstreamLimits(Section):
+    """Limits on concurrent requests to backends."""
+
+    noun = "an upstream's limits"
+
+    requests_per_backend: Annotated[int, Integer(0, 1_000_000)] = setting(
+        0,
+        "Maximum number of concurrent requests and TCP connections from this instance to each backend. 0"
+        " means no limit.",
+    )
+    queue: Annotated[int, Integer(0, 100_000)] = setting(
+        100,
+        "Maximum number of requests and TCP connections that can wait for a backend. With"
+        " wait_for_backend, the default is 1000.",
+    )
+    queue_timeout: PositiveSeconds = setting(
+        1.0,
+        "Maximum time that a request waits in the queue before it gets a 503 response. With"
+        ' wait_for_backend, the default is "10s".',
+    )
+    wait_for_backend: Bool = setting(
+        False,
+        "Queue requests and TCP connections while all backends are unusable or refuse connections, for"
+        " example during a restart. If false, these requests and connections fail immediately.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _apply_waiting_defaults(cls, value: object) -> object:
+        if isinstance(value, dict) and value.get("wait_for_backend") is True:
+            return WAITING_DEFAULTS | value
+        return value
+
+
+class Buffer(Section):
+    """Request and response buffering, which stops slow clients from tying up backends."""
+
+    noun = "an upstream's buffer"
+
+    request: Bytes = setting(
+        0,
+        "Memory buffer for each request body. A body that fits in the buffer is forwarded only"
+        ' once it is complete. "0" disables request buffering.',
+        "64KiB",
+    )
+    response: Bytes = setting(
+        0,
+        "Memory buffer for each response, used while the client reads more slowly than the backend"
+        ' sends. "0" disables response buffering.',
+        "256KiB",
+    )
+    disk: Bytes = setting(
+        0,
+        "Additional disk buffer for each request or response that exceeds its memory buffer. The"
+        " files are created in $TMPDIR, or in /var/tmp if that is not set.",
+        "100MiB",
+    )
+
+    @model_validator(mode="after")
+    def _check_disk(self) -> Buffer:
+        if self.disk and not (self.request or self.response):
+            raise value_error(
+                "buffer.disk has no effect unless buffer.request or buffer.response enables buffering",
+                'add response = "256KiB"',
+                at=("disk",),
+            )
+        return self
+
+
+class UpstreamTls(Section):
+    """TLS settings for https:// backends and for discovered backends."""
+
+    noun = "an upstream's tls"
+
+    discovered: Bool = setting(
+        True,
+        "Use TLS for the endpoints of kubernetes:// and srv:// backends. The default of true applies only if"
+        " the upstream has a tls table.",
+    )
+    verify: Bool = setting(True, "Verify the backend's certificate and host name.")
+    ca: Annotated[str, FileName(allow_empty=True)] = setting(
+        "",
+        "CA certificates (PEM file) for verifying backends. Defaults to the system's CAs.",
+        "backends-ca.pem",
+    )
+    server_name: Annotated[str, Text(allow_empty=True)] = setting(
+        "",
+        "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the backend's"
+        " address. For a kubernetes:// backend, the default is SERVICE.NAMESPACE.svc, and for a srv://"
+        ' backend, it is the domain of the SRV name. For backends with virtual hosts, the keyword "host"'
+        " takes the name from each request's Host header.",
+        "api.internal",
+    )
+    cert: Annotated[str, FileName(allow_empty=True)] = setting(
+        "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.pem"
+    )
+    key: Annotated[str, FileName(allow_empty=True)] = setting(
+        "", "Private key of the client certificate (PEM file).", "lb.key"
+    )
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> UpstreamTls:
+        require_cert_and_key(self.cert, self.key)
+        if self.server_name and not is_host_name_or_ip(self.server_name):
+            raise value_error(
+                f"{quote_value(self.server_name)} is not a host",
+                "use a host name or an IP address, without a scheme, brackets or a port",
+                at=("server_name",),
+            )
+        if self.ca and not self.verify:
+            raise value_error("ca has no effect when verify is false", "remove one of them", at=("ca",))
+        return self
+
+
+@dataclass(frozen=True, slots=True)
+class PrimaryMode(Choice):
+    """The value of an upstream's `primary`, which is easily mistaken for a flag."""
+
+    def parse(self, value: object) -> str:
+        """Parse the mode. Explain the modes if the value is true or false."""
+        if value is False:
+            raise value_error("primary cannot be false", "remove it to balance between all backends")
+        if value is True:
+            raise value_error(
+                "primary must say how the primary is chosen",
+                'write "follow" if only the primary passes the health check, as with Patroni or Redis'
+                ' Sentinel, or "elect" if every healthy backend can take writes',
+            )
+        return Choice.parse(self, value)
+
+
+class Upstream(Section):
+    """An upstream, which is a named pool of backends with a load balancing algorithm."""
+
+    noun = "an upstream"
+
+    balance: Annotated[str, KeywordOrPluginName(tuple(POLICIES), aliases=(("weighted", "round_robin"),))] = (
+        setting("round_robin", "Load balancing algorithm. All algorithms take backend weights into account.")
+    )
+    hash_key: Annotated[str, RequestHashKey(("client_ip", "path"))] = setting(
+        "client_ip",
+        'Request attribute to hash when balance is "hash": "client_ip", "header:NAME",'
+        ' "cookie:NAME" or "path".',
+    )
+    backends: OneOrMany[Backend] | None = setting(
+        None,
+        "Backend servers, as addresses or tables. Omit this key if you manage the upstream's backends only"
+        " with the CLI or the admin API. Unlike an omitted key, an empty list declares that the upstream has"
+        " no backends.",
+        ["10.0.0.4:80", {"address": "10.0.0.5:80", "weight": 3}],
+    )
+    health: Health | None = setting(
+        None, "Active health checks, which probe each backend periodically.", {"path": "/healthz"}
+    )
+    primary: Annotated[str, PrimaryMode((FOLLOW, "elect"))] | None = setting(
+        None,
+        'Make all instances send their TCP connections to a single backend, the primary. With "follow", the'
+        ' primary is the one backend that passes the health check. With "elect", Accord picks one of the'
+        ' healthy backends. If this key is set, health.interval defaults to "1s" and limits.wait_for_backend'
+        " defaults to true.",
+        FOLLOW,
+    )
+    without_quorum: Annotated[str, Choice(("serve", STOP))] = setting(
+        "serve",
+        'How an upstream with `primary` behaves after 5 seconds without a cluster quorum. With "serve", the'
+        " instance chooses the primary from its own health checks, so other instances may choose a different"
+        ' one. With "stop", the instance resets the upstream\'s connections and queues new connections.',
+    )
+    outlier: Outlier = setting(
+        Outlier(),
+        "Outlier detection (passive health checks), which temporarily ejects backends whose requests fail.",
+    )
+    slow_start: Seconds = setting(
+        0.0,
+        'Time over which a new or recovered backend ramps up to its full weight. "0s" disables slow start.',
+    )
+    panic_threshold: Fraction = setting(
+        0.3,
+        "If the usable backends have less than this percentage of the total weight, Accord ignores health"
+        ' checks and ejections (panic mode). "0%" disables panic mode.',
+    )
+    active_min: Fraction = setting(
+        0.0,
+        "Minimum percentage of backends that must remain active. A drain, removal or other change"
+        " that would leave fewer is rejected unless it is forced.",
+    )
+    retries: Retries = setting(Retries(), "Retries of failed requests on another backend.")
+    timeouts: UpstreamTimeouts = setting(
+        UpstreamTimeouts(), "Timeouts for connections and requests to backends."
+    )
+    limits: UpstreamLimits = setting(UpstreamLimits(), "Limits on concurrent requests to backends.")
+    buffer: Buffer = setting(
+        Buffer(), "Request and response buffering, which stops slow clients from tying up backends."
+    )
+    keepalive: Keepalive = setting(Keepalive(), "The pool of idle keep-alive connections to backends.")
+    drain: Drain = setting(
+        Drain(), "Time limits for the in-flight requests of a backend that is drained or removed."
+    )
+    tls: UpstreamTls = setting(
+        UpstreamTls(discovered=False),
+        "TLS settings for https:// backends. This table, even if empty, also enables TLS for kubernetes://"
+        " and srv:// backends.",
+    )
+    host_header: Annotated[str, BackendHostHeader()] = setting(
+        "preserve",
+        'Host header to send to backends: "preserve" passes on the client\'s Host header,'
+        ' "backend" uses the backend\'s address, and any other value is sent as it is.',
+    )
+    protocol: Annotated[str, Choice(("http/1.1", "h2"))] = setting(
+        "http/1.1",
+        'HTTP version to use with backends. gRPC requires "h2" (HTTP/2). With TLS, HTTP/2 is negotiated by'
+        " ALPN. Without TLS, Accord uses prior knowledge (h2c).",
+    )
+    proxy_protocol: Annotated[str, Choice(("off", "v1", "v2"))] = setting(
+        "off",
+        "Send a PROXY protocol header with the client's address on each backend connection."
+        " Backend connections are then not shared between clients.",
+    )
+    via: Bool = setting(
+        True,
+        "Add a Via header to forwarded requests. By default, nginx and IIS backends do not compress"
+        " responses to requests that have this header. Even if this key is false, Accord adds the header"
+        " when it forwards to one of its own listeners, to detect loops.",
+    )
+    underscores_in_headers: Bool = setting(
+        False,
+        "Forward request headers with an underscore in their name, such as api_key. Accord still drops a"
+        " header that a WSGI or CGI application would confuse with another header, such as X_Forwarded_For.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _apply_primary_defaults(cls, value: object) -> object:
+        if not isinstance(value, dict) or not value.get("primary"):
+            return value
+        tables: dict[str, Any] = {"limits": {}} | value
+        return tables | {
+            key: defaults | tables[key]
+            for key, defaults in PRIMARY_DEFAULTS.items()
+            if isinstance(tables.get(key), dict)
+        }
+
+    @model_validator(mode="after")
+    def _check_unique_backends(self) -> Upstream:
+        seen: dict[str, int] = {}
+        for index, backend in enumerate(self.backends or ()):
+            if backend.key in seen:
+                raise value_error(
+                    f"{quote_value(backend.key)} is listed twice",
+                    "give them different names, or list the backend once with a higher weight",
+                    at=("backends", str(index)),
+                )
+            seen[backend.key] = index
+        return self
+
+    @model_validator(mode="after")
+    def _check_http2_conflicts(self) -> Upstream:
+        if self.protocol == "h2" and self.proxy_protocol != "off":
+            raise value_error(
+                'proxy_protocol cannot be used with protocol = "h2", because clients share HTTP/2'
+                " connections",
+                "remove one of them",
+                at=("proxy_protocol",),
+            )
+        if self.protocol == "h2" and self.tls.server_name == SNI_FROM_HOST:
+            raise value_error(
+                'server_name = "host" cannot be used with protocol = "h2", because requests for'
+                " different hosts share a connection",
+                "set a fixed server name, or remove protocol",
+                at=("tls", "server_name"),
+            )
+        return self
+
+    @property
+    def plugin_balancer_name(self) -> str:
+        """The name of a plugin's balancer, or "" for a built-in algorithm."""
+        return "" if self.balance in POLICIES else self.balance

@@ -1,0 +1,1 @@
+"""The text of the config: finding and including files, environment variables, and error positions."""

@@ -1,0 +1,1 @@
+"""Turning parsed TOML into a valid config, and the rules for what a rollout may change."""

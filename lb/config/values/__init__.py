@@ -1,0 +1,1 @@
+"""The types of single config values, such as addresses, durations and secrets."""

@@ -1,0 +1,253 @@
+"""
+Value types for secrets, which keep them out of all printed output.
+
+A dumped config shows each secret as `***`, unless the `DUMP_PLAINTEXT` context is used. That
+context is only for passing the config to another Accord process. Only the SHA-256 digest of a token
+is retained, so neither memory nor a worker's config snapshot discloses the token.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from hashlib import blake2b, sha256
+from typing import Any, Final
+
+from pydantic import GetCoreSchemaHandler
+from pydantic_core import CoreSchema, core_schema
+
+from lb.config.values.value_types import REDACTED, ValueType, is_number, redact_password, value_error
+from lb.support.safe_open import ProtectedFiles, read_regular_file
+
+DUMP_PLAINTEXT: Final = {"secrets": "plain"}  # `model_dump` context: include secrets
+DUMP_DIGESTS: Final = {"secrets": "marked"}  # `model_dump` context: keyed digests, for diffs
+ALLOW_REDACTED: Final = {"secrets": "hidden"}  # `model_validate` context for a redacted dump
+SECRETS_MAX: Final = 2  # lines per secret: the active one, and the previous or next one
+SECRET_LENGTH_MAX: Final = 1024
+FILE_BYTES_MAX: Final = SECRETS_MAX * (SECRET_LENGTH_MAX + 2)
+MATCH_CHARS_MIN: Final = 8  # A shorter match with a secret is treated as coincidence.
+WEAK_LENGTH: Final = 16  # Shorter secrets cause a warning.
+DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+
+_MARK = re.compile(re.escape(REDACTED) + r"[0-9a-f]{16}")
+_MARK_KEY = secrets.token_bytes(16)
+
+
+class SecretText(str):
+    """
+    A string that appears as `***` when it is formatted, logged or shown in a traceback.
+
+    `encode` and `reveal` return the real value.
+    """
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return REDACTED
+
+    def __str__(self) -> str:
+        return REDACTED
+
+    def __format__(self, spec: str) -> str:
+        return REDACTED
+
+
+def reveal(text: str) -> str:
+    """Return a secret's real value as a plain `str`."""
+    return str.__str__(text)
+
+
+@dataclass(frozen=True, slots=True)
+class Secret(ValueType):
+    """Base class of value types that are redacted when a config is dumped."""
+
+    length_max: int = SECRET_LENGTH_MAX
+
+    def redact(self, value: Any) -> str:
+        """Return the redacted form of a value."""
+        return REDACTED if value else ""
+
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
+        return core_schema.with_info_plain_validator_function(
+            self._validate_with_context,
+            serialization=core_schema.plain_serializer_function_ser_schema(
+                self._serialize_with_context, info_arg=True
+            ),
+        )
+
+    def _validate_with_context(self, value: Any, info: core_schema.ValidationInfo) -> Any:
+        if (info.context or {}) == ALLOW_REDACTED and value == REDACTED:
+            return self.placeholder()
+        return self.parse(value)
+
+    def placeholder(self) -> Any:
+        """Return the placeholder for a secret that was redacted in the dump being loaded."""
+        return SecretText(REDACTED)
+
+    def _serialize_with_context(self, value: Any, info: core_schema.SerializationInfo) -> Any:
+        mode = (info.context or {}).get("secrets")
+        if mode == "plain":
+            return self.serialize(value)
+        redacted = self.redact(value)
+        if mode == "marked" and redacted == REDACTED:
+            return self.fingerprint(self.serialize(value))
+        return redacted
+
+    @staticmethod
+    def fingerprint(value: Any) -> str:
+        """Return `***` plus a keyed digest, which distinguishes secrets without revealing them."""
+        digest = blake2b(repr(value).encode(), key=_MARK_KEY, digest_size=8)
+        return REDACTED + digest.hexdigest()
+
+    def require_str(self, value: object) -> str:
+        """Require a string. The error does not quote the value, as a number may be the secret."""
+        if not isinstance(value, str):
+            raise value_error("a secret must be a string", "write it in quotes" if is_number(value) else "")
+        return value
+
+    def serialize(self, value: Any) -> Any:
+        """Return the real value, in the form that `parse` accepts."""
+        return reveal(value)
+
+    def parse_single_secret(self, value: object) -> SecretText:
+        """Validate a single secret and strip surrounding whitespace."""
+        text = reveal(self.require_str(value)).strip()
+        if text == REDACTED:
+            raise value_error(
+                f"{REDACTED} is the placeholder for a redacted secret", "replace it with the real secret"
+            )
+        if not text.isprintable():
+            raise value_error("a secret must not contain control characters")
+        if len(text) > self.length_max:
+            raise value_error(f"a secret must not be longer than {self.length_max} characters")
+        return SecretText(text)
+
+
+@dataclass(frozen=True, slots=True)
+class SharedSecrets(Secret):
+    """The cluster's shared secrets, one per line. The first is the one that is sent."""
+
+    description = "secret string; two lines during rotation"
+
+    def parse(self, value: object) -> tuple[str, ...]:
+        """Parse a multi-line string or a list of strings."""
+        lines = value if isinstance(value, list | tuple) else self.require_str(value).splitlines()
+        found = tuple(text for each in lines if (text := self.parse_single_secret(each)))
+        if not found and value not in ([], (), ""):
+            raise value_error("the secret is empty")
+        if len(found) > SECRETS_MAX:
+            raise value_error(f"too many secrets: {len(found)}", f"the maximum is {SECRETS_MAX}")
+        return found
+
+    def placeholder(self) -> tuple[str, ...]:
+        """Return the placeholder for redacted secrets."""
+        return (REDACTED,)
+
+    def serialize(self, value: tuple[str, ...]) -> list[str]:
+        """Return the real values, in the form that `parse` accepts."""
+        return list(map(reveal, value))
+
+    def schema(self) -> dict[str, Any]:
+        return {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}
+
+
+@dataclass(frozen=True, slots=True)
+class UnhashedSecret(Secret):
+    """A single secret that is retained in plain text, because its real value is needed."""
+
+    description = "secret string"
+
+    def parse(self, value: object) -> str:
+        """Parse the secret. An empty string means that none is set."""
+        return self.parse_single_secret(value)
+
+
+@dataclass(frozen=True, slots=True)
+class BearerToken(Secret):
+    """A bearer token, of which only the digest is retained."""
+
+    description = 'secret string without spaces, or "sha256:" followed by a hexadecimal digest'
+
+    def parse(self, value: object) -> str:
+        """Parse a token or its `sha256:` digest, and return the digest."""
+        text = self.parse_single_secret(value)
+        if not text:
+            return text
+        if text.startswith("sha256:"):
+            if DIGEST.fullmatch(text) is None:
+                raise value_error(
+                    "this is not a valid SHA-256 digest",
+                    'write "sha256:" followed by 64 lowercase hexadecimal digits',
+                )
+            return text
+        if not text.isascii() or " " in text:
+            raise value_error(
+                "a token must contain only ASCII characters and no spaces",
+                "generate one with `openssl rand -hex 32`",
+            )
+        return SecretText(token_digest(text))
+
+
+def token_digest(token: str) -> str:
+    """Return a token's digest as `sha256:HEX`."""
+    # A client can present any string, including lone surrogates, which UTF-8 normally rejects.
+    return f"sha256:{sha256(token.encode(errors='surrogatepass')).hexdigest()}"
+
+
+def strip_secret_fingerprints(text: str) -> str:
+    """Replace the digests of a `DUMP_DIGESTS` dump with `***`."""
+    return _MARK.sub(REDACTED, text)
+
+
+def redact_text(message: str, secret: str) -> str:
+    """Replace each occurrence of a secret, or of a long enough prefix of it, with `***`."""
+    while len(secret) >= MATCH_CHARS_MIN and (start := message.find(secret[:MATCH_CHARS_MIN])) >= 0:
+        end = start + MATCH_CHARS_MIN
+        while end < len(message) and secret.startswith(message[start : end + 1]):
+            end += 1
+        message = message[:start] + REDACTED + message[end:]
+    return message
+
+
+def may_contain_password(text: str) -> bool:
+    """Whether `redact_passwords` could change this text, or any string in it if it is JSON."""
+    return "://" in text or "?" in text
+
+
+def redact_passwords(value: Any, *, marked: bool = False) -> Any:
+    """Redact URL passwords recursively. With `marked`, different ones stay distinguishable."""
+    match value:
+        case str() if may_contain_password(value):
+            return redact_password(value, Secret.fingerprint if marked else None)
+        case dict():
+            return {key: redact_passwords(each, marked=marked) for key, each in value.items()}
+        case list():
+            return [redact_passwords(each, marked=marked) for each in value]
+        case _:
+            return value
+
+
+def weak_secret_warnings(tree: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
+    """Warn about guessable secrets. `texts` holds the secrets that were read from files."""
+    by_label, admin = dict(texts), tree.get("admin")
+    for name in ("cluster", "acme"):
+        table = tree.get(name)
+        if isinstance(table, dict) and isinstance(table.get("secret"), str):
+            by_label[f"{name}.secret"] = table["secret"]
+    tokens = admin.get("tokens") if isinstance(admin, dict) else None
+    for each in tokens if isinstance(tokens, list) else [tokens]:
+        if isinstance(each, dict) and isinstance(each.get("token"), str):
+            by_label[f"admin.tokens {each.get('name', '')}"] = each["token"]
+    for label, text in by_label.items():
+        if any(0 < len(line.strip()) < WEAK_LENGTH for line in text.splitlines()):
+            yield f"{label} is shorter than {WEAK_LENGTH} characters and could be guessed"
+
+
+def read_secret_file(name: str, protected: ProtectedFiles | None = None) -> str:
+    """Read a secret file. Raises OSError, UnicodeDecodeError, or ValueError if too large."""
+    content = read_regular_file(name, FILE_BYTES_MAX, protected=protected)
+    if len(content) > FILE_BYTES_MAX:
+        raise ValueError("the file is too large for a secret")
+    return content.decode()
