@@ -252,7 +252,9 @@ def test_the_installed_command_serves_reloads_and_stops(installed: Path, tmp_pat
     assert output.startswith("lb ")
 
 
-@pytest.mark.parametrize("main", ["lb.supervisor", "lb.control.__main__", "lb.proxy.worker", "lb.cli.demo"])
+@pytest.mark.parametrize(
+    "main", ["lb.supervisor", "lb.control.__main__", "lb.proxy.worker", "lb.cli.demo.demo"]
+)
 def test_the_installed_processes_can_be_imported(installed: Path, tmp_path: Path, main: str) -> None:
     run(installed / "python", "-c", f"import {main}", cwd=tmp_path)
 

@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 import click
 
 from lb import __version__
-from lb.cli.groups import LEADING_OPTIONS_KEY, LazyGroup
-from lb.cli.output import print_error
+from lb.cli.toolkit.groups import LEADING_OPTIONS_KEY, LazyGroup
+from lb.cli.toolkit.output import print_error
 from lb.errors import AccordError, OperatorError, error_reason
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
@@ -24,65 +24,92 @@ class RootGroup(LazyGroup):
     # Help headings and their commands, with the everyday ones first.
     SECTIONS: ClassVar[dict[str, dict[str, tuple[str, str]]]] = {
         "Getting started": {
-            "demo": ("run:demo", "Run a local demo with sample backends, traffic and the dashboard."),
-            "init": ("config:init", "Write a sample config file with explanatory comments."),
-            "check": ("config:check", "Validate a config file and report all errors."),
-            "run": ("run:run", "Start an instance in the foreground."),
+            "demo": (
+                "instance.run:demo",
+                "Run a local demo with sample backends, traffic and the dashboard.",
+            ),
+            "init": ("instance.config:init", "Write a sample config file with explanatory comments."),
+            "check": ("instance.config:check", "Validate a config file and report all errors."),
+            "run": ("instance.run:run", "Start an instance in the foreground."),
         },
         "Monitoring": {
-            "status": ("lifecycle:status", "Show the status of the instance, or wait until it is ready."),
-            "top": ("top:top", "Monitor traffic and manage backends in an interactive terminal view."),
-            "tail": ("requests:tail", "Follow the requests of all instances live, until Ctrl-C."),
-            "slow": ("requests:slow", "Show the paths that take the most time, and recent slow requests."),
+            "status": (
+                "instance.lifecycle:status",
+                "Show the status of the instance, or wait until it is ready.",
+            ),
+            "top": (
+                "observe.top:top",
+                "Monitor traffic and manage backends in an interactive terminal view.",
+            ),
+            "tail": ("observe.requests:tail", "Follow the requests of all instances live, until Ctrl-C."),
+            "slow": (
+                "observe.requests:slow",
+                "Show the paths that take the most time, and recent slow requests.",
+            ),
             "explain": (
-                "explain:explain",
+                "observe.explain:explain",
                 "Explain how a request would be routed, or how a recent request was handled.",
             ),
-            "events": ("events:events", "Show recent changes, or follow changes as they happen."),
+            "events": ("observe.events:events", "Show recent changes, or follow changes as they happen."),
         },
         "Backends and traffic": {
-            "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
+            "backend": ("traffic.backends:backend", "Add, change, drain or remove backends at runtime."),
             "upstream": (
-                "backends:upstream",
+                "traffic.backends:upstream",
                 "List, show, export or remove upstreams, or switch their primary.",
             ),
-            "deploy": ("deploy:deploy", "Replace an upstream's backends in steps, with automatic rollback."),
-            "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
-            "host": ("hosts:host", "Add, list or remove the host names of sites at runtime."),
-            "maintenance": ("maintenance:maintenance", "Turn a site's maintenance mode on or off."),
-            "client": ("client_blocks:client", "List the busiest clients, and block or unblock clients."),
-            "cache": ("cache:cache", "Purge cached responses on all instances."),
-            "docker": ("docker:docker", "Register this host's Docker or Podman containers as backends."),
+            "deploy": (
+                "traffic.deploy:deploy",
+                "Replace an upstream's backends in steps, with automatic rollback.",
+            ),
+            "split": ("traffic.split:split", "Split a route's traffic between upstreams at runtime."),
+            "host": ("traffic.hosts:host", "Add, list or remove the host names of sites at runtime."),
+            "maintenance": ("traffic.maintenance:maintenance", "Turn a site's maintenance mode on or off."),
+            "client": (
+                "traffic.client_blocks:client",
+                "List the busiest clients, and block or unblock clients.",
+            ),
+            "cache": ("traffic.cache:cache", "Purge cached responses on all instances."),
+            "docker": (
+                "traffic.docker:docker",
+                "Register this host's Docker or Podman containers as backends.",
+            ),
         },
         "Configuration and lifecycle": {
-            "config": ("config:config", "Show, compare and look up configuration settings."),
-            "reload": ("lifecycle:reload", "Reload the config file without dropping requests."),
-            "rollout": ("rollout:rollout", "Roll out one config to all instances, or roll it back."),
-            "upgrade": ("upgrade:upgrade", "Switch to the installed version without dropping requests."),
-            "stop": ("lifecycle:stop", "Shut down the instance gracefully."),
+            "config": ("instance.config:config", "Show, compare and look up configuration settings."),
+            "reload": ("instance.lifecycle:reload", "Reload the config file without dropping requests."),
+            "rollout": ("cluster.rollout:rollout", "Roll out one config to all instances, or roll it back."),
+            "upgrade": (
+                "instance.upgrade:upgrade",
+                "Switch to the installed version without dropping requests.",
+            ),
+            "stop": ("instance.lifecycle:stop", "Shut down the instance gracefully."),
         },
         "Tools": {
-            "plugin": ("plugin:plugin", "List, test and create plugins."),
-            "completion": ("version_and_completion:completion", "Print a shell completion script."),
-            "version": ("version_and_completion:version", "Print the version and build information."),
+            "plugin": ("instance.plugin:plugin", "List, test and create plugins."),
+            "completion": ("instance.version_and_completion:completion", "Print a shell completion script."),
+            "version": (
+                "instance.version_and_completion:version",
+                "Print the version and build information.",
+            ),
         },
         "Cluster and storage": {
             "cluster": (
-                "cluster:cluster",
+                "cluster.cluster:cluster",
                 "Inspect the cluster, manage its members, and back up or recover it.",
             ),
-            "lock": ("lock:lock", "Manage distributed locks."),
+            "lock": ("cluster.lock:lock", "Manage distributed locks."),
             "store": (
-                "store_migration:store",
+                "cluster.store_migration:store",
                 "Move the registry to or from an external store such as etcd.",
             ),
-            "wal": ("wal:wal", "Verify or print a member's write-ahead log (WAL)."),
+            "wal": ("cluster.wal:wal", "Verify or print a member's write-ahead log (WAL)."),
         },
     }
     LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {
         name: entry for commands in SECTIONS.values() for name, entry in commands.items()
     }
-    HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "upgrade_preflight:upgrade_preflight"}
+    HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "instance.upgrade_preflight:upgrade_preflight"}
     SUGGESTIONS: ClassVar[dict[str, str]] = {
         "start": "run",
         "serve": "run",

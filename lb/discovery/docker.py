@@ -3,7 +3,7 @@ Decides which Docker or Podman containers are backends, and how the registry mus
 
 This module is the pure core of `lb docker`. Its inputs are JSON objects of the Docker Engine API,
 which Podman also implements: events (`GET /events`), summaries (`GET /containers/json`) and details
-(`GET /containers/ID/json`). `lb.cli.docker` performs the I/O.
+(`GET /containers/ID/json`). `lb.cli.traffic.docker` performs the I/O.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from admin import dashboard_fixture
 from lb.admin import api_types as api
 from lb.admin.stats.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.stats.recent_stats import RecentStats
-from lb.cli.top_view import TopViewState
+from lb.cli.observe.top_view import TopViewState
 
 pytestmark = pytest.mark.core
 

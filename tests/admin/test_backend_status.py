@@ -10,7 +10,7 @@ from admin_harness import AdminHarness
 from cli.harness import run
 from lb.admin.stats.backend_status import HEALTH_ORDER, combine_check_statuses
 from lb.balance.outlier import Ejection
-from lb.cli.top_view import TopViewState
+from lb.cli.observe.top_view import TopViewState
 from lb.health.prober import CheckStatus, LastCheck
 from lb.model import Health
 

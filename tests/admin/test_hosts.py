@@ -270,7 +270,7 @@ def test_register_token_is_limited_to_its_sites_and_its_own_names(hosts: AdminHa
 def test_sync_works_in_batches_and_rejects_a_truncated_or_invalid_file(
     hosts: AdminHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.cli.hosts.PAGE_ROWS", 500)
+    monkeypatch.setattr("lb.cli.traffic.hosts.PAGE_ROWS", 500)
     names = [f"n{number}.example.org" for number in range(1_200)]
 
     def sync(lines: list[str], *options: str) -> str:

@@ -9,13 +9,13 @@ import pytest
 from fake_admin import fake_admin
 
 from cli.harness import run
-from lb.cli.admin_address import (
+from lb.cli.toolkit.admin_address import (
     AdminEndpoint,
     find_admin_endpoint,
     read_admin_endpoint,
     untrusted_file_reason,
 )
-from lb.cli.admin_client import normalize_admin_address
+from lb.cli.toolkit.admin_client import normalize_admin_address
 
 
 @pytest.mark.parametrize(

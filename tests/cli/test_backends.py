@@ -11,7 +11,7 @@ from click.testing import Result
 from fake_admin import fake_admin
 
 from cli.harness import json_of, run
-from lb.cli import backends
+from lb.cli.traffic import backends
 
 
 def test_upstreams_are_listed_and_shown(admin_api: AdminHarness) -> None:

@@ -22,12 +22,17 @@ from admin.dashboard_fixture import exchange
 from cli.harness import json_of, run
 from lb import __version__
 from lb.admin import api_types as api
-from lb.cli.admin_client import AdminClient, UnreachableError, exit_code_for_status, resolve_admin_client
-from lb.cli.groups import LazyGroup
-from lb.cli.lifecycle import print_reload_result
-from lb.cli.output import format_short_duration
-from lb.cli.param_types import DURATION
+from lb.cli.instance.lifecycle import print_reload_result
 from lb.cli.root import lb
+from lb.cli.toolkit.admin_client import (
+    AdminClient,
+    UnreachableError,
+    exit_code_for_status,
+    resolve_admin_client,
+)
+from lb.cli.toolkit.groups import LazyGroup
+from lb.cli.toolkit.output import format_short_duration
+from lb.cli.toolkit.param_types import DURATION
 from lb.http1.fast_parser import COMPILED
 from lb.model import Health
 from lb.support.wall_clock import wall_time
@@ -348,7 +353,7 @@ def test_stop_waits_for_a_remote_instance_to_exit(pid: int) -> None:
 
 
 def test_stop_waits_for_a_local_process_to_exit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lb.cli.lifecycle.STOP_MARGIN_S", 0.0)
+    monkeypatch.setattr("lb.cli.instance.lifecycle.STOP_MARGIN_S", 0.0)
     (tmp_path / "lb").write_text("import sys; print(flush=True); sys.stdin.read()")
     words = [sys.executable, str(tmp_path / "lb"), "run"]
     with fake_admin() as fake, subprocess.Popen(words, stdin=-1, stdout=-1) as one:

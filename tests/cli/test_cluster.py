@@ -15,8 +15,8 @@ from cryptography.x509.verification import PolicyBuilder, Store
 from fake_admin import FakeAdmin, fake_admin
 
 from lb.admin import api_types as api
-from lb.cli.cluster_backup import diff_backup
-from lb.cli.cluster_status import cluster_warnings, describe_cluster, format_cluster_summary
+from lb.cli.cluster.cluster_backup import diff_backup
+from lb.cli.cluster.cluster_status import cluster_warnings, describe_cluster, format_cluster_summary
 from lb.cli.root import lb
 from lb.storage.data_format import DATA_FORMAT
 

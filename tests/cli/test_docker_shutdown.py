@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from lb.cli.docker import cancel_until_done
+from lb.cli.traffic.docker import cancel_until_done
 
 
 async def test_task_that_misses_a_cancellation_is_cancelled_again() -> None:

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 from fake_admin import FakeAdmin, fake_admin
 
-from lb.cli import events
+from lb.cli.observe import events
 from lb.cli.root import lb
 
 
@@ -147,7 +147,7 @@ def test_follow_with_since_lists_recent_changes_and_then_follows(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(events, "now", lambda: 1000.0)
-    monkeypatch.setattr("lb.cli.events.time.sleep", interrupt)
+    monkeypatch.setattr("lb.cli.observe.events.time.sleep", interrupt)
     fake.says("GET /v1/changes", {"changes": [{"at": 990, "text": "reloaded", "by": None}]})
     fake.says("GET /v1/events", created(6) + frame(6, "x:1 added"))
 

@@ -10,8 +10,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from lb.cli.groups import LazyGroup
 from lb.cli.root import lb
+from lb.cli.toolkit.groups import LazyGroup
 from reference.cli import PAGE, commands, help_of, page
 
 COMMANDS = {each.command_path: each for each in commands()}

@@ -14,7 +14,7 @@ from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner, Result
 from fake_admin import fake_admin
 
-from lb.cli import lock
+from lb.cli.cluster import lock
 from lb.cli.root import lb
 from lb.cluster.registry_store import NoQuorum
 from lb.registry import AcquireLock, Actor

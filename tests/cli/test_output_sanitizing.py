@@ -16,9 +16,9 @@ from admin_harness import AdminHarness
 
 from admin.dashboard_fixture import exchange
 from cli.harness import run
-from lb.cli import admin_client
-from lb.cli.output import echo, echo_text, print_table
 from lb.cli.root import lb
+from lb.cli.toolkit import admin_client
+from lb.cli.toolkit.output import echo, echo_text, print_table
 from lb.support.sanitize import sanitize, to_safe_json
 
 FORGED = "a forged line"
@@ -112,7 +112,7 @@ def test_no_command_prints_untrusted_terminal_escapes(
     assert admin_api.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
     assert admin_api.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
     admin_api.instance.remembered.append(exchange(4, "/x", 502, "backend_reset"))
-    monkeypatch.setattr("lb.cli.requests.time", SimpleNamespace(sleep=press_ctrl_c))
+    monkeypatch.setattr("lb.cli.observe.requests.time", SimpleNamespace(sleep=press_ctrl_c))
     parse = admin_client._parse_json
     monkeypatch.setattr(admin_client, "_parse_json", lambda raw, address: poisoned(parse(raw, address)))
     repeated, wrong = 0, []

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from lb.cli import admin_client
-from lb.cli.admin_client import AdminClient, UnknownOutcomeError
+from lb.cli.toolkit import admin_client
+from lb.cli.toolkit.admin_client import AdminClient, UnknownOutcomeError
 from lb.errors import UsageError
 
 Post = Callable[..., Any]

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from lb import cli
-from lb.cli.demo import DemoInstancePorts, find_free_ports, lb_command
-from lb.cli.demo import render_config as demo_config
-from lb.cli.demo_backend import response_body
-from lb.cli.run import render_config, run_without_config_file
-from lb.cli.run_tls import build_tls_setup
+from lb.cli.demo.demo import DemoInstancePorts, find_free_ports, lb_command
+from lb.cli.demo.demo import render_config as demo_config
+from lb.cli.demo.demo_backend import response_body
+from lb.cli.instance.run import render_config, run_without_config_file
+from lb.cli.instance.run_tls import build_tls_setup
 from lb.config.load import load
 from lb.errors import StartError, UsageError
 

@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from cli.harness import run
-from lb.cli import service_user
+from lb.cli.instance import service_user
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
 

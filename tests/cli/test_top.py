@@ -16,7 +16,7 @@ from fake_admin import FakeAdmin, fake_admin
 from admin import dashboard_fixture
 from e2e.harness import until
 from lb.admin import api_types as api
-from lb.cli.top_view import CLIENT_KEY_HELP, KEY_HELP, TopViewState
+from lb.cli.observe.top_view import CLIENT_KEY_HELP, KEY_HELP, TopViewState
 
 SHOP_1 = "/v1/upstreams/shop/backends/shop-1"
 SHOP_2 = "/v1/upstreams/shop/backends/shop-2"

@@ -77,11 +77,11 @@ def test_no_process_exits_while_backends_are_killed_under_load(start: list[Comma
         prefix = f'lb_backend_requests_total{{backend="{name}",code="2xx"'
         return sum(float(row.split()[-1]) for row in ask(admin, "/metrics").text.split("\n") if prefix in row)
 
-    accord = ("lb.cli.demo", "lb.control", "lb.proxy.worker")
+    accord = ("lb.cli.demo.demo", "lb.control", "lb.proxy.worker")
     before = processes(*accord)
     with under_locust({"demo": proxy}, tmp_path) as totals:
         until(lambda: served("a") > LOCUST_USERS / 2, "requests from locust")
-        for pid in processes("lb.cli.demo_backend b", "lb.cli.demo_backend c"):
+        for pid in processes("lb.cli.demo.demo_backend b", "lb.cli.demo.demo_backend c"):
             os.kill(pid, signal.SIGKILL)
         until(lambda: "is ejected" in each.said, lambda: f"an ejection\n{each.said}")
         until(lambda: each.said.count("restarted; to kill it again") == 2, "the restarts")

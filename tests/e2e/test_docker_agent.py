@@ -19,7 +19,7 @@ import pytest
 from discovery.container_recordings import ENGINES, EXPECTED_PORTS, load_steps
 from e2e.fork_server import fork_server
 from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Daemon, free_ports, until
-from lb.cli.docker import LIST_INTERVAL_S
+from lb.cli.traffic.docker import LIST_INTERVAL_S
 
 AGENT_TOKEN = "the-token-of-the-container-hosts"
 CONFIG = f"""

@@ -13,7 +13,7 @@ from e2e.conftest import Make, Shared
 from e2e.harness import WAIT_TIMEOUT_S, Daemon, free_ports, until
 from e2e.programs import lb, program
 from e2e.tcp_servers import background, run, tcp_config, wait_for_port, write_certificate
-from lb.cli.top_view import TopViewState
+from lb.cli.observe.top_view import TopViewState
 from lb.registry.validate import TTL_MIN
 from wire.tcp_harness import read_to_end, receive
 

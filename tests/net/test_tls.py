@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from lb.cli.admin_client import make_tls_context
+from lb.cli.toolkit.admin_client import make_tls_context
 from lb.net.tls import client_context, load_cert_and_key
 
 NOW = datetime.datetime.now(datetime.UTC)

@@ -41,7 +41,7 @@ ERROR_KINDS_MAX = 5  # Number of error kinds to report.
 def backend(name: str) -> Iterator[str]:
     """Run a backend in a separate process, so that it keeps up, and yield its address."""
     [port] = free_ports(1)
-    command = [sys.executable, "-m", "lb.cli.demo_backend", name, str(port)]
+    command = [sys.executable, "-m", "lb.cli.demo.demo_backend", name, str(port)]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
         try:
             yield f"127.0.0.1:{port}"

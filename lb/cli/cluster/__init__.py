@@ -1,0 +1,1 @@
+"""The commands for a cluster: members, backups, config rollouts, locks and external stores."""

@@ -1,0 +1,312 @@
+"""`lb cluster`: cluster status, membership changes and recovery."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.cluster.cluster_status import describe_cluster
+from lb.cli.toolkit.admin_client import T, api_path, resolve_admin_client, send_write_request
+from lb.cli.toolkit.completion import member_names
+from lb.cli.toolkit.groups import LazyGroup
+from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option, yes_option
+from lb.cli.toolkit.output import (
+    colourize_state,
+    confirm,
+    echo,
+    format_short_duration,
+    print_result,
+    print_table,
+)
+
+CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
+HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")
+HASH_PREFIX_LEN = 8  # Characters of a config hash to show; enough to tell configs apart.
+
+
+class ClusterCommands(LazyGroup):
+    """The lazily loaded subcommands of `lb cluster`."""
+
+    LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {
+        "status": ("cluster.cluster:status", "Show the cluster's health, leader and members."),
+        "add": ("cluster.cluster:add", "Add an instance that is waiting to join the cluster."),
+        "remove": ("cluster.cluster:remove", "Remove a member from the cluster permanently."),
+        "transfer-leader": ("cluster.cluster:transfer", "Transfer leadership to another member."),
+        "ok-to-stop": (
+            "cluster.cluster:ok_to_stop",
+            "Check whether the cluster keeps its quorum if this instance stops.",
+        ),
+        "backup": ("cluster.cluster_backup:backup", "Back up backends and other runtime state to a file."),
+        "restore": (
+            "cluster.cluster_backup:restore",
+            "Restore backends and other runtime state from a backup file.",
+        ),
+        "cert": ("cluster.cluster_cert:cert", "Create a TLS certificate for a cluster member."),
+        "bootstrap": (
+            "cluster.cluster:bootstrap",
+            "Start a new cluster without waiting for all configured members.",
+        ),
+        "recover": (
+            "cluster.cluster:recover",
+            "Rebuild the cluster from this instance after a permanent loss of quorum.",
+        ),
+        "bump-revision": (
+            "cluster.cluster:bump_revision",
+            "Bump the revision after restoring machines from snapshots.",
+        ),
+    }
+
+
+@click.group("cluster", cls=ClusterCommands)
+def cluster() -> None:
+    """Inspect the cluster, manage its members, and back up or recover it.
+
+    \b
+    Examples:
+      lb cluster status
+      lb cluster backup registry.json
+    """
+
+
+@click.command()
+@admin_options
+@output_option
+def status() -> None:
+    """Show the cluster's health, leader and members.
+
+    The exit status is 1 if the cluster needs attention. In the table, MATCH is the index of the last
+    cluster log entry that a member has stored. LAG is the number of entries by which the member is
+    behind the leader. CONFIG is a hash of the member's config.
+
+    \b
+    Examples:
+      lb cluster status
+      lb cluster status -o json | jq -r .leader
+    """
+    data = resolve_admin_client().get(api.Cluster, "/v1/cluster")
+    print_result(data, lambda: _print_cluster_status(data), status=0 if is_healthy(data) else 1)
+
+
+@click.command()
+@admin_options
+@output_option
+@note_option
+@click.argument("name", shell_complete=member_names)
+@click.argument("address")
+def add(name: str, address: str) -> None:
+    """Add an instance that is waiting to join the cluster.
+
+    NAME is the instance's name, and ADDRESS is the address at which the other members can reach it. The
+    new member first copies the cluster's data as a non-voting member (learner). By default, it then
+    becomes a voter if the cluster has fewer voters than cluster.voters.
+
+    An instance that lists existing members in cluster.join joins automatically and does not need
+    this command.
+
+    \b
+    Examples:
+      lb cluster add d 10.0.0.4:9901
+    """
+    data = _send_cluster_op(
+        api.AddedMember, "PUT", api_path("v1", "cluster", "members", name), {"address": address}
+    )
+    message = f"invited {name} at {address}; run `lb cluster status` to see its progress"
+    print_result(data, f"{name} is already a member" if data["state"] == "member" else message)
+
+
+@click.command()
+@admin_options
+@output_option
+@note_option
+@query_param_option(
+    "--force", is_flag=True, help="Remove the member even if the remaining voters would have no quorum."
+)
+@click.argument("name", shell_complete=member_names)
+def remove(name: str) -> None:
+    """Remove a member from the cluster permanently.
+
+    Afterwards, another instance can use the removed member's address.
+
+    \b
+    Examples:
+      lb cluster remove c
+    """
+    data = _send_cluster_op(api.Revision, "DELETE", api_path("v1", "cluster", "members", name))
+    print_result(data, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
+
+
+@click.command("transfer-leader")
+@admin_options
+@output_option
+@note_option
+@click.argument("name", required=False, shell_complete=member_names)
+def transfer(name: str | None) -> None:
+    """Transfer leadership to another member.
+
+    Without NAME, the most up-to-date member becomes the leader.
+
+    \b
+    Examples:
+      lb cluster transfer-leader b
+    """
+    data = _send_cluster_op(api.Leader, "POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
+    print_result(data, f"{data['leader']} is now the leader")
+
+
+@click.command("ok-to-stop")
+@admin_options
+@output_option
+def ok_to_stop() -> None:
+    """Check whether the cluster keeps its quorum if this instance stops.
+
+    The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling restart, run
+    the example below on one instance at a time.
+
+    \b
+    Examples:
+      lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
+    """
+    data = resolve_admin_client().get(api.OkToStop, "/v1/cluster/ok-to-stop")
+    message = data["reason"] if data["ok"] else f"do not stop this instance now: {data['reason']}"
+    print_result(data, message, status=0 if data["ok"] else 1)
+
+
+@click.command("bootstrap")
+@admin_options
+@output_option
+@yes_option
+@note_option
+def bootstrap(yes: bool) -> None:
+    """Start a new cluster without waiting for all configured members.
+
+    This instance becomes the first member, and the others join when they start.
+
+    Use this command only when the cluster starts for the very first time. If another configured member
+    already belongs to a cluster, you end up with two independent clusters.
+
+    \b
+    Examples:
+      lb cluster bootstrap
+    """
+    missing = _join_names(resolve_admin_client().get(api.Cluster, "/v1/cluster")["waiting_for"])
+    confirm(
+        f"This starts a new cluster without {missing or 'the members that have not responded'}. If"
+        " any of them already belongs to a cluster, there will be two independent clusters.",
+        yes,
+    )
+    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/bootstrap", {})
+    print_result(data, "bootstrapped the cluster; the remaining members will join automatically")
+
+
+@click.command()
+@admin_options
+@output_option
+@yes_option
+@note_option
+@click.option(
+    "--lost",
+    required=True,
+    metavar="NAME,...",
+    help="Comma-separated names of all other voters, which must be permanently lost.",
+)
+def recover(lost: str, yes: bool) -> None:
+    """Rebuild the cluster from this instance after a permanent loss of quorum.
+
+    Creates a new single-member cluster from this instance's data. Traffic is not interrupted. You must
+    list all other voters in --lost. Make sure that none of those members can still vote in the old
+    cluster.
+
+    Changes that were stored only on the lost members cannot be recovered. Run this command on the most
+    up-to-date survivor, which has the highest "applied" value in `lb cluster status -o json`.
+
+    \b
+    Examples:
+      lb cluster recover --lost b,c
+    """
+    names = [name.strip() for name in lost.split(",") if name.strip()]
+    confirm(
+        f"This permanently removes {_join_names(names)} and creates a new "
+        "cluster from this instance's"
+        " data, with a new ID and a revision that is at least 1,000,000 higher. Changes that only"
+        " the removed members had stored are lost. Before one of them can rejoin, you must delete"
+        " raft/ in its data_dir.",
+        yes,
+    )
+    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/recover", {"lost": names})
+    message = (
+        f"recovered as a single-member cluster; {_join_names(names)} can "
+        "rejoin after you delete raft/"
+        " in their data_dir"
+    )
+    alive = data.get("alive", {}).items()
+    print_result(
+        data, message, *(f"{name} is running but could no longer vote: {reason}" for name, reason in alive)
+    )
+
+
+@click.command("bump-revision")
+@admin_options
+@output_option
+@note_option
+def bump_revision() -> None:
+    """Bump the revision after restoring machines from snapshots.
+
+    The revision is the cluster's change counter. ETags and the fencing tokens of locks are based on it.
+    Restoring all members from snapshots sets the counter back, so the cluster would reuse old revisions.
+    This command raises the revision far above any value used before. All earlier ETag and If-Match values
+    become invalid.
+
+    \b
+    Examples:
+      lb cluster bump-revision
+    """
+    data = _send_cluster_op(api.Revision, "POST", "/v1/cluster/bump-revision", {})
+    print_result(data, f"bumped the registry to revision {data['revision']}")
+
+
+def is_healthy(data: api.Cluster) -> bool:
+    """Return whether a cluster status needs no attention."""
+    return data["state"] == "ok" and data["quorum"] and not data["detail"]
+
+
+def _print_cluster_status(data: api.Cluster) -> None:
+    state = "ok" if is_healthy(data) else data["state"]
+    echo(
+        f"cluster {data['id'] or '(none yet)'}  {colourize_state(state)}  leader"
+        f" {data['leader'] or 'none'}, term {data['term']}, revision {data['revision']}"
+    )
+    for line in describe_cluster(data):
+        echo(f"  {line}")
+    if data["members"]:
+        print_table(HEADERS, [_member_row(each, data) for each in data["members"]])
+
+
+def _member_row(member: api.Member, data: api.Cluster) -> tuple[str, ...]:
+    contact = member["last_contact_ms"]
+    role = "member" if data["store"] else member["role"]  # An external store needs no voters.
+    return (
+        member["name"],
+        "leader" if member["name"] == data["leader"] else role,
+        member["address"],
+        _or_dash(member["match"]),
+        _or_dash(member["lag"]),
+        "-" if contact is None else f"{contact} ms ago",
+        "-" if member["uptime_s"] is None else format_short_duration(member["uptime_s"]),
+        member["version"] or "-",
+        (member["config_hash"] or "-")[:HASH_PREFIX_LEN],
+    )
+
+
+def _or_dash(value: int | None) -> str:
+    return "-" if value is None else str(value)
+
+
+def _join_names(names: list[str]) -> str:
+    return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+
+
+def _send_cluster_op(returns: type[T], method: str, path: str, body: dict[str, object] | None = None) -> T:
+    """Send a cluster operation with the longer timeout, and return the response body."""
+    return send_write_request(returns, method, path, body, timeout_s=CLUSTER_TIMEOUT_S).data

@@ -1,0 +1,198 @@
+"""`lb cluster backup` and `restore`: save the registry to a file, and restore it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client, send_write_request
+from lb.cli.toolkit.formats import now
+from lb.cli.toolkit.options import admin_options, note_option, output_option, yes_option
+from lb.cli.toolkit.output import confirm, echo, echo_err, print_json, print_result, wants_json
+from lb.errors import OperatorError, UsageError
+from lb.storage.atomic_file import write_atomically
+from lb.storage.data_format import require_backup_format
+from lb.support.lazy_import import LazyModule
+
+if TYPE_CHECKING:
+    from lb import registry
+    from lb.cluster import proposal_checks
+else:
+    registry = LazyModule("lb.registry")  # The other `lb cluster` commands start faster without it.
+    proposal_checks = LazyModule("lb.cluster.proposal_checks")
+
+RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
+INVALID_BACKUP_HINT = "use a file written by `lb cluster backup`"
+UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore does not bring back.
+
+
+@click.command()
+@admin_options
+@output_option
+@click.argument("file")
+def backup(file: str) -> None:
+    """Back up backends and other runtime state to a file.
+
+    The command saves this instance's copy of the cluster's shared state (the registry), so it works
+    without a quorum. It requires an API token or the admin Unix socket.
+
+    FILE is replaced atomically and is readable only by its owner. If FILE is "-", the backup is
+    printed to standard output.
+
+    \b
+    Examples:
+      lb cluster backup "registry-$(date +%F).json"
+    """
+    data = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
+    if dict(data).get("rollouts") == []:
+        echo_err(
+            "configs rolled out with `lb rollout apply` are not in this backup: rollouts "
+            "were left out because no token was sent; back up rollout.toml from the "
+            "data_dir separately"
+        )
+    if file == "-":
+        print_json(data)
+        return
+    write_atomically(file, json.dumps(data, indent=1, ensure_ascii=False).encode() + b"\n")
+    result = {"file": file, "cluster": data["id"], "revision": data["revision"]}
+    revision = f"revision {data['revision']} of cluster {data['id']}"
+    print_result(result, f"wrote {file}: {_summarize_backup(data)}, {revision}")
+
+
+@click.command()
+@admin_options
+@output_option
+@yes_option
+@click.option("--dry-run", is_flag=True, help="Show what would change without applying it.")
+@note_option
+@click.argument("file")
+def restore(file: str, dry_run: bool, yes: bool) -> None:
+    """Restore backends and other runtime state from a backup file.
+
+    Restores upstreams, backends, traffic splits and blocked clients in one atomic change. Runtime host
+    names are part of it, or follow in batches if there are too many. Configs from `lb rollout`
+    are restored only if the cluster has no rollout history. Cluster membership and locks are not changed.
+
+    The command lists the changes and asks for confirmation before it applies them.
+
+    \b
+    Examples:
+      lb cluster restore registry-2026-11-24.json --dry-run
+      lb cluster restore registry-2026-11-24.json
+    """
+    saved = _read_backup(file)
+    current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
+    try:
+        content = {name: value for name, value in saved.items() if name != "format"}
+        proposal_checks.check_backup_backends(registry.parse_new_backup(content))
+        changes = list(diff_backup(current, saved))
+    except registry.RefusalError as error:
+        raise UsageError(f"{file}: {error}", error.refusal.hint) from None
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+        raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
+    for line in () if wants_json() else changes:
+        echo(line)
+    if dry_run or not changes:
+        message = (
+            "nothing was changed: this was a dry run"
+            if changes
+            else "nothing to restore: the registry already matches the backup"
+        )
+        print_result({"changes": changes, "dry_run": dry_run}, message)
+        return
+    confirm(
+        "This replaces the registry (backends and other runtime changes) with the "
+        f"contents of {file}: {_summarize_backup(saved)}.",
+        yes,
+    )
+    data = send_write_request(
+        api.WriteResult, "POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S
+    ).data
+    messages = [f"restored (revision {data['revision']})"]
+    if saved.get("locks"):
+        messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
+    print_result({**data, "changes": changes}, *messages)
+
+
+def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
+    """
+    Yield one line per change that restoring the backup `saved` makes to the registry `current`.
+    """
+    old, new = current["upstreams"], saved["upstreams"]
+    for name in sorted({*old, *new}):
+        if name not in new:
+            yield f"- {name}: the whole upstream"
+            continue
+        if name not in old:
+            yield f"+ {name}: a new upstream"
+        yield from _diff_backends(name, _backends_by_key(old.get(name)), _backends_by_key(new[name]))
+    for table in registry.RESTORED_TABLES:
+        yield from table.diff_restore(current, saved, now())
+    yield from registry.diff_restored_hosts(current, saved)
+    if not current.get("rollouts"):
+        for each in saved.get("rollouts", ()):
+            yield f"+ rollout {each['id']} ({each['name']}): {each['state']}"
+    if saved.get("id") != current["id"] or saved.get("revision", 0) > current["revision"]:
+        yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
+
+
+def _diff_backends(
+    upstream: str, old: dict[str, dict[str, Any]], new: dict[str, dict[str, Any]]
+) -> Iterator[str]:
+    for key in sorted({*old, *new}):
+        if key not in new:
+            yield f"- {upstream}: {key}"
+        elif key not in old:
+            yield f"+ {upstream}: {key}"
+        else:
+            before, after = old[key], new[key]
+            fields = sorted({*before, *after} - set(UNRESTORED_FIELDS))
+            changes = [
+                f"{field} {_format_value(before.get(field))} -> {_format_value(after.get(field))}"
+                for field in fields
+                if before.get(field) != after.get(field)
+            ]
+            if changes:
+                yield f"~ {upstream}: {key}: {', '.join(changes)}"
+
+
+def _backends_by_key(upstream: dict[str, Any] | None) -> dict[str, dict[str, Any]]:
+    """Return an upstream's backends by name or address."""
+    backends = (upstream or {}).get("backends") or []
+    return {each.get("name") or each["address"]: each for each in backends}
+
+
+def _read_backup(file: str) -> dict[str, Any]:
+    try:
+        with open(file, "rb") as stream:
+            raw = stream.read(RESPONSE_BYTES_MAX + 1)
+    except OSError as error:
+        raise OperatorError(f"cannot read {file}: {error.strerror}") from None
+    if len(raw) > RESPONSE_BYTES_MAX:
+        raise UsageError(f"{file} is too large to be a backup")
+    try:
+        data = json.loads(raw)
+    except (ValueError, RecursionError) as error:
+        raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
+    require_backup_format(data, file)
+    if not isinstance(data, dict) or not isinstance(data.get("upstreams"), dict):
+        raise UsageError(f"{file} is not a valid backup: it has no upstreams", INVALID_BACKUP_HINT)
+    return data
+
+
+def _summarize_backup(data: Mapping[str, Any]) -> str:
+    upstreams = data["upstreams"]
+    backends = sum(len(each.get("backends") or ()) for each in upstreams.values())
+    kinds = [*(table.name for table in registry.RESTORED_TABLES), "rollouts"]
+    more = "".join(f", {len(data[kind])} {kind}" for kind in kinds if data.get(kind))
+    if hosts := sum(map(len, data.get("hosts", {}).values())):
+        more += f", {hosts} host names"
+    return f"{len(upstreams)} upstreams with {backends} backends{more}"
+
+
+def _format_value(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value)

@@ -1,0 +1,186 @@
+"""Plain-language descriptions of a cluster's state, with advice for the operator."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.output import format_short_duration
+
+LAG_WARN_ENTRIES = 100  # A member is reported if it lags by more than this many entries.
+NO_CONTACT_WARN_MS = 2000  # A member is reported if it is silent for more milliseconds than this.
+
+
+def describe_cluster(status: api.ClusterDetails) -> Iterator[str]:
+    """Yield lines that explain a `/v1/cluster` response and suggest what to do."""
+    match status["state"]:
+        case "ok":
+            yield from _describe_healthy(status)
+        case "forming":
+            yield from _describe_forming(status)
+        case "no-quorum":
+            yield from _describe_no_quorum(status)
+        case "removed":
+            yield "this instance was removed from the cluster: it is not ready and refuses writes"
+            yield (
+                status["detail"]
+                or "to rejoin, stop the instance, delete raft/ in its data_dir, and start it again"
+            )
+        case "damaged":
+            yield (
+                "this instance's write-ahead log is damaged:"
+                f" {status['detail'] or 'see the instance log for details'}"
+            )
+            yield from _describe_stale_routing(status)
+            yield "to rejoin, stop the instance, delete raft/ in its data_dir, and start it again"
+        case "halted":
+            yield (f"this instance has stopped applying cluster changes: {status['detail'] or 'see its log'}")
+            yield from _describe_stale_routing(status)
+        case other:
+            yield (f"{other}: {status['detail'] or 'this version of the CLI does not recognise that state'}")
+
+
+def format_cluster_summary(cluster: api.ClusterSummary) -> str:
+    """Return the one-line cluster summary for `lb status`."""
+    leader = f"leader {cluster['leader'] or 'none'}, term {cluster['term']}"
+    role, state = cluster["role"], cluster["state"]
+    return f"{role if role == state else f'{role} ({state})'}, {leader}, revision {cluster['revision']}"
+
+
+def cluster_warnings(cluster: api.ClusterSummary) -> Iterator[str]:
+    """Yield the cluster warnings for `lb status`, above all that the registry may be stale."""
+    state = cluster["state"]
+    if state == "ok" and cluster["quorum"]:
+        yield from filter(None, [cluster["detail"]])
+        return
+    if state == "forming" and cluster["revision"]:
+        yield (
+            "not joined to the cluster: routing with the LAST KNOWN backends, "
+            f"{_format_last_confirmed(cluster)}"
+        )
+        yield "run `lb cluster status` to see why"
+        return
+    if state == "forming":
+        yield (
+            "no cluster yet: routing with the backends in the config file; run `lb cluster"
+            " status` to see which members are missing"
+        )
+        return
+    headline = _ALARMS.get(state, f"CLUSTER IS UNHEALTHY ({state})")
+    yield (
+        f"{headline}: routing with the LAST KNOWN backends, "
+        f"{_format_last_confirmed(cluster)}; writes are refused"
+    )
+    yield "run `lb cluster status` to see what to do"
+
+
+_ALARMS = {
+    "ok": "NO QUORUM",
+    "no-quorum": "NO QUORUM",
+    "removed": "REMOVED FROM THE CLUSTER",
+    "damaged": "WRITE-AHEAD LOG IS DAMAGED",
+    "halted": "STOPPED APPLYING CLUSTER CHANGES",
+}
+
+
+def _format_last_confirmed(cluster: api.ClusterSummary) -> str:
+    age = cluster["age_s"]
+    return (
+        f"last confirmed {format_short_duration(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
+    )
+
+
+def _describe_healthy(status: api.ClusterDetails) -> Iterator[str]:
+    members, tolerance = status["members"], status["failure_tolerance"]
+    voters = [each for each in members if each["role"] == "voter"]
+    match len(voters):
+        case _ if status["store"]:
+            yield f"the registry is stored in {status['store']}"
+        case 0 | 1:
+            yield "one voter: the registry is available only while that voter is running"
+        case 2:
+            yield "two voters: the cluster cannot tolerate a failure; add a third voter"
+        case count:
+            full = [each["name"] for each in voters if "disk-full" in each["alarms"]]
+            summary = f"{count} voters: the cluster can tolerate {tolerance} failure{'s' * (tolerance != 1)}"
+            yield summary + (f", but the disk is full on {', '.join(full)}" * bool(full))
+    for each in members:
+        yield from _describe_member_lag(each, bool(status["store"]))
+        for text in each["alarms"].values():
+            yield f"{each['name']}: {text}"
+    for name, reason in status["non_members"].items():
+        yield f"{name}: {reason}"
+    yield from filter(None, [status["detail"]])
+    if window_s := status["downgrade_window_s"]:
+        yield (
+            "the last upgrade can be rolled back for another "
+            f"{format_short_duration(window_s)}, as long as none of its"
+            " new features are used"
+        )
+    hashes = {each["config_hash"] for each in members if each["config_hash"]}
+    if len(hashes) > 1:
+        yield (
+            "the members' configs differ (see CONFIG): an address may differ, or a member may not"
+            " have been reloaded"
+        )
+
+
+def _describe_member_lag(member: api.Member, in_store: bool) -> Iterator[str]:
+    contact, lag = member["last_contact_ms"], member["lag"]
+    if contact is not None and contact > NO_CONTACT_WARN_MS:
+        yield f"{member['name']} has not responded for {format_short_duration(contact / 1000)}"
+    elif member["role"] == "learner" and not in_store:
+        behind = f", {lag} entries behind" if lag else ""
+        yield f"{member['name']} is a learner{behind}: it replicates the log but does not vote"
+    elif lag is not None and lag > LAG_WARN_ENTRIES:
+        yield f"{member['name']} is {lag} entries behind"
+
+
+def _describe_forming(status: api.ClusterDetails) -> Iterator[str]:
+    if status["store"]:
+        yield (
+            f"not registered in {status['store']} yet; this instance keeps routing with its current backends"
+        )
+        yield from filter(None, [status["detail"]])
+        return
+    waiting = ", ".join(status["waiting_for"]) or "the other members"
+    yield (
+        f"no cluster yet: waiting for {waiting}; until then, this instance uses the backends in"
+        " its config file"
+    )
+    if status["detail"]:
+        yield status["detail"]
+        return
+    yield (
+        "start the missing members; if one will never start, run `lb cluster bootstrap` to"
+        " continue without it (on the first start only)"
+    )
+
+
+def _describe_no_quorum(status: api.ClusterDetails) -> Iterator[str]:
+    if status["store"]:
+        yield f"{status['store']} is unavailable, so writes are refused"
+        yield from filter(None, [status["detail"]])
+        yield from _describe_stale_routing(status)
+        return
+    yield "no quorum: too few voters can reach each other, so writes are refused"
+    yield from filter(None, [status["detail"]])
+    yield from _describe_stale_routing(status)
+    unresponsive = [
+        each["name"] for each in status["members"] if each["role"] == "voter" and not each["live"]
+    ]
+    if unresponsive:
+        yield f"not responding: {', '.join(unresponsive)}"
+    if ": " in status["detail"]:
+        return  # The peers reject this instance, and the detail already gives the fix.
+    yield "start the other members, or check the network between them"
+    yield (
+        "if a majority of voters is permanently lost, run `lb cluster recover --lost NAME,NAME`"
+        " on the most up-to-date survivor"
+    )
+
+
+def _describe_stale_routing(status: api.ClusterDetails) -> Iterator[str]:
+    age = status["age_s"]
+    known = f", last confirmed {format_short_duration(age)} ago" if age >= 1 else ""
+    yield (f"traffic is still routed with the last known backends{known} (revision {status['revision']})")

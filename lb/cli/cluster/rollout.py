@@ -1,0 +1,304 @@
+"""`lb rollout`: apply one config to all instances, if all of them accept it."""
+
+from __future__ import annotations
+
+import os
+from datetime import datetime
+from typing import ClassVar
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_client import ApiProblemError, Body, resolve_admin_client, send_write_request
+from lb.cli.toolkit.groups import SuggestingCommandGroup
+from lb.cli.toolkit.options import admin_options, get_option, note_option, output_option, query_param_option
+from lb.cli.toolkit.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
+from lb.cli.toolkit.param_types import DURATION, to_api_duration
+from lb.config.source.find_file import find_config
+from lb.config.source.rollout import inline_includes, is_partial_config
+from lb.errors import OperatorError, UsageError
+
+ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
+
+
+class RolloutCommandGroup(SuggestingCommandGroup):
+    """The `lb rollout` group, with hints for command names that users often try."""
+
+    SUGGESTIONS: ClassVar[dict[str, str]] = dict.fromkeys(("start", "deploy", "new"), "rollout apply")
+
+
+@click.group(cls=RolloutCommandGroup)
+def rollout() -> None:
+    """Roll out one config to all instances, or roll it back.
+
+    A rollout changes Accord's own config. To release a new version of an application, use `lb deploy`.
+
+    \b
+    Examples:
+      lb rollout apply new.toml
+      lb rollout rollback
+    """
+
+
+@rollout.command()
+@admin_options
+@output_option
+@note_option
+@click.option(
+    "--confirm-within",
+    type=DURATION,
+    help="Restore the previous config automatically unless `lb rollout confirm` is run within this time.",
+)
+@query_param_option(
+    "--force", is_flag=True, help="Apply the config even if it leaves an upstream without an active backend."
+)
+@click.argument("file", type=click.Path(dir_okay=False))
+def apply(file: str, confirm_within: float | None) -> None:
+    """Apply a config file to all instances, or to none if any instance rejects it.
+
+    FILE must be the main config file, because it replaces the whole config. The files that it includes are
+    sent with it. Certificates, password files and static files are not sent.
+
+    Each instance validates FILE with its own environment variables and certificates, and then accepts
+    or rejects it. A single rejection cancels the rollout.
+
+    The [node], [cluster], [admin], [kubernetes], [acme_dns], [log] and [access_log] sections are
+    not rolled out. Each instance keeps reading them from its own config file.
+
+    \b
+    Examples:
+      lb rollout apply new.toml
+      lb rollout apply --confirm-within 5m new.toml
+    """
+    _require_whole_config(file)
+    body: api.Config = {"config": _read_config_text(file), "name": os.path.basename(file)}
+    if confirm_within is not None:
+        if not confirm_within:
+            raise UsageError(
+                "--confirm-within must be greater than zero", "omit it to apply the config permanently"
+            )
+        body["confirm_within"] = to_api_duration(confirm_within)
+    try:
+        data = _post_rollout("", body)
+    except ApiProblemError as error:
+        problem = error.problem
+        print_result(problem, lambda: _print_votes(problem.get("rollout")))
+        raise
+    skipped_sections = [
+        f"[{each}] was not rolled out: each instance reads it from its own config file"
+        for each in data["skipped_sections"]
+    ]
+    since = f" as of revision {data['revision']}"
+    replaced = f", but has since been {data['state']}: {data['reason']}" if data["ended"] else ""
+    message = f"rollout {data['id']} became active{since}{replaced}"
+    changed = [f"changed: {data['changed']}"] if data.get("changed") else []
+    print_result(data, *skipped_sections, *changed, message, lambda: _print_confirm_deadline(data))
+    if not data["ended"]:
+        _exit_nonzero_if_members_behind(data["members"], data["id"])
+
+
+@rollout.command()
+@admin_options
+@output_option
+def status() -> None:
+    """Show which config was rolled out to the whole cluster, and which instances use it.
+
+    The exit status is 1 if an instance does not use the active rollout.
+
+    \b
+    Examples:
+      lb rollout status
+      lb rollout status -o json | jq .active
+    """
+    data = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")
+    print_result(data, lambda: _print_status(data))
+    _exit_nonzero_if_members_behind(data["members"], data["active"] or 0, verbose=False)
+
+
+@rollout.command()
+@admin_options
+@output_option
+def history() -> None:
+    """List past rollouts with their authors and results, newest first.
+
+    \b
+    Examples:
+      lb rollout history
+    """
+    rollouts = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")["rollouts"]
+    rows = [
+        (
+            str(each["id"]),
+            format_utc(each["at"]),
+            each["state"],
+            each["name"],
+            _format_author(each),
+            each["reason"],
+            each["changed"],
+        )
+        for each in rollouts
+    ]
+    print_result(
+        rollouts, lambda: print_table(("ID", "STARTED", "STATE", "FILE", "BY", "REASON", "CHANGED"), rows)
+    )
+
+
+@rollout.command()
+@admin_options
+@output_option
+@note_option
+def confirm() -> None:
+    """Confirm the active rollout so that it is not reverted automatically.
+
+    This is needed only for a rollout that was applied with --confirm-within.
+
+    \b
+    Examples:
+      lb rollout confirm
+    """
+    data = _post_current_rollout_action("confirm")
+    print_result(data, f"rollout {data['id']} is confirmed")
+
+
+@rollout.command()
+@admin_options
+@output_option
+@note_option
+def rollback() -> None:
+    """Restore the previous config on all instances, or cancel a pending rollout.
+
+    The previous backends are restored too. Unlike a new rollout, a rollback does not wait for the
+    instances to accept the config.
+
+    \b
+    Examples:
+      lb rollout rollback --note "error rate increased"
+    """
+    data = _post_current_rollout_action("rollback")
+    print_result(data, f"rollout {data['id']} is {data['state']}")
+
+
+@rollout.command()
+@admin_options
+@output_option
+@note_option
+def detach() -> None:
+    """Return control of the config to each instance's own config file.
+
+    The running config does not change until an instance is reloaded or restarted. Before you detach, bring
+    each instance's config file up to date. The rolled-out config is in rollout.toml in the instance's
+    data_dir.
+
+    \b
+    Examples:
+      lb rollout detach
+    """
+    data = _post_current_rollout_action("detach")
+    print_result(
+        data,
+        f"rollout {data['id']} is detached; run `lb reload` on each instance to load its own config file",
+    )
+
+
+def _post_current_rollout_action(action: str) -> api.Rollout:
+    """Confirm, roll back or detach the active rollout. A rollback prefers one that is in voting."""
+    known = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")
+    id_ = (known["voting"] if action == "rollback" else None) or known["active"]
+    if id_ is None:
+        raise OperatorError(f"`lb rollout {action}` requires an active rollout, but there is none")
+    return _post_rollout(f"/{id_}/{action}", {})
+
+
+def _post_rollout(path: str, body: Body) -> api.Rollout:
+    return send_write_request(
+        api.Rollout, "POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S
+    ).data
+
+
+def _print_status(data: api.Rollouts) -> None:
+    active = _find_rollout(data, data["active"])
+    if active is None:
+        echo_err("no rollout is active: each instance uses its own config file")
+    else:
+        echo(f"rollout {active['id']}  {active['state']}  {active['name']}, {_format_author(active)}")
+        if active["changed"]:
+            echo(f"  changed: {active['changed']}")
+        _print_confirm_deadline(active)
+    if voting := _find_rollout(data, data["voting"]):
+        echo(f"rollout {voting['id']}  voting  {voting['name']}, {_format_author(voting)}")
+        _print_votes(voting)
+    rows = [
+        (name, _format_config_source(each), _format_member_problem(each))
+        for name, each in data["members"].items()
+    ]
+    print_table(("INSTANCE", "CONFIG SOURCE", "PROBLEM"), rows)
+
+
+def _require_whole_config(file: str) -> None:
+    """Refuse one part of the local config, because it may be valid alone and would replace the rest."""
+    try:
+        main = find_config(get_option("config"), os.environ)
+    except UsageError:
+        return
+    if os.path.isfile(main) and is_partial_config(file, main):
+        raise UsageError(
+            f"{file} is only a part of {main}, so this rollout would remove the other parts",
+            f"run `lb rollout apply {main}`, which also sends the included files",
+        )
+
+
+def _read_config_text(file: str) -> str:
+    """Return a config file and its includes as one text."""
+    try:
+        return inline_includes(file)
+    except UnicodeDecodeError:
+        raise OperatorError(f"cannot read {file}: it is not valid UTF-8") from None
+    except ValueError as error:
+        raise OperatorError(str(error)) from None
+    except OSError as error:
+        raise OperatorError(f"cannot read {error.filename}: {error.strerror}") from None
+
+
+def _find_rollout(data: api.Rollouts, id_: int | None) -> api.Rollout | None:
+    return next((each for each in data["rollouts"] if each["id"] == id_), None)
+
+
+def _print_votes(record: api.Rollout | None) -> None:
+    for name, vote in record["votes"].items() if record else ():
+        decision = vote["vote"] or "has not voted"
+        echo_err(f"  {name}: {decision}{', ' + vote['reason'] if 'reason' in vote else ''}")
+
+
+def _print_confirm_deadline(record: api.Rollout) -> None:
+    if "confirm_by" in record:
+        remaining = format_short_duration(max(record["confirm_by"] - datetime.now().timestamp(), 0))
+        at = format_utc(record["confirm_by"])
+        echo_err(f"the rollout reverts in {remaining}, at {at}, unless you run `lb rollout confirm`")
+
+
+def _exit_nonzero_if_members_behind(
+    members: dict[str, api.MemberRollout], rollout_id: int, *, verbose: bool = True
+) -> None:
+    """
+    Exit with status 1 if any instance is not running rollout `rollout_id`, and otherwise with 0.
+    """
+    behind = {name: each for name, each in members.items() if each.get("rollout") != rollout_id}
+    for name, each in behind.items() if verbose else ():
+        echo_err(f"{name} has not applied the rollout: {_format_member_problem(each) or 'still pending'}")
+    click.get_current_context().exit(1 if behind else 0)
+
+
+def _format_config_source(member: api.MemberRollout) -> str:
+    if "rollout" not in member:
+        return "?"
+    return f"rollout {member['rollout']}" if member["rollout"] else "local file"
+
+
+def _format_member_problem(member: api.MemberRollout) -> str:
+    return member.get("problem") or member.get("error", "")
+
+
+def _format_author(record: api.Rollout) -> str:
+    by = record["by"]
+    note = f": {by['note']}" if by["note"] else ""
+    return f"{by['token'] + ' on ' if by['token'] else ''}{by['member']}{note}"

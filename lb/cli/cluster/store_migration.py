@@ -1,0 +1,88 @@
+"""`lb store`: migrate the registry to an external store, or back to the embedded log."""
+
+from __future__ import annotations
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_client import send_write_request
+from lb.cli.toolkit.groups import SuggestingCommandGroup
+from lb.cli.toolkit.options import admin_options, note_option, output_option
+from lb.cli.toolkit.output import print_result
+from lb.config.values.secrets import read_secret_file
+from lb.errors import UsageError
+
+MIGRATE_TIMEOUT_S = 25.0
+
+
+@click.group(cls=SuggestingCommandGroup)
+def store() -> None:
+    """Move the registry to or from an external store such as etcd.
+
+    \b
+    Examples:
+      lb store migrate --to etcd://10.0.0.9
+    """
+
+
+@store.command()
+@admin_options
+@output_option
+@click.option(
+    "--to",
+    metavar="URL",
+    help=(
+        "URL of the destination store, such as etcd://10.0.0.9, or 'members' to store the registry on the"
+        " members' own disks."
+    ),
+)
+@click.option(
+    "--undo",
+    is_flag=True,
+    help=(
+        "Cancel the migration and accept writes again. This is possible only if no instance has switched yet."
+    ),
+)
+@click.option(
+    "--password-file",
+    metavar="FILE",
+    help=(
+        "File that contains the password of the user in the store URL. With --undo, give the password of the"
+        " store that you were migrating to."
+    ),
+)
+@note_option
+def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
+    """Move the registry to an external store such as etcd, or back to the members' disks.
+
+    The registry holds the backends and other runtime data. After the command has copied the registry,
+    update cluster.store in each instance's config file and reload the instance.
+
+    Until the instances are reloaded, Accord refuses changes to the registry. Traffic continues to the
+    current backends.
+
+    \b
+    Examples:
+      lb store migrate --to etcd://10.0.0.9,10.0.0.10,10.0.0.11
+      lb store migrate --to etcd://accord@10.0.0.9/lb --password-file store.password
+      lb store migrate --to members
+    """
+    if (to is None) != undo:
+        raise UsageError("give either --to URL or --undo")
+    if to == "members" and password_file is not None:
+        raise UsageError("--password-file has no effect with --to members", "remove it")
+    body: api.MigrateRequest = {"to": to or ""}
+    if password_file is not None:
+        try:
+            body["password"] = read_secret_file(password_file).strip()
+        except (OSError, ValueError) as error:
+            raise UsageError(f"cannot read {password_file}: {error}") from None
+    data = send_write_request(
+        api.Migration, "POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S
+    ).data
+    message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
+    if undo:
+        message = f"migration cancelled: the registry stays where it is, at revision {data['revision']}"
+    elif to == "members":
+        message = "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"
+    print_result(data, message)

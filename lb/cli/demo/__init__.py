@@ -1,0 +1,1 @@
+"""`lb demo` and its sample backends."""

@@ -1,0 +1,478 @@
+"""Commands for the running instance: `status`, `reload` and `stop`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from threading import Thread
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.cluster.cluster_status import cluster_warnings, format_cluster_summary
+from lb.cli.toolkit.admin_client import (
+    AdminClient,
+    ApiProblemError,
+    UnreachableError,
+    resolve_admin_client,
+    send_write_request,
+)
+from lb.cli.toolkit.coverage import format_scope, missing_member_warnings
+from lb.cli.toolkit.formats import format_admin_state, format_change, now
+from lb.cli.toolkit.options import (
+    ALL_INSTANCES,
+    admin_options,
+    instance_option,
+    note_option,
+    output_option,
+    query_param_option,
+)
+from lb.cli.toolkit.output import (
+    colourize_state,
+    echo,
+    echo_err,
+    format_ms,
+    format_short_duration,
+    print_result,
+    wants_json,
+)
+from lb.cli.toolkit.param_types import DURATION, to_api_duration
+from lb.cli.toolkit.polling import poll_until
+from lb.errors import AccordError, OperatorError, UsageError
+
+POLL_TIMEOUT_S = 2.0  # Timeout of one polling request.
+STOP_MARGIN_S = 10.0  # Extra seconds allowed for a stop, beyond the grace and drain periods.
+READY_TIMEOUT_S = 60.0
+RELOAD_TIMEOUT_S = 60.0  # Covers the separate timeouts for parsing, binding, DNS and workers.
+FIRST_CHECK_WAIT_S = 1.5  # After a reload, wait this long for new backends' first health checks.
+UNDO_HINT = "; if this reload is the cause, revert it with `lb reload --undo`"
+PEER_LINES_MAX = 6  # Maximum number of lines about other members.
+BACKENDS_LISTED_MAX = 10  # Maximum number of problem backends listed; the rest are counted.
+CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
+
+
+@click.command()
+@admin_options
+@output_option
+@click.option(
+    "--wait",
+    metavar="ready",
+    type=click.Choice(["ready"]),
+    help="Wait up to DURATION (default: 60s) until the instance is ready.",
+)
+@instance_option
+@click.argument("within", metavar="[DURATION]", type=DURATION, required=False)
+def status(wait: str | None, member: str | None, within: float | None) -> None:
+    """Show the status of the instance, or wait until it is ready.
+
+    Shows readiness, config, workers, the cluster, traffic, and any backends with problems. The
+    exit status is 1 if the instance is not ready.
+
+    Traffic is summed over all cluster members, unless you use --instance or --wait. Everything else,
+    including the exit status, describes the instance that the command connects to.
+
+    \b
+    Examples:
+      lb status
+      lb status --instance lb-2
+      lb status --wait ready 60s
+    """
+    if within is not None and wait is None:
+        raise UsageError("a duration requires --wait ready", "for example: lb status --wait ready 60s")
+    instance = resolve_admin_client()
+    if wait:
+        wait_until_ready(instance, READY_TIMEOUT_S if within is None else within)
+    selection = member or (None if wait else ALL_INSTANCES)
+    upstreams = None if wants_json() else _prefetch_upstreams(instance, selection)
+    data = instance.get(api.Status, "/v1/status", instance=selection)
+    print_result(
+        data,
+        lambda: _print_status(data, upstreams() if upstreams else []),
+        status=0 if data["ready"] else 1,
+    )
+
+
+@click.command()
+@admin_options
+@output_option
+@query_param_option(
+    "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
+)
+@query_param_option(
+    "--undo", expose=True, is_flag=True, help="Restore the config that was active before the last reload."
+)
+@query_param_option(
+    "--force", is_flag=True, help="Reload even if that leaves an upstream without an active backend."
+)
+@note_option
+def reload(dry_run: bool, undo: bool) -> None:
+    """Reload the config file without dropping requests.
+
+    If the file is invalid, the errors are reported and the running config stays active.
+
+    To revert a reload, use --undo, which restores the previous config and its backends. The --undo
+    option does not change the config file, so fix the file before the next reload or restart.
+
+    \b
+    Examples:
+      lb reload --dry-run
+      lb reload
+      lb reload --undo
+    """
+    try:
+        data = send_write_request(api.Reload, "POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S).data
+    except ApiProblemError as error:
+        if error.status == 422:
+            print_result(error.problem)
+        raise
+    print_result(data, lambda: print_reload_result(data, dry_run))
+    if data["changed"] and not dry_run and not wants_json():
+        _warn_unusable_upstreams(resolve_admin_client(), "" if undo else UNDO_HINT)
+    if undo and not dry_run:
+        echo_err("the config file was not changed: fix it before the next reload or restart")
+    click.get_current_context().exit(5 if data["refused"] else 0)
+
+
+@click.command()
+@admin_options
+@output_option
+@click.option(
+    "--drain",
+    type=DURATION,
+    help="Maximum time to wait for in-flight requests. Defaults to node.drain_timeout.",
+)
+@click.option(
+    "--no-wait", is_flag=True, help="Return immediately instead of waiting for the instance to exit."
+)
+def stop(drain: float | None, no_wait: bool) -> None:
+    """Shut down the instance gracefully.
+
+    The instance fails its readiness check, stops accepting connections, finishes in-flight
+    requests, and exits.
+
+    \b
+    Examples:
+      lb stop
+      lb stop --drain 10s
+    """
+    instance = resolve_admin_client()
+    body = {} if drain is None else {"drain": to_api_duration(drain)}
+    data = instance.request(api.Stopping, "POST", "/v1/stop", body).data
+    print_result(data)
+    if no_wait:
+        return
+    # Just after an upgrade, the previous version drains first, so allow for two drains.
+    timeout_s = data["grace_s"] + 2 * data["drain_s"] + STOP_MARGIN_S
+    if not poll_until(lambda: _has_exited(instance, data["pid"]), timeout_s):
+        raise OperatorError(f"the instance is still running after {timeout_s:.0f} s", "check its log")
+    echo_err("stopped")
+
+
+def wait_until_ready(instance: AdminClient, timeout_s: float) -> None:
+    """Wait until the instance is ready. Retry connection errors, because it may be starting."""
+    last = ["the instance does not respond"]
+    unreachable: list[UnreachableError] = []
+
+    def ready() -> bool:
+        try:
+            is_ready, last[0] = instance.check_ready(max(1.0, min(5.0, timeout_s)))
+        except UnreachableError as error:
+            unreachable[:] = [error]
+            return False
+        unreachable.clear()
+        return is_ready
+
+    if not poll_until(ready, timeout_s):
+        if unreachable:
+            raise unreachable[0]
+        raise OperatorError(f"not ready after {timeout_s:g} s: {last[0]}")
+
+
+def print_config_diff(data: api.ConfigChanges) -> None:
+    """Print the differences between two configs, or between a config and the live state."""
+    for line in data["changed"]:
+        echo(line)
+    for line in data.get("needs_restart", []):
+        echo(f"{line} (needs a restart)")
+    for line in data.get("live", []):
+        echo(line)
+
+
+def print_reload_result(data: api.Reload, dry_run: bool) -> None:
+    """Print the result of a reload or sync, or of its dry run."""
+    print_config_diff(data)
+    for line in data["warnings"]:
+        echo_err(f"warning: {line}")
+    for stale in data.get("stale", []):
+        echo_err(
+            f"{stale['upstream']}: {stale['backend']} was skipped because this config file "
+            "is older than the cluster's backend list (stale-file)"
+        )
+    for each in data.get("differs", []):
+        echo_err(
+            f"{each['upstream']}: {each['backend']} differs from the cluster's backend "
+            "list, which takes precedence the first time that an instance loads a config "
+            "file; to apply the file, run `lb config sync`"
+        )
+    for refusal in data["refused"]:
+        echo_err(f"refused: {refusal['upstream']} keeps its backends: {refusal['detail']}")
+    if pending := data.get("pending"):
+        echo_err(f"pending: backends of {', '.join(pending['upstreams'])}: {pending['reason']}")
+    message = "done" if data["changed"] else "done, nothing changed in the config"
+    if data["refused"]:
+        message = "done, except for the refused changes"
+    echo_err("nothing was changed: this was a dry run" if dry_run else message)
+
+
+def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
+    """Warn about upstreams without a usable backend, which the operator might not notice."""
+    upstreams: list[api.Upstream] = []
+
+    def all_checked() -> bool:
+        upstreams[:] = instance.get(api.Upstreams, "/v1/upstreams", degraded="true")["upstreams"]
+        return all(b["health"] != "checking" for each in upstreams for b in each["backends"])
+
+    with suppress(OperatorError):  # The reload succeeded, but may have revoked our access.
+        poll_until(all_checked, FIRST_CHECK_WAIT_S)
+    for each in upstreams:
+        awaits_names = each["own_backends"] and not each["backends"]
+        if not (awaits_names or any(b["usable"] for b in each["backends"])):
+            echo_err(f"warning: {each['name']} has no usable backend now (see `lb status`){undo_hint}")
+
+
+def _has_exited(instance: AdminClient, pid: int) -> bool:
+    """Return whether the admin address is unreachable and the process has exited."""
+    try:
+        # Avoid /readyz, because readiness probes make a stop wait for `node.shutdown_delay`.
+        instance.request(api.Liveness, "GET", "/livez", timeout_s=POLL_TIMEOUT_S)
+    except UnreachableError:
+        return not is_local_lb_process(pid)
+    except ApiProblemError:
+        pass  # An error response means that it is still running.
+    return False
+
+
+def is_local_lb_process(pid: int) -> bool:
+    """
+    Return whether `pid` is an `lb run` process on this machine.
+
+    The PID of a remote or containerised instance may belong to an unrelated local process.
+    """
+    try:
+        argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return False
+    return b"run" in argv and any(arg.endswith((b"/lb", b"lb.cli")) for arg in argv)
+
+
+def _prefetch_upstreams(instance: AdminClient, selection: str | None) -> Callable[[], list[api.Upstream]]:
+    """
+    Request the upstreams in the background, and return a function that waits for them.
+
+    An unresponsive member then delays `status` only once, although it sends two requests.
+    """
+    get = partial(instance.get, api.Upstreams, "/v1/upstreams", instance=selection)
+    responses: list[api.Upstreams] = []
+
+    def prefetch() -> None:
+        with suppress(AccordError):  # `result` repeats the request, and reports its error.
+            responses.append(get())
+
+    def result() -> list[api.Upstream]:
+        thread.join()
+        return (responses[0] if responses else get())["upstreams"]
+
+    thread = Thread(target=prefetch, daemon=True)  # An executor would make Ctrl-C wait for the response.
+    thread.start()
+    return result
+
+
+def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
+    state = "stopping" if data["stopping"] else "ready" if data["ready"] else "not ready"
+    echo(
+        f"{data['name']}  {colourize_state(state)}  version {data['version']}  up "
+        f"{format_short_duration(data['uptime_s'])}"
+    )
+    if data["not_ready_reason"]:
+        echo(f"  not ready: {data['not_ready_reason']}")
+    _print_config_status(data)
+    up = sum(worker["up"] for worker in data["workers"])
+    restarts = sum(worker["restarts"] for worker in data["workers"])
+    echo(f"workers    {up} of {len(data['workers'])} up" + (f", restarts: {restarts}" if restarts else ""))
+    _print_recent_changes(data["recent_changes"])
+    _print_cluster(data)
+    _print_traffic(data)
+    warnings = [each["text"] for each in data["alarms"]]
+    warnings += map(_format_maintenance, data["maintenance"])
+    warnings += map(_format_split, data["splits"])
+    failing = [each for each in data["certificates"] if each["problem"]]
+    # Issued certificates come first, then failed orders, and then pending orders.
+    failing.sort(key=lambda each: (each["expires"] or inf, not each["error"]))
+    cert_errors = [f"certificate {each['problem']}" for each in failing]
+    for line in (*warnings, *cert_errors[:CERTS_LISTED_MAX]):
+        echo(f"  {line}")
+    if len(cert_errors) > CERTS_LISTED_MAX:
+        echo(f"  and {len(cert_errors) - CERTS_LISTED_MAX} more certificates; see `lb status -o json`")
+    for each in data["forced"]:
+        echo(f"  {each['upstream']}/{each['backend']} is forced {each['to']} on this instance only")
+    _print_hosts(data["hosts"])
+    for deploy in data["deploys"]:
+        echo(f"deploy     {deploy['id']} of {deploy['upstream']} {deploy['summary']}")
+    for upstream in upstreams:
+        _print_upstream(upstream)
+
+
+def _print_hosts(summary: api.HostSummary) -> None:
+    """Print the number of runtime host names in each state, and one example of each problem."""
+    counts: Counter[str] = Counter()
+    for each in summary["counts"]:
+        counts[each["state"]] += each["count"]
+    if counts:
+        echo("hosts      " + ", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
+    for host in summary["problems"]:
+        state = host["state"]
+        if state == "ready":
+            problem, others, command = "cannot be renewed", summary["failing_renewals"] - 1, "lb host list"
+        else:
+            problem = "has failed" if state == "failed" else f"is {state}"
+            others, command = counts[state] - 1, f"lb host list --state {state}"
+        more = f" (and {others:,} more; see `{command}`)" if others else ""
+        echo(f"  {host['name']} of site {host['site']} {problem}: {host['reason']}{more}")
+
+
+def _print_config_status(data: api.Status) -> None:
+    config = data["config"]
+    rolled_out = config["local_file_differs"] is not None
+    echo(
+        f"config     generation {config['generation']}, {config['source']}"
+        + ("" if rolled_out else f", on disk: {config['on_disk']}")
+    )
+    if rolled_out:
+        _print_rollout_override_note(config)
+    if data["upgrade"] and data["upgrade"]["error"]:
+        echo(f"upgrade    the last upgrade failed: {data['upgrade']['error']}")
+    if config["error"]:
+        echo("  the last reload failed:")
+        for line in config["error"].splitlines():
+            echo(f"    {line}")
+
+
+def _print_rollout_override_note(config: api.ConfigStatus) -> None:
+    """Explain how the local config file is used while a rollout is active."""
+    comparison = "match the rollout"
+    if config["local_file_differs"]:
+        comparison = "differ from the rollout (see `lb config diff`)"
+    echo(
+        f"  only the per-instance sections of {config['files'][0]} are used; its other settings {comparison}"
+    )
+    if config["on_disk"] not in ("same", "changed"):
+        echo(f"  that file is {config['on_disk']}")
+
+
+def _print_recent_changes(changes: list[api.Change]) -> None:
+    """Print the latest change of each kind."""
+    for index, each in enumerate(changes):
+        more = "; see `lb events` for more" if each is changes[-1] else ""
+        echo(
+            f"{'' if index else 'changed':<10} {format_short_duration(now() - each['at'])} "
+            f"ago: {format_change(each)}{more}"
+        )
+
+
+def _print_cluster(data: api.Status) -> None:
+    """Print the cluster status and the problems of other members."""
+    echo(f"cluster    {format_cluster_summary(data['cluster'])}")
+    peer_problems = data["member_problems"]
+    for line in (*cluster_warnings(data["cluster"]), *peer_problems[:PEER_LINES_MAX]):
+        echo(f"  {line}")
+    if len(peer_problems) > PEER_LINES_MAX:
+        echo(f"  and {len(peer_problems) - PEER_LINES_MAX} more; see `lb cluster status`")
+
+
+def _format_maintenance(entry: api.SiteMaintenance) -> str:
+    site = entry["site"]
+    exceptions = f" (except for {', '.join(entry['allow'])})" if entry["allow"] else ""
+    since = format_admin_state(f"in maintenance mode{exceptions}", entry["changed"])
+    subject = f"site {site}" if entry["configured"] else f"site {site}, which is not in this config,"
+    return f"{subject} is {since}; to end it, run `lb maintenance off {site}`"
+
+
+def _format_split(split: api.SplitOverride) -> str:
+    shares = ", ".join(f"{100 * share:.4g}% to {name}" for name, share in split["shares"].items())
+    since = format_admin_state(f"split {shares}", split["changed"])
+    return f"route {split['route']} is {since}; to undo, run `lb split reset {split['route']}`"
+
+
+def _print_traffic(data: api.Status) -> None:
+    traffic, coverage = data["traffic"], data["coverage"]
+    latency = traffic["latency_ms"]
+    echo(
+        f"traffic    {format_scope(coverage)}: {traffic['recent_requests']} requests,"
+        f" {traffic['recent_errors']} failed, p50 {format_ms(latency['p50'])}, p99"
+        f" {format_ms(latency['p99'])}; {traffic['connections']} connections"
+    )
+    for line in (*missing_member_warnings(coverage), *traffic["slowdowns"]):
+        echo(f"  {line}")
+    if failures := traffic["failures"]:
+        echo(f"  {failures}")
+    if blocked := traffic["clients_blocked"]:
+        echo(f"  blocked clients: {blocked}; see `lb client list`")
+
+
+def _print_upstream(upstream: api.Upstream) -> None:
+    backends = upstream["backends"]
+    if not upstream["configured"]:
+        name = upstream["name"]
+        echo(
+            f"upstream   {name}: not in this instance's config, so it receives no traffic here;"
+            f" if no member uses it, run `lb upstream remove {name}`"
+        )
+        return
+    usable = sum(backend["usable"] for backend in backends)
+    line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
+    if upstream["primary"]:
+        line = f"upstream   {upstream['name']}: {_format_primary(upstream['primary'], backends)}"
+    scope = " for at least one host" if upstream["own_backends"] else ""
+    echo(line + (f", panic mode{scope}: health status is ignored" if upstream["panic"] else ""))
+    suspects = [backend["name"] or backend["address"] for backend in backends if backend["suspect"]]
+    if suspects:
+        echo(
+            "  lease expired, but still receiving traffic:"
+            f" {', '.join(suspects[:BACKENDS_LISTED_MAX])}; too many leases expired together, so"
+            " these backends are removed one at a time while other leases are being renewed"
+        )
+    failing = sorted((each for each in backends if each["reason"]), key=lambda each: each["usable"])
+    for backend in failing[:BACKENDS_LISTED_MAX]:
+        echo(f"  {backend['name'] or backend['address']}  {_format_backend_problem(backend)}")
+    if len(failing) > BACKENDS_LISTED_MAX:
+        echo(f"  and {len(failing) - BACKENDS_LISTED_MAX} more")
+
+
+def _format_primary(primary: api.Primary, backends: list[api.Backend]) -> str:
+    """Return a summary such as "primary 10.0.0.6:5432 for 3h, 2 replicas"."""
+    address, since = primary["address"], primary["since"]
+    if address is None:
+        parts = ["no primary"]
+    elif primary["alone"]:
+        parts = [f"primary {address} (chosen without a quorum)"]
+    elif not primary["open"] or since is None:
+        parts = [f"switching to {address}"]
+    else:
+        parts = [f"primary {address} for {format_short_duration(max(0.0, now() - since))}"]
+    for role in ("replica", "standby"):
+        if count := sum(each.get("role") == role for each in backends):
+            parts.append(f"{count} {role}{'s' * (count > 1)}")
+    return ", ".join(parts)
+
+
+def _format_backend_problem(backend: api.Backend) -> str:
+    if backend["usable"]:
+        return f"in use, but {backend['reason']}"
+    health = colourize_state(backend["health"])
+    if backend["state"] != "active" and not backend["forced"]:
+        return f"{format_admin_state(backend['state'], backend['changed'], backend['until'])}, {health}"
+    return f"{colourize_state(backend['state'])}, {health}: {backend['reason']}"

@@ -1,0 +1,109 @@
+"""`lb upgrade`: replace the running instance with the installed version."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.instance.lifecycle import is_local_lb_process
+from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
+from lb.cli.toolkit.options import admin_options, get_option, output_option
+from lb.cli.toolkit.output import echo_err, print_result
+from lb.cli.toolkit.polling import poll_until
+from lb.config.source.find_file import find_config
+from lb.errors import AccordError, OperatorError, UsageError
+
+# Covers the timeouts for importing the new version and starting its workers.
+UPGRADE_TIMEOUT_S = 110.0
+READY_TIMEOUT_S = 30.0  # Further time for the new or the old controller to respond.
+
+
+@click.command()
+@admin_options
+@output_option
+def upgrade() -> None:
+    """Switch to the installed version without dropping requests.
+
+    Install the new version first. If the new version cannot start, the old version keeps running and
+    this command reports the reason.
+
+    \b
+    Examples:
+      lb upgrade
+    """
+    instance = resolve_admin_client()
+    previous = None
+    try:
+        previous = instance.get(api.Status, "/v1/status")["upgrade"]
+        pid = instance.request(api.Upgrading, "POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data[
+            "pid"
+        ]
+    except UnreachableError:
+        pid = 0
+        _request_upgrade_by_signal(get_option("config"))
+    data = _wait_for_upgrade(instance, pid, previous)
+    print_result({"pid": data["pid"], "version": data["version"], "build": data["build"]})
+    echo_err(f"upgraded: process {data['pid']}, version {data['version']}, build {data['build']}")
+
+
+def _wait_for_upgrade(instance: AdminClient, pid: int, previous: api.UpgradeStatus | None) -> api.Status:
+    """
+    Wait for the upgrade to finish, and return the new status. Raise OperatorError if it fails.
+
+    `pid` is the new supervisor's, or 0 if unknown. `previous` is the upgrade status from before
+    this attempt, so that an earlier failure is not reported again.
+    """
+    found: list[api.Status] = []
+
+    def is_finished() -> bool:
+        try:
+            data = instance.get(api.Status, "/v1/status")
+        except (UnreachableError, ApiProblemError):
+            return False
+        attempt = data["upgrade"]
+        if attempt and attempt["state"] != "failed":
+            return False
+        if attempt and attempt != previous:
+            raise OperatorError(str(attempt["error"]), "the old version is still running; check its log")
+        if pid and data["pid"] != pid:
+            return False  # The old controller is still responding.
+        found.append(data)
+        return True
+
+    if not poll_until(is_finished, READY_TIMEOUT_S):
+        raise OperatorError(
+            "the result of the upgrade is unknown: the admin API does not respond", "check the instance's log"
+        )
+    return found[0]
+
+
+def _request_upgrade_by_signal(config: str | None) -> None:
+    """
+    Request the upgrade with SIGUSR2, for when the admin API is unreachable.
+
+    That can happen because the supervisor refuses a controller from a different build.
+    """
+    pid = _read_supervisor_pid(config)
+    if pid is None:
+        raise UnreachableError(
+            "the instance does not respond, and its process ID is unknown",
+            "send SIGUSR2 to the `lb run` process",
+        )
+    os.kill(pid, signal.SIGUSR2)
+    echo_err(f"the admin API does not respond: sent SIGUSR2 to process {pid}")
+
+
+def _read_supervisor_pid(config: str | None) -> int | None:
+    """Return the supervisor's PID from the lock file in its data_dir, or None."""
+    from lb.config.load import load  # noqa: PLC0415  # takes a second, and is rarely needed
+
+    try:
+        data_dir = load(find_config(config, os.environ), dict(os.environ)).config.node.data_dir
+        pid = int((Path(data_dir) / "lock").read_text().split()[1])
+    except (AccordError, UsageError, OSError, ValueError, IndexError):
+        return None
+    return pid if is_local_lb_process(pid) else None

@@ -1,0 +1,1 @@
+"""The commands that only watch: events, live requests, `lb top` and `lb explain`."""

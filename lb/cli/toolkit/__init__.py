@@ -1,0 +1,1 @@
+"""What all commands share: the admin API client, common options, and output."""

@@ -1,0 +1,489 @@
+"""
+The CLI's admin API client: finds the instance, sends requests and maps errors to exit codes.
+
+It never retries automatically: writes are safe to repeat, but the user or script should know when
+that happens. `http.client` and `ssl` are slow to import, so they are imported on first use.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from urllib.parse import quote, urlencode, urlsplit
+
+import click
+
+from lb import __version__
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_address import DEFAULT_ADMIN, AdminEndpoint, find_admin_endpoint
+from lb.cli.toolkit.options import QUERY_META_KEY, get_option
+from lb.errors import ExitCode, OperatorError, UsageError
+from lb.support.host_port import join_host_port, split_host_port
+from lb.support.safe_open import read_regular_file
+from lb.support.sanitize import sanitize
+
+if TYPE_CHECKING:
+    import ssl
+    from http.client import HTTPConnection, HTTPResponse
+
+# Write options that are sent as headers.
+OPTION_HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}
+REQUEST_TIMEOUT_S = 15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
+RESPONSE_BYTES_MAX = 64 * 1024 * 1024
+TOKEN_BYTES_MAX = 4096
+
+Body = Mapping[str, object]
+Query = Mapping[str, object]  # False, empty and None values are omitted.
+T = TypeVar("T")  # A response type from `api_types`.
+
+
+class UnreachableError(OperatorError):
+    """The instance cannot be reached, or does not accept this client."""
+
+    exit_status = ExitCode.UNREACHABLE
+
+
+class ApiProblemError(OperatorError):
+    """An RFC 9457 problem response from the admin API, with the matching `exit_status`."""
+
+    def __init__(self, status: int, body: object) -> None:
+        # A proxy in front of the admin API can send an error in any other format.
+        defaults = {"code": "", "detail": f"the admin API returned status {status}", "hint": ""}
+        problem = cast("api.Problem", defaults | (body if isinstance(body, dict) else {}))
+        # Only config errors have the multi-line `text` field.
+        message = problem.get("text") or sanitize(str(problem["detail"]))
+        super().__init__(message, sanitize(str(problem["hint"])))
+        self.status = status
+        self.problem = problem
+        self.code = problem["code"]
+        self.exit_status = ExitCode.LOCK_HELD if self.code == "lock-held" else exit_code_for_status(status)
+
+
+class UnknownOutcomeError(OperatorError):
+    """A write was sent but got no response, so it may or may not have been applied."""
+
+    exit_status = ExitCode.UNKNOWN_OUTCOME
+
+
+class RequiredFieldsDict(dict[str, object]):
+    """
+    A JSON response object in which a missing key raises UnreachableError.
+
+    A missing key means that the server runs another version, or is not Accord.
+    """
+
+    def __init__(self, address: str, fields: dict[str, object]) -> None:
+        super().__init__(fields)
+        self.address = address
+
+    def __missing__(self, name: str) -> object:
+        raise UnreachableError(
+            f'the response from {self.address} has no field "{name}"',
+            "check the address; if the instance runs another version of Accord, use that version's `lb`",
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ApiResponse(Generic[T]):
+    """A successful admin API response: its status and parsed JSON body."""
+
+    status: int
+    data: T
+
+
+def exit_code_for_status(status: int) -> ExitCode:
+    """Return the exit code for an HTTP error status from the admin API."""
+    match status:
+        case 400 | 413 | 415:
+            return ExitCode.USAGE
+        case 401 | 403 | 429:
+            return ExitCode.UNREACHABLE
+        case 409 | 412 | 503:
+            return ExitCode.REFUSED
+        case 422:
+            return ExitCode.INVALID_CONFIG
+        case 504:
+            return ExitCode.UNKNOWN_OUTCOME
+        case _:
+            return ExitCode.FAILURE
+
+
+@dataclass(frozen=True, slots=True)
+class AdminClient:
+    """
+    A client for one instance's admin API. `address` is `host:port` or `unix:/path`.
+
+    With TLS, the server is verified against `ca`, $LB_CA or the system's CAs. If the address comes
+    from the local config file, `pinned_cert` pins the server's certificate, and host names are not
+    checked.
+    """
+
+    address: str
+    secure: bool = False
+    pinned_cert: str = ""
+    ca: str = ""
+    base_path: str = ""  # Path prefix, if the API is behind a proxy.
+
+    def get(self, returns: type[T], path: str, **query: object) -> T:
+        """Send a GET request, and return the response body. See `request`."""
+        return self.request(returns, "GET", path, query=query).data
+
+    def request(
+        self,
+        returns: type[T],
+        method: str,
+        path: str,
+        body: Body | None = None,
+        *,
+        query: Query | None = None,
+        headers: dict[str, str] | None = None,
+        timeout_s: float = REQUEST_TIMEOUT_S,
+    ) -> ApiResponse[T]:
+        """
+        Send one request and return the response.
+
+        `returns` is the type that the operation declares for its response, such as `api.Status`.
+        `timeout_s` is the socket timeout.
+
+        Raises:
+            ApiProblemError: The response has an error status.
+            UnreachableError: The connection failed, a GET got no response, or the server is not
+                Accord.
+            UnknownOutcomeError: A write was sent but got no response.
+        """
+        target = _path_with_query(path, query or {})
+        status, parsed = self._send_request(method, target, body, headers or {}, timeout_s)
+        if status >= 400:
+            raise ApiProblemError(status, parsed)
+        return ApiResponse(status, cast("T", parsed))
+
+    def check_ready(self, timeout_s: float = REQUEST_TIMEOUT_S) -> tuple[bool, str]:
+        """Return whether the instance is ready and, if not, the reason."""
+        status, parsed = self._send_request("GET", "/readyz", None, {}, timeout_s)
+        if status in (401, 403, 429):  # Waiting would not fix an access error.
+            raise ApiProblemError(status, parsed)
+        readiness = cast("api.Readiness", parsed if isinstance(parsed, dict) else {})
+        return status == 200, readiness.get("reason", "")
+
+    @contextmanager
+    def open_stream(
+        self, path: str, query: Query, headers: dict[str, str], read_timeout_s: float
+    ) -> Iterator[HTTPResponse]:
+        """Open an event stream. `read_timeout_s` is the read timeout, in seconds."""
+        all_headers = {**_default_headers(), "Accept": "text/event-stream", **headers}
+        with closing(self._open_connection(read_timeout_s)) as connection:
+            with self._convert_errors("GET"):
+                connection.request("GET", self.base_path + _path_with_query(path, query), headers=all_headers)
+                response = connection.getresponse()
+                if response.status >= 400:
+                    parsed = _parse_json(_read_body(response), self.address)
+                    raise ApiProblemError(response.status, parsed)
+            yield response
+
+    def _send_request(
+        self,
+        method: str,
+        target: str,
+        body: Body | None,
+        headers: dict[str, str],
+        timeout_s: float,
+    ) -> tuple[int, object]:
+        all_headers = {**_default_headers(), "Accept": "application/json", **headers}
+        data = None
+        if body is not None:
+            data = json.dumps(body).encode()
+            all_headers["Content-Type"] = "application/json"
+        with closing(self._open_connection(timeout_s)) as connection:
+            if self.secure and method != "GET":
+                # In TLS 1.3, a client learns that its certificate was rejected only when it first
+                # reads. If that happened on a write, the outcome would be reported as unknown.
+                self._round_trip(connection, "GET", "/livez", None, all_headers)
+                connection.sock = connection.sock or self._connect_socket(timeout_s)  # A proxy may close it.
+            status, raw = self._round_trip(connection, method, target, data, all_headers)
+        parsed = _parse_json(raw, self.address)
+        if status < 400 and not isinstance(parsed, dict):
+            raise _not_admin_api_error(self.address)  # For example, a redirect to a login page.
+        return status, parsed
+
+    def _round_trip(
+        self,
+        connection: HTTPConnection,
+        method: str,
+        target: str,
+        data: bytes | None,
+        headers: dict[str, str],
+    ) -> tuple[int, bytes]:
+        with self._convert_errors(method):
+            if any(char < " " for value in headers.values() for char in value):
+                raise ValueError("http.client would send a folded header")
+            connection.request(method, self.base_path + target, data, headers)
+            with connection.getresponse() as response:
+                return response.status, _read_body(response)
+
+    @contextmanager
+    def _convert_errors(self, method: str) -> Iterator[None]:
+        """Convert the errors of sending a request and reading its response to errors with a hint."""
+        from http.client import HTTPException, InvalidURL  # noqa: PLC0415
+
+        try:
+            yield
+        except OSError as error:
+            raise self._no_response_error(method, str(error) or type(error).__name__, error) from None
+        except (ValueError, InvalidURL):
+            raise UsageError(
+                "an option contains a character that is not allowed in an HTTP header",
+                "use only printable ASCII characters",
+            ) from None
+        except HTTPException as error:  # Its text may quote the server, so it is not printed.
+            raise self._no_response_error(
+                method, "the response is truncated or not valid HTTP", error
+            ) from None
+
+    def _open_connection(self, timeout_s: float) -> HTTPConnection:
+        from http.client import HTTPConnection  # noqa: PLC0415
+
+        sock = self._connect_socket(timeout_s)
+        connection = HTTPConnection("localhost" if self.address.startswith("unix:") else self.address)
+        connection.sock, connection.auto_open = sock, 0  # It would reconnect without TLS.
+        return connection
+
+    def _connect_socket(self, timeout_s: float) -> socket.socket:
+        context = None
+        if self.secure:
+            # $LB_CA is for remote instances; the local instance's certificate is pinned.
+            ca = self.ca or ("" if self.pinned_cert else os.environ.get("LB_CA", ""))
+            context = make_tls_context(self.pinned_cert, ca)
+        try:
+            return _connect(self.address, timeout_s, context)
+        except (OSError, UnicodeError) as error:
+            raise self._connect_error(error) from None
+
+    def _connect_error(self, error: OSError | UnicodeError) -> UnreachableError:
+        """Convert a connection failure to an error with a hint."""
+        if isinstance(error, UnicodeError):  # Raised by the IDNA encoding of the host name.
+            return UnreachableError(
+                f"the host name in {self.address} is invalid",
+                "each dot-separated part of a host name must have 1 to 63 characters",
+            )
+        if verify_message := getattr(error, "verify_message", ""):  # Avoids importing `ssl`.
+            return UnreachableError(
+                f"cannot verify the certificate of {self.address}: {verify_message}",
+                "set $LB_CA to the CA certificate file, and use a host name that the certificate covers",
+            )
+        if reason := getattr(error, "reason", ""):
+            return UnreachableError(
+                f"the TLS handshake with {self.address} failed: {reason}",
+                "if a client certificate is required, set $LB_CERT and $LB_KEY",
+            )
+        return UnreachableError(
+            f"cannot connect to the admin API at {self.address}: {error.strerror or error}",
+            "check that the instance is running, or set its address with --admin, $LB_ADMIN or admin.address",
+        )
+
+    def _no_response_error(self, method: str, reason: str, error: Exception) -> OperatorError:
+        if method == "GET":
+            hint = ""
+            if self.secure:
+                hint = "if a client certificate is required, set $LB_CERT and $LB_KEY"
+            elif not isinstance(error, TimeoutError):
+                hint = "if the admin API uses TLS, put https:// before its address"
+            else:  # The supervisor keeps the socket open even if the controller is down.
+                hint = (
+                    "the controller process is stuck or restarting, but the workers may still be"
+                    " serving traffic; check the instance's log"
+                )
+            return UnreachableError(f"{self.address} did not respond: {reason}", hint)
+        return UnknownOutcomeError(
+            f"{self.address} did not respond, so the change may or may not have been applied: {reason}",
+            "check with `lb status`, or repeat the command, which is safe",
+        )
+
+
+def _connect(address: str, timeout_s: float, context: ssl.SSLContext | None) -> socket.socket:
+    """Connect to `host:port` or `unix:/path`. A TCP connection uses TLS if `context` is given."""
+    with ExitStack() as on_error:
+        if address.startswith("unix:"):
+            sock = on_error.enter_context(socket.socket(socket.AF_UNIX))
+            sock.settimeout(timeout_s)
+            sock.connect(address.removeprefix("unix:"))
+        else:
+            host, port = split_host_port(address)
+            sock = on_error.enter_context(socket.create_connection((host, int(port)), timeout_s))
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if context is not None:
+                sock = context.wrap_socket(sock, server_hostname=host)
+        on_error.pop_all()
+    return sock
+
+
+def _read_body(response: HTTPResponse) -> bytes:
+    """Read a whole response body. Raise ConnectionError if it is truncated or too large."""
+    body = response.read(RESPONSE_BYTES_MAX + 1)
+    if len(body) > RESPONSE_BYTES_MAX:
+        raise ConnectionError("the response is too large")
+    if response.length:  # `read` with a limit does not check Content-Length.
+        raise ConnectionError("the connection closed in the middle of the response")
+    if response.length is None and not response.chunked and "Content-Length" in response.headers:
+        raise ConnectionError("the response has an invalid Content-Length")
+    return body
+
+
+def _path_with_query(path: str, query: Query) -> str:
+    params = {name: "true" if value is True else value for name, value in query.items() if value}
+    return f"{path}?{urlencode(params)}" if params else path
+
+
+def _default_headers() -> dict[str, str]:
+    """Return the headers for every request: User-Agent and, if there is a token, Authorization."""
+    token = _load_token()
+    return {"User-Agent": f"lb/{__version__}", **({"Authorization": f"Bearer {token}"} if token else {})}
+
+
+def make_tls_context(pinned_cert: str, ca: str) -> ssl.SSLContext:
+    """Return the client TLS context, with the trusted CAs and any client certificate."""
+    import ssl  # noqa: PLC0415
+
+    from lb.net.tls import new_context  # noqa: PLC0415
+
+    try:
+        context = new_context(ssl.PROTOCOL_TLS_CLIENT)
+        if pinned_cert and not ca:
+            read_regular_file(pinned_cert, 0)  # OpenSSL would block if the path were a named pipe.
+        if ca or pinned_cert:
+            context.load_verify_locations(ca or pinned_cert)
+        else:
+            context.load_default_certs()
+        if pinned_cert and not ca:
+            # Pin this exact certificate, regardless of its issuer and host names.
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+            context.check_hostname = False
+        if cert := os.environ.get("LB_CERT", ""):
+            context.load_cert_chain(cert, os.environ.get("LB_KEY") or None)
+    except OSError as error:
+        raise UnreachableError(
+            f"cannot read a certificate: {error.strerror or error}",
+            "check --ca, $LB_CA, $LB_CERT and $LB_KEY",
+        ) from None
+    return context
+
+
+def _parse_json(raw: bytes, address: str) -> object:
+    try:
+        return json.loads(raw, object_hook=partial(RequiredFieldsDict, address)) if raw else None
+    except ValueError:
+        raise _not_admin_api_error(address) from None
+
+
+def _not_admin_api_error(address: str) -> UnreachableError:
+    return UnreachableError(f"the server at {address} is not an Accord admin API", "check the address")
+
+
+def _load_token() -> str:
+    """Return the API token, or "". Errors never quote it, because terminals and CI keep logs."""
+    source, token = "$LB_TOKEN", os.environ.get("LB_TOKEN", "").strip()
+    if not token:
+        source, token = "the file named by $LB_TOKEN_FILE", _read_token_file()
+    if not (token.isascii() and token.isprintable()):
+        raise UnreachableError(
+            f"{source} contains a character that is not allowed in a token",
+            "a token must be printable ASCII; check whether it was copied from formatted text",
+        )
+    return token
+
+
+def _read_token_file() -> str:
+    path = os.environ.get("LB_TOKEN_FILE", "")
+    if not path:
+        return ""
+    try:
+        with open(path, encoding="utf-8") as file:
+            return file.read(TOKEN_BYTES_MAX).strip()
+    except (OSError, UnicodeError) as error:
+        raise UnreachableError(f"cannot read $LB_TOKEN_FILE: {error}") from None
+
+
+# Selecting the instance
+
+
+def resolve_admin_client(address_option: str | None = None, config: str | None = None) -> AdminClient:
+    """Return the admin API from `--admin`, $LB_ADMIN, the config file or the default, in order."""
+    if chosen := address_option or get_option("admin") or os.environ.get("LB_ADMIN"):
+        return make_admin_client(chosen)
+    endpoint = find_admin_endpoint(config or get_option("config")) or AdminEndpoint(DEFAULT_ADMIN)
+    if not endpoint.cert:
+        return make_admin_client(endpoint.address)
+    address = normalize_admin_address(endpoint.address)
+    return AdminClient(address, secure=True, pinned_cert=endpoint.cert, ca=get_option("ca") or "")
+
+
+def make_admin_client(text: str) -> AdminClient:
+    """Return a client for an address from `--admin` or $LB_ADMIN."""
+    secure = text.startswith("https://")
+    if not secure and get_option("ca"):
+        raise UsageError(
+            f"--ca has no effect, because the connection to {text} does not use TLS",
+            "use an https:// address, or remove --ca",
+        )
+    base = ""
+    if not text.startswith("unix:"):
+        scheme, mark, rest = text.rpartition("://")
+        host, _, path = rest.partition("/")
+        text, base = f"{scheme}{mark}{host}", f"/{path}".rstrip("/")
+    return AdminClient(
+        normalize_admin_address(text), secure=secure, ca=get_option("ca") or "", base_path=base
+    )
+
+
+def normalize_admin_address(text: str) -> str:
+    """Normalise a URL, address or Unix socket address to `host:port` or `unix:/path`."""
+    if text.startswith("unix:"):
+        path = "/" + text.removeprefix("unix:").lstrip("/")
+        return f"unix:{path}"
+    if "://" in text:
+        try:
+            parts = urlsplit(text)
+        except ValueError:  # Unbalanced IPv6 brackets.
+            parts = urlsplit("")
+        if parts.scheme not in ("http", "https"):
+            raise UsageError(
+                f'"{text}" is not a valid admin address', "use https://host:port, host:port or unix:/path"
+            )
+        text = parts.netloc
+    host, port = split_host_port(text)
+    if not port and not text.endswith(":"):
+        port = split_host_port(DEFAULT_ADMIN)[1]
+    if not port.isdigit() or not 0 < int(port) < 65536:
+        raise UsageError(f'"{text}" is not a valid admin address', "use host:port or unix:/path")
+    return join_host_port(host or "127.0.0.1", port)
+
+
+def send_write_request(
+    returns: type[T],
+    method: str,
+    path: str,
+    body: Body | None = None,
+    *,
+    headers: Mapping[str, str] | None = None,
+    timeout_s: float = REQUEST_TIMEOUT_S,
+    **params: object,
+) -> ApiResponse[T]:
+    """Send a write to the selected instance, adding the current command's `query` options."""
+    query = {**click.get_current_context().meta.get(QUERY_META_KEY, {}), **params}
+    option_headers = {
+        header: value for name, header in OPTION_HEADERS.items() if (value := query.pop(name, None))
+    }
+    all_headers = {**option_headers, **(headers or {})}
+    return resolve_admin_client().request(
+        returns, method, path, body, query=query, headers=all_headers, timeout_s=timeout_s
+    )
+
+
+def api_path(*segments: str) -> str:
+    """Join path segments, percent-encoding each one, including any slashes in it."""
+    return "/" + "/".join(quote(segment, safe=":", errors="surrogateescape") for segment in segments)

@@ -1,0 +1,49 @@
+"""The descriptions of changes and backends that several commands print."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.output import format_short_duration, format_utc
+
+STALE_STATE_S = 86_400.0  # Flag states older than this that were set without --for.
+
+
+def now() -> float:
+    """Return the Unix time, the clock that change timestamps use."""
+    return datetime.now(UTC).timestamp()
+
+
+def format_change(change: api.Change | api.Event) -> str:
+    """Format a change and its author."""
+    return f"{change['text']}  {format_actor(change['by'])}".rstrip()
+
+
+def format_admin_state(state: str, changed: api.ChangeStamp | None, until: float | None = None) -> str:
+    """Describe an administrative state, such as a backend's: its age, author, note and expiry."""
+    if changed is None:
+        return state
+    age = now() - changed["at"]
+    text = f"{state} for {format_short_duration(age)} {format_actor(changed['by'])}".rstrip()
+    if until:
+        return f"{text}, until {format_utc(until)}"
+    return f"{text}; is this still intended?" if age > STALE_STATE_S else text
+
+
+def format_actor(by: api.Actor | None) -> str:
+    """Format the author of a write, for example `(ops via a: more load)`."""
+    if by is None:
+        return ""
+    actor = by["token"] or by["source"]
+    via = f" via {by['member']}" if by["member"] else ""
+    note = f": {by['note']}" if by["note"] else ""
+    return f"({actor}{via}{note})" if actor or via or note else ""
+
+
+def format_backend_health_on_member(view: api.BackendView | None) -> str:
+    """Format one member's view of a backend."""
+    if not view or not view.get("health"):
+        return "-"
+    health = str(view.get("role", view["health"])) if view["usable"] else f"unusable: {view['reason']}"
+    return f"{health}, {view['in_flight']} in flight" if view["in_flight"] else health

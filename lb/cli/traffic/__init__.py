@@ -1,0 +1,1 @@
+"""The commands that change where traffic goes: backends, deploys, splits, host names and blocks."""

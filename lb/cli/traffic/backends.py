@@ -1,0 +1,670 @@
+"""`lb upstream` and `lb backend`: inspect and change backends at runtime, without a reload."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from math import inf
+from time import monotonic
+from typing import Any, ClassVar, Final
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_client import (
+    AdminClient,
+    ApiProblemError,
+    ApiResponse,
+    api_path,
+    resolve_admin_client,
+    send_write_request,
+)
+from lb.cli.toolkit.completion import backend_names, upstream_names
+from lb.cli.toolkit.coverage import missing_member_warnings
+from lb.cli.toolkit.formats import format_admin_state, format_backend_health_on_member
+from lb.cli.toolkit.groups import SuggestingCommandGroup
+from lb.cli.toolkit.options import (
+    ALL_INSTANCES,
+    admin_options,
+    combine_options,
+    instance_option,
+    note_option,
+    output_option,
+    query_param_option,
+)
+from lb.cli.toolkit.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
+from lb.cli.toolkit.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
+from lb.cli.toolkit.polling import poll_until
+from lb.cli.toolkit.writes import print_write_result, wait_option
+from lb.errors import OperatorError, UsageError
+from lb.model import HOST_LABEL
+
+HEADERS = (
+    "BACKEND",
+    "ADDRESS",
+    "WEIGHT",
+    "STATE",
+    "HEALTH",
+    "IN-FLIGHT",
+    "REQUESTS",
+    "ERRORS",
+    "P50",
+    "P99",
+    "SOURCE",
+    "REASON",
+)
+
+
+NO_RESPONSE: Final = "possibly some requests (no response)"
+# After this, an unresponsive member counts as down and cannot block a deploy.
+NO_RESPONSE_GRACE_S: Final = 5.0
+STATS_DELAY_S: Final = 0.5  # Workers report in-flight counts only a few times per second.
+NOT_APPLIED: Final = "possibly some requests"  # For a member that has not applied the drain yet.
+
+
+class BackendCommandGroup(SuggestingCommandGroup):
+    """The `lb backend` group, with hints for command names that users often try."""
+
+    SUGGESTIONS: ClassVar[dict[str, str]] = {
+        "show": "backend list",
+        "weight": "backend set",
+        "undrain": "backend enable",
+        "ready": "backend enable",
+        "maint": "backend disable",
+        "delete": "backend remove",
+        "del": "backend remove",
+        "rm": "backend remove",
+        "up": "backend force up",
+        "down": "backend force down",
+    }
+    NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"remove"})
+
+
+@click.group(cls=SuggestingCommandGroup)
+def upstream() -> None:
+    """List, show, export or remove upstreams, or switch their primary.
+
+    \b
+    Examples:
+      lb upstream list
+      lb upstream show app
+    """
+
+
+@click.group(cls=BackendCommandGroup)
+def backend() -> None:
+    """Add, change, drain or remove backends at runtime.
+
+    Changes apply to all instances of the cluster and need no reload. In these commands, ADDRESS is
+    the backend's name if it has one, and otherwise its address.
+
+    \b
+    Examples:
+      lb backend add app 10.0.0.4:8080
+      lb backend drain app 10.0.0.4:8080 --wait 60s
+    """
+
+
+read_options = combine_options(
+    admin_options,
+    output_option,
+    click.option(
+        "--view",
+        type=click.Choice(["cluster"]),
+        help="Show each backend's health as seen by each cluster member.",
+    ),
+    click.option(
+        "--consistent",
+        is_flag=True,
+        help=(
+            "Read the cluster's latest committed state instead of this instance's copy. This"
+            " requires a quorum."
+        ),
+    ),
+)
+for_option = query_param_option(
+    "--for", type=DURATION, help="Revert the change automatically after this duration, such as 30m."
+)
+write_options = combine_options(
+    admin_options,
+    output_option,
+    query_param_option(
+        "--force",
+        is_flag=True,
+        help="Apply the change even if it leaves an upstream without an active backend, or if the backend's"
+        ' "host" label is a domain that another API token has added.',
+    ),
+    query_param_option(
+        "--idempotency-key",
+        metavar="KEY",
+        help=(
+            "Unique key that makes retries safe: if you repeat the command with the same key, the change"
+            " applies once."
+        ),
+    ),
+    query_param_option(
+        "--if-match",
+        metavar="REVISION",
+        help="Fail if the command's target, such as the backend, has changed since REVISION. A revision is"
+        " the change number that write commands print.",
+    ),
+    note_option,
+)
+
+
+@upstream.command("list")
+@admin_options
+@output_option
+@instance_option
+def list_upstreams(member: str | None) -> None:
+    """List all upstreams with their backend and request counts.
+
+    \b
+    Examples:
+      lb upstream list
+    """
+    data = resolve_admin_client().get(api.Upstreams, "/v1/upstreams", instance=member or ALL_INSTANCES)
+    _warn_about_missing_members(data.get("coverage"))
+    rows = []
+    for each in data["upstreams"]:
+        backends = each["backends"]
+        active = sum(b["state"] == "active" for b in backends)
+        usable = sum(b["usable"] for b in backends)
+        requests = sum(b["requests"] for b in backends)
+        counts = (len(backends), active, usable, each["revision"], requests)
+        rows.append(
+            (each["name"], "primary" if each["primary"] else each["balance"] or "-", *map(str, counts))
+        )
+    headers = ("UPSTREAM", "BALANCE", "BACKENDS", "ACTIVE", "USABLE", "REVISION", "REQUESTS")
+    print_result(data, lambda: print_table(headers, rows))
+
+
+@upstream.command()
+@read_options
+@instance_option
+@click.argument("upstream", required=False, shell_complete=upstream_names)
+def show(upstream: str | None, consistent: bool, view: str | None, member: str | None) -> None:
+    """Show the backends of one upstream, or of all upstreams.
+
+    `lb backend list` and `lb upstream show` are the same command.
+
+    Requests, errors and latency are summed over all cluster members. REQUESTS and ERRORS are totals
+    since each member started. P50 and P99 are latency percentiles for about the last 30 seconds. HEALTH
+    is the result of this instance's own health checks.
+
+    \b
+    Examples:
+      lb upstream show app
+      lb backend list
+      lb backend list app --instance lb-2
+      lb backend list app --view cluster
+    """
+    instance = resolve_admin_client()
+    # The table of --view has no traffic, so it need not wait for the members' figures.
+    query = {"consistent": consistent, "view": view, "instance": member or (None if view else ALL_INSTANCES)}
+    if upstream:
+        one = instance.get(api.Upstream, api_path("v1", "upstreams", upstream), **query)
+        _warn_about_missing_members(one.get("coverage"))
+        print_result(one, lambda: _print_upstream(one, view))
+    else:
+        data = instance.get(api.Upstreams, "/v1/upstreams", **query)
+        _warn_about_missing_members(data.get("coverage"))
+        print_result(data, lambda: _print_upstreams(data, view))
+
+
+backend.add_command(show, "list")
+
+
+def _warn_about_missing_members(coverage: api.Coverage | None) -> None:
+    for line in missing_member_warnings(coverage) if coverage else ():
+        echo_err(f"warning: {line}")
+
+
+def _print_upstreams(data: api.Upstreams, view: str | None) -> None:
+    for each in data["upstreams"]:
+        echo(f"{each['name']}:")
+        _print_upstream(each, view)
+
+
+def _print_upstream(data: api.Upstream, view: str | None) -> None:
+    if data["panic"]:
+        scope = " for at least one host" if data["own_backends"] else ""
+        echo_err(f"panic mode{scope}: too few backends are healthy, so health status is ignored")
+    if view:
+        _print_backend_health_by_member(data)
+    else:
+        width = len(HEADERS) - (not any(each["reason"] for each in data["backends"]))
+        headers, rows = HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]]
+        hosts = [each["labels"].get(HOST_LABEL, "-") for each in data["backends"]]
+        if data["own_backends"]:
+            headers = ("HOST", *headers)
+            rows = sorted((host, *row) for host, row in zip(hosts, rows, strict=True))
+        print_table(headers, rows)
+    for each in data["backends"]:
+        if each["changed"] and (each["state"] != "active" or each["until"]):
+            state = format_admin_state(each["state"], each["changed"], each["until"])
+            echo_err(f"{each['name'] or each['address']}: {state}")
+    for removed in data["leaving"]:
+        echo_err(f"being removed: {removed['address']}, {removed['in_flight']} requests in flight")
+
+
+@upstream.command()
+@admin_options
+@output_option
+@click.argument("upstream", shell_complete=upstream_names)
+def export(upstream: str) -> None:
+    """Print an upstream's current backends as TOML for the config file.
+
+    Backend states such as "draining" are not exported.
+
+    \b
+    Examples:
+      lb upstream export app
+    """
+    data = resolve_admin_client().get(api.Upstream, api_path("v1", "upstreams", upstream))
+    entries = []
+    for each in data["backends"]:
+        entry: dict[str, object] = {"address": each["address"]}
+        entry |= {"name": each["name"]} if each["name"] else {}
+        entry |= {"weight": each["weight"]} if each["weight"] != 1 else {}
+        entry |= {"backup": True} if each["backup"] else {}
+        entries.append(entry)
+    if wants_json():
+        print_json({"upstream": upstream, "backends": entries})
+        return
+    echo(f"[upstream.{_toml_key(upstream)}]")
+    echo("backends = [")
+    for entry in entries:
+        fields = ", ".join(f"{key} = {json.dumps(value)}" for key, value in entry.items())
+        echo(f"  {{ {fields} }},")
+    echo("]")
+    for each in data["backends"]:
+        if each["state"] != "active":
+            echo_err(f"{each['name'] or each['address']} is {each['state']}; the state is not exported")
+
+
+@upstream.command("remove")
+@write_options
+@click.argument("upstream", shell_complete=upstream_names)
+def remove_upstream(upstream: str) -> None:
+    """Remove an upstream that is no longer in any config file.
+
+    \b
+    Examples:
+      lb upstream remove old-app
+    """
+    response = send_write_request(api.WriteResult, "DELETE", api_path("v1", "upstreams", upstream))
+    print_write_result(response, f"removed upstream {upstream}")
+
+
+@upstream.command()
+@admin_options
+@output_option
+@wait_option
+@note_option
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def switch(upstream: str, address: str) -> None:
+    """Make a backend the primary, which receives all of an upstream's connections.
+
+    The upstream must have the `primary` key in the config, and the backend must pass its health check.
+    All instances reset their connections to the old primary before any instance connects to the new
+    primary. This command changes only where Accord sends connections; it does not promote a database
+    server.
+
+    \b
+    Examples:
+      lb upstream switch db 10.0.0.6:5432
+    """
+    path = api_path("v1", "upstreams", upstream, "primary")
+    response = send_write_request(api.WriteResult, "PUT", path, {"backend": address})
+    print_write_result(response, f"{upstream}: the primary is {address}")
+
+
+ttl_option = click.option(
+    "--ttl",
+    type=DURATION,
+    help=(
+        "Time to live, such as 15s. The backend is removed unless its registration "
+        "(lease) is renewed within this time."
+    ),
+)
+
+
+@backend.command()
+@write_options
+@wait_option
+@ttl_option
+@click.option(
+    "--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic. Defaults to 1."
+)
+@click.option(
+    "--backup",
+    is_flag=True,
+    default=None,
+    help="Use the backend only if no regular backend is available.",
+)
+@click.option(
+    "--name",
+    help=(
+        "Stable name that identifies the backend in commands, API URLs, metrics and hashing."
+        " Defaults to the address."
+    ),
+)
+@click.option(
+    "--state",
+    type=click.Choice(["active", "draining", "disabled"]),
+    help="State of the backend. A new backend is active by default.",
+)
+@click.option(
+    "--label", "labels", type=LABEL, multiple=True, help="Label, written as key=value. Can be repeated."
+)
+@click.option("--new", is_flag=True, help="Fail if the backend already exists.")
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) -> None:
+    """Add a backend to an upstream.
+
+    If the backend already exists, its settings are replaced.
+
+    \b
+    Examples:
+      lb backend add app 10.0.0.4:8080
+      lb backend add app 10.0.0.5:8080 --name web-2 --weight 2 --wait all
+    """
+    body = _fields_from_options(words)
+    if name:
+        body["address"] = address
+    headers = {"If-None-Match": "*"} if new else {}
+    response = send_write_request(
+        api.WriteResult, "PUT", _backend_path(upstream, name or address), body, headers=headers
+    )
+    message = "added" if response.status == 201 else "updated existing backend"
+    print_write_result(response, f"{message} {name or address}")
+
+
+@backend.command("set")
+@write_options
+@for_option
+@wait_option
+@ttl_option
+@click.option("--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic.")
+@click.option(
+    "--backup/--no-backup",
+    default=None,
+    help="Use the backend only if no regular backend is available.",
+)
+@click.option("--address", "moved", metavar="ADDRESS", help="New address for a backend that has a name.")
+@click.option(
+    "--label",
+    "labels",
+    type=LABEL,
+    multiple=True,
+    help="Label to set, written as key=value. Use key= to remove a label. Can be repeated.",
+)
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
+    """Change a backend's weight, address or other settings.
+
+    Settings that you do not specify are not changed. ADDRESS is the backend's name or address.
+
+    \b
+    Examples:
+      lb backend set app web-2 --weight 5
+      lb backend set app web-2 --weight 1 --for 30m
+    """
+    body = _fields_from_options(words) | ({"address": moved} if moved else {})
+    if not body:
+        raise UsageError(
+            "nothing to set: no backend setting was given",
+            "add --weight, --backup, --address, --ttl or --label",
+        )
+    response = send_write_request(api.WriteResult, "PATCH", _backend_path(upstream, address), body)
+    print_write_result(response, f"changed {address}")
+
+
+@backend.command()
+@write_options
+@for_option
+@click.option(
+    "--wait",
+    type=DURATION_OR_ALL,
+    help=(
+        "Wait up to DURATION until no instance has requests in flight to the backend. With 'all', wait until"
+        " all live members have applied the drain, but do not wait for requests to finish."
+    ),
+    metavar="DURATION|all",
+)
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def drain(upstream: str, address: str, wait: float | str | None) -> None:
+    """Stop sending new requests to a backend, and let in-flight requests finish.
+
+    ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
+
+    \b
+    Examples:
+      lb backend drain app 10.0.0.4:8080 --wait 60s
+      lb backend drain app web-2 --for 30m --note "kernel update"
+    """
+    everywhere = "all" if wait == "all" else None
+    response = _set_state(upstream, address, "draining", wait=everywhere)
+    print_write_result(response, f"draining {address}")
+    if isinstance(wait, float):
+        _wait_drained(resolve_admin_client(), upstream, address, wait, response.data["revision"])
+
+
+@backend.command()
+@write_options
+@for_option
+@wait_option
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def enable(upstream: str, address: str) -> None:
+    """Resume sending requests to a drained or disabled backend.
+
+    ADDRESS is the backend's name or address.
+
+    \b
+    Examples:
+      lb backend enable app 10.0.0.4:8080
+    """
+    print_write_result(_set_state(upstream, address, "active"), f"enabled {address}")
+
+
+@backend.command()
+@write_options
+@for_option
+@wait_option
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def disable(upstream: str, address: str) -> None:
+    """Stop sending any requests to a backend, without removing it.
+
+    Disabling has the same effect as draining: the backend gets no new requests, and in-flight requests have
+    time to finish. The only difference is that the backend is listed as "disabled" instead of "draining".
+
+    ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
+
+    \b
+    Examples:
+      lb backend disable app 10.0.0.4:8080 --note "disk failure"
+    """
+    print_write_result(_set_state(upstream, address, "disabled"), f"disabled {address}")
+
+
+@backend.command()
+@write_options
+@wait_option
+@query_param_option("--now", is_flag=True, help="Abort the backend's in-flight requests.")
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def remove(upstream: str, address: str) -> None:
+    """Remove a backend from an upstream.
+
+    ADDRESS is the backend's name or address. In-flight requests are allowed to finish unless you
+    use --now.
+
+    \b
+    Examples:
+      lb backend remove app 10.0.0.4:8080
+    """
+    response = send_write_request(api.WriteResult, "DELETE", _backend_path(upstream, address))
+    print_write_result(response, f"removed {address}")
+
+
+@backend.command()
+@admin_options
+@output_option
+@note_option
+@click.argument("to", metavar="up|down|auto", type=click.Choice(["up", "down", "auto"]))
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def force(to: str, upstream: str, address: str) -> None:
+    """Force a backend up or down on this instance only.
+
+    The override takes precedence over health checks and over the backend's state in the cluster. The
+    override works without a quorum. It is not sent to other instances, and is lost on restart. Use
+    "auto" to clear the override.
+
+    \b
+    Examples:
+      lb backend force down app 10.0.0.4:8080
+      lb backend force auto app 10.0.0.4:8080
+    """
+    data = send_write_request(
+        api.ForceResult, "POST", f"{_backend_path(upstream, address)}/force", {"to": to}
+    ).data
+    where = f"on instance {data['member']} only"
+    message = f"{address} is forced {to} {where}; to undo, use `lb backend force auto`"
+    if to == "auto":
+        message = f"{address} is no longer forced on instance {data['member']}"
+    print_result(data, message)
+
+
+def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiResponse[api.WriteResult]:
+    try:
+        return send_write_request(
+            api.WriteResult, "PATCH", _backend_path(upstream, address), {"state": state}, **params
+        )
+    except ApiProblemError as error:
+        if error.code == "no-quorum":
+            to = "up" if state == "active" else "down"
+            force = f"`lb backend force {to} {upstream} {address}` works without a quorum, on one instance"
+            error.hint = "; ".join(filter(None, (error.hint, force)))
+        raise
+
+
+def _wait_drained(
+    instance: AdminClient, upstream: str, address: str, timeout_s: float, revision: int
+) -> None:
+    """Wait until every reachable member has applied the drain and has no request in flight."""
+    shown: dict[str, str] = {}
+    idle_since = inf
+
+    def is_drained() -> bool:
+        nonlocal idle_since
+        remaining = _in_flight_by_member(instance, upstream, address, revision)
+        for member, amount in remaining.items():
+            if amount not in (NOT_APPLIED, NO_RESPONSE, shown.get(member)):
+                echo_err(f"{address}: {amount} left on {member}")
+        shown.clear()
+        shown.update(remaining)
+        now = monotonic()
+        idle_since = inf if {*remaining.values()} - {NO_RESPONSE} else min(idle_since, now)
+        return now - idle_since >= (NO_RESPONSE_GRACE_S if remaining else STATS_DELAY_S)
+
+    if not poll_until(is_drained, max(timeout_s, 2 * STATS_DELAY_S)) and shown:
+        details = ", ".join(f"{amount} on {member}" for member, amount in shown.items())
+        hint = "wait longer, or abort the requests with `lb backend remove --now`"
+        if {NOT_APPLIED, NO_RESPONSE} & {*shown.values()}:
+            hint = (
+                "instances that have not confirmed the drain may still send requests; see `lb cluster status`"
+            )
+        raise OperatorError(f"{address} is not drained after {timeout_s:g} s: {details}", hint)
+    unchecked = f"; unreachable instances were not checked: {', '.join(shown)}" if shown else ""
+    echo_err(f"{address} has no requests left{unchecked}")
+
+
+def _in_flight_by_member(instance: AdminClient, upstream: str, address: str, revision: int) -> dict[str, str]:
+    """Describe a backend's remaining requests by instance. One behind `revision` may send more."""
+    data = instance.get(api.Backend, _backend_path(upstream, address), view="cluster")
+    standalone: api.BackendView = {"in_flight": data["in_flight"], "revision": revision}
+    remaining = {}
+    for name, each in (data.get("members") or {"this instance": standalone}).items():
+        if each.get("in_flight"):
+            remaining[name] = _format_request_count(each["in_flight"])
+        elif "in_flight" not in each:
+            remaining[name] = NO_RESPONSE
+        elif each["revision"] < revision:
+            remaining[name] = NOT_APPLIED
+    return remaining
+
+
+def _format_request_count(count: int) -> str:
+    return "1 request" if count == 1 else f"{count} requests"
+
+
+def _backend_path(upstream: str, address: str) -> str:
+    return api_path("v1", "upstreams", upstream, "backends", address)
+
+
+def _fields_from_options(options: Mapping[str, Any]) -> dict[str, object]:
+    """Return the backend fields that the options set, omitting options that were not given."""
+    fields = ("weight", "backup", "state")
+    body = {name: options[name] for name in fields if options.get(name) is not None}
+    body |= {"ttl": to_api_duration(options["ttl"])} if options.get("ttl") is not None else {}
+    return body | ({"labels": dict(options["labels"])} if options["labels"] else {})
+
+
+def format_health(entry: api.Backend) -> str:
+    """Return a backend's health for display. Being forced or ejected, or a role, takes precedence."""
+    if entry["forced"]:
+        return f"forced {entry['forced']}"
+    return "ejected" if entry["ejected"] else entry.get("role", entry["health"])
+
+
+def _backend_row(entry: api.Backend) -> tuple[str, ...]:
+    latency = entry["latency_ms"]
+    return (
+        entry["name"] or entry["address"],
+        entry["address"],
+        f"{entry['weight']}{' backup' if entry['backup'] else ''}",
+        entry["state"],
+        format_health(entry),
+        str(entry["in_flight"]),
+        str(entry["requests"]),
+        str(entry["errors"]),
+        format_ms(latency["p50"]),
+        format_ms(latency["p99"]),
+        entry["source"],
+        entry["reason"],
+    )
+
+
+def _print_backend_health_by_member(data: api.Upstream) -> None:
+    """Print each member's view of each backend, and list unresponsive or lagging members."""
+    members = data["members"]
+    headers = ("BACKEND", "WEIGHT", "STATE", *members)
+    rows = []
+    for each in data["backends"]:
+        key = each["name"] or each["address"]
+        seen = [
+            format_backend_health_on_member(view.get("backends", {}).get(key)) for view in members.values()
+        ]
+        rows.append((key, str(each["weight"]), each["state"], *seen))
+    print_table(headers, rows)
+    for name, view in members.items():
+        if "error" in view:
+            echo_err(f"{name}: {view['error']}")
+        elif view["revision"] < data["revision"]:
+            echo_err(
+                f"{name} is still at revision {view['revision']}; this listing is from revision"
+                f" {data['revision']}"
+            )
+
+
+def _toml_key(name: str) -> str:
+    bare = all(letter.isalnum() or letter in "_-" for letter in name)
+    return name if bare else json.dumps(name)

@@ -1,0 +1,252 @@
+"""`lb deploy`: replace an upstream's backends in steps. The cluster does the work, and this only watches."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_client import (
+    AdminClient,
+    UnreachableError,
+    api_path,
+    resolve_admin_client,
+    send_write_request,
+)
+from lb.cli.toolkit.completion import upstream_names
+from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option
+from lb.cli.toolkit.output import echo_err, format_ms, print_result, print_table, show_progress
+from lb.errors import ExitCode, OperatorError, UsageError
+
+POLL_S: Final = 0.5
+RECONNECT_S: Final = 60.0
+DETAILS_AFTER_S: Final = 3.0  # A shorter wait needs no explanation in a log.
+DETAILS_EVERY_S: Final = 30.0
+REPORTS_WAIT_S: Final = 10.0  # After a failed deploy, the wait for members that do not report.
+EXIT_CODES: Final = {
+    "succeeded": ExitCode.OK,
+    "rolled-back": ExitCode.ROLLED_BACK,
+    "aborted": ExitCode.ABORTED,
+}
+
+
+@click.command()
+@admin_options
+@output_option
+@note_option
+@query_param_option(
+    "--force", is_flag=True, help="Start or abort the deploy even if too few active backends would remain."
+)
+@click.option(
+    "--label", metavar="KEY=VALUE", help="Use the backends that register with this label as the new version."
+)
+@click.option(
+    "--expect", type=int, metavar="COUNT", help="Number of new backends to wait for when you use --label."
+)
+@click.option(
+    "--steps",
+    metavar="PERCENT,...",
+    help="Percentage of clients that get the new version in each step. Defaults to 10,50.",
+)
+@click.option("--step-time", metavar="DURATION", help="Duration of each step. Defaults to 1m.")
+@click.option(
+    "--health-timeout",
+    metavar="DURATION",
+    help="How long to wait for the new backends to become healthy. Defaults to 2m.",
+)
+@click.option(
+    "--by",
+    metavar="KEY",
+    help="How to assign clients to a version: by client_ip (default), cookie:NAME or header:NAME. With"
+    " 'request', each request is assigned separately.",
+)
+@click.option(
+    "--now",
+    is_flag=True,
+    help="Switch all traffic as soon as the new backends are healthy, without intermediate steps.",
+)
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Return without waiting for the deploy to finish and the replaced backends to drain.",
+)
+@click.option(
+    "--promote",
+    is_flag=True,
+    help="Skip the remaining steps of the running deploy, and switch all traffic to the new version.",
+)
+@click.option("--abort", is_flag=True, help="Abort the running deploy.")
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("addresses", metavar="[ADDRESS]...", nargs=-1)
+def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: Any) -> None:
+    """Replace an upstream's backends in steps, with automatic rollback.
+
+    Use this command to release a new version of an application. To change Accord's own config on all
+    instances, use `lb rollout`. If you specify no new backends, the command shows the progress of the
+    latest deploy. A deploy continues if the command is interrupted.
+
+    Exit status 0 means that the deploy succeeded, and you can stop the old backends. The exit status is
+    9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. With
+    --detach or --abort, exit status 0 means only that Accord accepted the command.
+
+    \b
+    Examples:
+      lb deploy app 10.0.0.21:8000 10.0.0.22:8000
+      lb deploy app --label release=2.4 --expect 3
+      lb deploy app --abort
+    """
+    path, body, deploy_id = api_path("v1", "deploys", upstream), _request_body(options), 0
+    if bool(body) + promote + abort > 1:
+        raise UsageError(
+            "--promote and --abort apply to the running deploy", "use one, without other settings"
+        )
+    if body:
+        deploy_id = send_write_request(api.WriteResult, "POST", path, body).data["revision"]
+    elif promote or abort:
+        send_write_request(api.WriteResult, "POST", f"{path}/{'promote' if promote else 'abort'}", {})
+    with _explain_interruption(upstream):
+        data = resolve_admin_client().get(api.Deploy, path)
+        if detach or abort:
+            print_result(data, _headline(data))
+            _print_purge_hints(data)
+            return
+        data = _follow(path, deploy_id or data["id"])
+    print_result(data, lambda: _print_outcome(data), status=EXIT_CODES[data["stage"]])
+
+
+@contextmanager
+def _explain_interruption(upstream: str) -> Iterator[None]:
+    """Report that Ctrl-C or a cancelled CI job stops only the command. Click would print "Aborted!"."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    except KeyboardInterrupt:
+        if sys.stderr.isatty():
+            show_progress("")
+        raise OperatorError(
+            "the command was interrupted, but that does not stop the deploy",
+            f"follow it with `lb deploy {upstream}`, or stop it with `lb deploy {upstream} --abort`",
+        ) from None
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
+    now, steps = options["now"], options["steps"]
+    given = {name: value for name, value in options.items() if value not in (None, ())}
+    body = {name: value for name, value in given.items() if name not in ("steps", "now")}
+    if now:
+        if steps is not None or body.keys() & {"step_time", "by"}:
+            raise UsageError("--now has no steps", "remove --now, or --steps, --step-time and --by")
+        body["steps"] = []
+    elif steps is not None:
+        try:
+            body["steps"] = [int(each.removesuffix("%")) for each in steps.split(",")]
+        except ValueError:
+            raise UsageError(f'"{steps}" is not a list of percentages', "for example --steps 10,50") from None
+    return body
+
+
+def _follow(path: str, deploy_id: int) -> api.Deploy:
+    """Print the progress of a deploy until it has ended and drained, and return its final state."""
+    shown, is_terminal, shown_at, details_due_at = "", sys.stderr.isatty(), 0.0, 0.0
+    client = resolve_admin_client()
+    ended: api.Deploy | None = None
+    while (data := _poll(client, path))["id"] <= deploy_id:
+        now = time.monotonic()
+        if is_terminal:
+            show_progress("")
+        if _headline(data) != shown:
+            echo_err(shown := _headline(data))
+            shown_at, details_due_at = now, now + DETAILS_AFTER_S
+        if data["id"] == deploy_id and data["stage"] in EXIT_CODES:
+            ended = data
+            is_drained = not data["in_flight"] and not data["old_workers_on"]
+            if is_drained and (not data["problems"] or now - shown_at > REPORTS_WAIT_S):
+                break
+        if is_terminal:  # A line that wraps could not be replaced.
+            show_progress(f"  {_details(data)}"[: shutil.get_terminal_size().columns - 1])
+        elif now >= details_due_at and (details := _details(data)):
+            echo_err(f"  {details}")
+            details_due_at = now + DETAILS_EVERY_S
+        time.sleep(POLL_S)
+    if ended is None:
+        raise OperatorError(f"deploy {deploy_id} has ended, and another has started", "see `lb events`")
+    return ended
+
+
+def _poll(client: AdminClient, path: str) -> api.Deploy:
+    """Get the deploy, and wait up to `RECONNECT_S` for an instance that is unreachable."""
+    deadline = time.monotonic() + RECONNECT_S
+    while True:
+        try:
+            return client.get(api.Deploy, path)
+        except UnreachableError as error:
+            if time.monotonic() > deadline:
+                error.hint = (
+                    "the deploy continues; follow it through another instance with `lb deploy UPSTREAM`"
+                )
+                raise
+        time.sleep(POLL_S)
+
+
+def _headline(data: api.Deploy) -> str:
+    return f"deploy {data['id']} of {data['upstream']} {data['summary']}"
+
+
+def _details(data: api.Deploy) -> str:
+    """Return what the deploy is waiting for, or else the figures of its step."""
+    waits = []
+    if count := data["in_flight"]:
+        version = "old" if data["stage"] == "draining" else "new"
+        waits.append(f"requests still open on the {version} backends: {count} (drain.force ends them)")
+    if members := ", ".join(data["old_workers_on"]):
+        waits.append(f"workers from before an upgrade still run on {members} (node.drain_timeout ends them)")
+    if waits:
+        return "; ".join(waits)
+    if data["problems"] or not (step := data["current"]):
+        return "; ".join(data["problems"])
+    return f"old: {_counts(step['old'])}; new: {_counts(step['new'])}"
+
+
+def _counts(figures: api.VersionFigures) -> str:
+    if not figures["requests"]:
+        return "no requests"
+    rejected = f", {figures['rejected']} got 4xx" if figures["rejected"] else ""
+    return f"{figures['failures']} of {figures['requests']} failed{rejected}"
+
+
+def _print_outcome(data: api.Deploy) -> None:
+    rows = [
+        (f"{step['percentage']}%", version, str(each["groups"]), _counts(each), format_ms(each["p90_ms"]))
+        for step in data["results"]
+        for version, each in (("old", step["old"]), ("new", step["new"]))
+        if each["requests"]
+    ]
+    if rows:
+        print_table(("STEP", "VERSION", "GROUPS", "REQUESTS", "P90"), rows)
+    is_compared = any(step["analysis"] == "passed" for step in data["results"])
+    if data["stage"] == "succeeded" and data["steps"] and not is_compared:
+        echo_err(f"could not compare the versions, because {_reason_not_compared(data)}")
+    _print_purge_hints(data)
+
+
+def _reason_not_compared(data: api.Deploy) -> str:
+    percentages = {step["percentage"] for step in data["results"]} - {0}
+    if not percentages:
+        return "the deploy was promoted, or no old backend was healthy"
+    if data["by"] != "request":
+        return "no step had enough traffic; if there are only a few clients, use --by request"
+    return "--by request needs a step below 100%" if percentages == {100} else "no step had enough traffic"
+
+
+def _print_purge_hints(data: api.Deploy) -> None:
+    for route in data["cached_routes"]:
+        echo_err(f"responses of the new version may be cached; run `lb cache purge --route {route}`")
