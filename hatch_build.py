@@ -99,8 +99,8 @@ EXCLUDED: Final = {
 # its asserts, because a member in an impossible state must stop.
 CONSENSUS_MODULES: Final = (
     "lb/raft/*.py",
-    "lb/cluster/raft_driver.py",
-    "lb/cluster/pending_requests.py",
+    "lb/cluster/embedded/raft_driver.py",
+    "lb/cluster/embedded/pending_requests.py",
     "lb/cluster/transport/frames.py",
     # The command and registry data types are not compiled. A compiled field would reject or coerce
     # a value of the wrong type, whereas validation must reject the command identically on all members.

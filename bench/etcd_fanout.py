@@ -26,12 +26,12 @@ from pathlib import Path
 import uvloop
 from cluster_fixtures import Etcd, cpu_of, running
 
-from lb.cluster.journal_replay import JournalState
-from lb.cluster.journal_replica import JournalReplica
-from lb.cluster.replica import ReplicaCallbacks
-from lb.cluster.state_machine import AppliedEntry
-from lb.cluster.store_bootstrap import read_snapshot
+from lb.cluster.log.replica import ReplicaCallbacks
+from lb.cluster.log.state_machine import AppliedEntry
+from lb.cluster.membership.store_bootstrap import read_snapshot
 from lb.cluster.stores.factory import create_journal
+from lb.cluster.stores.journal_replay import JournalState
+from lb.cluster.stores.journal_replica import JournalReplica
 from lb.config.sections.cluster import Cluster
 from lb.registry import Actor, ApplyFile, BackendFields, FileBackend, PutBackend, Registry
 

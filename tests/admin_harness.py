@@ -20,13 +20,13 @@ from lb.admin.controller_api import InstanceStatus, PrimaryState, WorkerStatus
 from lb.admin.peers.peer_calls import config_hash
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, Ejection
-from lb.cluster import calls
-from lb.cluster.host_restorer import HostRestorer
-from lb.cluster.operations import ClusterOperations
-from lb.cluster.proposal_checks import refuse_invalid_command
-from lb.cluster.registry_store import RefusedError, RegistryStore, check_entry_size
-from lb.cluster.state_machine import AppliedEntry
-from lb.cluster.status import ClusterStatus, MemberStatus
+from lb.cluster.log.proposal_checks import refuse_invalid_command
+from lb.cluster.log.registry_store import RefusedError, RegistryStore, check_entry_size
+from lb.cluster.log.state_machine import AppliedEntry
+from lb.cluster.log.status import ClusterStatus, MemberStatus
+from lb.cluster.membership import calls
+from lb.cluster.operations.host_restorer import HostRestorer
+from lb.cluster.operations.operations import ClusterOperations
 from lb.cluster.transport.rpc import Call, Done, R, Replies, decode_message, encode_message
 from lb.config.display.diff import diff
 from lb.config.load import load

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any
 
-from lb.cluster.calls import IdentityReport, InstanceReport, StatusReport
+from lb.cluster.membership.calls import IdentityReport, InstanceReport, StatusReport
 
 
 def status_report(**given: Any) -> StatusReport:

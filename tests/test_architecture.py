@@ -83,7 +83,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/supervisor/fork_server.py _run_and_exit": "likewise",
     "lb/health/probe.py _probe_plugin": "an exception is the check's result",
     "lb/admin/explain/plugin_dry_run.py _call_request_hooks": "reports the failure as its result",
-    "lb/cluster/raft_replica.py RaftReplica._run_on_core": "logs it and halts the member",
+    "lb/cluster/embedded/raft_replica.py RaftReplica._run_on_core": "logs it and halts the member",
     (
         "lb/cluster/transport/peers.py PeerTransport._maintain_connection"
     ): "logged; given up, a member would seem to be away",

@@ -14,8 +14,8 @@ from typing import Protocol, TypeVar
 
 from lb.admin import api_types as api
 from lb.balance.outlier import Ejected
-from lb.cluster.operations import ClusterOperations
-from lb.cluster.registry_store import RegistryStore
+from lb.cluster.log.registry_store import RegistryStore
+from lb.cluster.operations.operations import ClusterOperations
 from lb.config.sections.schema import Config
 from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus

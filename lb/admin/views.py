@@ -13,7 +13,7 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
 from lb.admin.stats.backend_status import StatusReader, primary_dict
 from lb.admin.stats.recent_stats import TrafficStats
-from lb.cluster.status import ClusterStatus
+from lb.cluster.log.status import ClusterStatus
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict

@@ -25,8 +25,8 @@ from lb.admin.views import (
     upstream_dict,
     upstream_entry,
 )
-from lb.cluster.proposal_checks import refuse_invalid_command
-from lb.cluster.registry_store import RefusedError, UnknownOutcome
+from lb.cluster.log.proposal_checks import refuse_invalid_command
+from lb.cluster.log.registry_store import RefusedError, UnknownOutcome
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.registry import (
     Actor,

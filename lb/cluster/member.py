@@ -20,22 +20,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from lb import __version__
-from lb.cluster.bootstrap import Bootstrap, choose_peer_address, registry_for_new_cluster
-from lb.cluster.calls import InstanceReport
-from lb.cluster.divergence import DivergenceCheck
-from lb.cluster.last_known_good import ActiveRegistry
-from lb.cluster.leader_logging import LeaderChangeLogger
-from lb.cluster.leader_tasks import LeaderTasks
-from lb.cluster.member_directory import MemberDirectory, speaks_for_another_member
-from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
-from lb.cluster.member_monitor import REMOVED, MemberMonitor
-from lb.cluster.member_state import HaltReason
-from lb.cluster.peer_diagnosis import ClusterIdAndStore
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum, OnChange, WriteNotStored
-from lb.cluster.replica import Replica, ReplicaCallbacks
-from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
-from lb.cluster.store_bootstrap import StoreBootstrap
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.last_known_good import ActiveRegistry
+from lb.cluster.log.registry_store import NoQuorum, OnChange, WriteNotStored
+from lb.cluster.log.replica import Replica, ReplicaCallbacks
+from lb.cluster.log.state_machine import AppliedEntry, UnreadableSnapshotError
+from lb.cluster.membership.bootstrap import Bootstrap, choose_peer_address, registry_for_new_cluster
+from lb.cluster.membership.calls import InstanceReport
+from lb.cluster.membership.divergence import DivergenceCheck
+from lb.cluster.membership.leader_logging import LeaderChangeLogger
+from lb.cluster.membership.leader_tasks import LeaderTasks
+from lb.cluster.membership.member_directory import MemberDirectory, speaks_for_another_member
+from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
+from lb.cluster.membership.member_monitor import REMOVED, MemberMonitor
+from lb.cluster.membership.member_state import HaltReason
+from lb.cluster.membership.peer_diagnosis import ClusterIdAndStore
+from lb.cluster.membership.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.peers import (
     CERT_CHECK_INTERVAL_S,
     PeerCredentials,

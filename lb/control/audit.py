@@ -13,7 +13,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.registry import Actor, ApplyFile, Outcome
 from lb.registry.describe import format_time
 from lb.telemetry.daemon_log import MultiLineMessage

@@ -21,7 +21,13 @@ from pathlib import Path
 from typing import Any
 
 from lb.admin import api_types as api
-from lb.cluster.registry_store import NoQuorum, RefusedError, RegistryStore, UnknownOutcome, WriteNotStored
+from lb.cluster.log.registry_store import (
+    NoQuorum,
+    RefusedError,
+    RegistryStore,
+    UnknownOutcome,
+    WriteNotStored,
+)
 from lb.config.sections.schema import Config, Upstream
 from lb.config.values.section import cached_per_section
 from lb.errors import StartError, error_reason

@@ -21,7 +21,7 @@ import orjson
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.control.audit import BATCH_THRESHOLD, created_upstream_from_file
 from lb.errors import error_reason
 from lb.registry import (

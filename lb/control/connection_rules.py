@@ -19,7 +19,7 @@ from typing import Final
 from lb.admin.controller_api import PrimaryState
 from lb.balance.primary import LEASE_S, REPORT_INTERVAL_S, LocalChoice, Rank, Target, View
 from lb.cluster.member import ClusterMember
-from lb.cluster.primaries import PrimaryAgreement
+from lb.cluster.operations.primaries import PrimaryAgreement
 from lb.config.sections.schema import Config, Upstream
 from lb.health.overrides import UP
 from lb.ipc.backend_endpoints import BackendSettingsRow, backend_hostname, backend_rows

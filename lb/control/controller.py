@@ -38,10 +38,10 @@ from lb.admin.peers.deploy_reports import (
 from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, SavedEjections
-from lb.cluster.calls import GetStatus, InstanceReport
+from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
-from lb.cluster.operations import ClusterOperations
-from lb.cluster.registry_store import RefusedError
+from lb.cluster.membership.calls import GetStatus, InstanceReport
+from lb.cluster.operations.operations import ClusterOperations
 from lb.config.sections.acme import Acme
 from lb.config.sections.schema import Config
 from lb.control import certificates

@@ -11,8 +11,8 @@ from typing import Final
 from lb.admin.controller_api import ControllerApi
 from lb.admin.peers.deploy_reports import DeployView, view_deploys
 from lb.balance.canary_analysis import Analysis
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.cluster.member import ClusterMember
-from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.registry import Actor
 from lb.registry.deploys import AdvanceDeploy, DeployStage, StepResult
 from lb.support.wall_clock import wall_time

@@ -17,7 +17,7 @@ from typing import Final
 from lb.admin.controller_api import ControllerApi
 from lb.admin.stats.backend_status import backend_status
 from lb.admin.views import upstream_entry
-from lb.cluster.calls import StatusReport
+from lb.cluster.membership.calls import StatusReport
 from lb.support.aligned_timers import sleep_aligned
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from lb.admin import api_types as api
-from lb.cluster.registry_store import RefusedError, RegistryStore
+from lb.cluster.log.registry_store import RefusedError, RegistryStore
 from lb.config.display.diff import ConfigDiff, cluster_auth_keys_needing_restart, diff
 from lb.config.display.drift import find_backend_drift
 from lb.config.load import LoadedConfig

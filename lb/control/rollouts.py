@@ -18,9 +18,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from lb.admin import api_types as api
-from lb.cluster.calls import GetStatus
+from lb.cluster.log.registry_store import (
+    NoQuorum,
+    RefusedError,
+    UnknownOutcome,
+    WriteNotStored,
+    raise_if_refused,
+)
 from lb.cluster.member import ClusterMember
-from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored, raise_if_refused
+from lb.cluster.membership.calls import GetStatus
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
 from lb.cluster.transport.rpc import Call
 from lb.config.load import ConfigErrors, LoadedConfig, read_shared_sections_digest

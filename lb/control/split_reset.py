@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Mapping
 
-from lb.cluster.registry_store import RegistryStore
+from lb.cluster.log.registry_store import RegistryStore
 from lb.config.load import LoadedConfig
 from lb.config.sections.schema import Config
 from lb.errors import AccordError

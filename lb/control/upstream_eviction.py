@@ -13,8 +13,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from lb.cluster.calls import StatusReport
-from lb.cluster.registry_store import PROPOSAL_ERRORS, RegistryStore
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS, RegistryStore
+from lb.cluster.membership.calls import StatusReport
 from lb.cluster.transport.rpc import Replies
 from lb.registry import ApplyFile, Registry, RemoveUpstream, Source
 from lb.registry.values import UPSTREAMS_MAX

@@ -1,5 +1,5 @@
 """
-Decides how a restore in batches continues. `lb.cluster.host_restorer` proposes its commands.
+Decides how a restore in batches continues. `lb.cluster.operations.host_restorer` proposes its commands.
 
 The progress is not stored separately: a command has been applied if its idempotency key is recorded.
 """

@@ -134,7 +134,7 @@ def _require_types_of_compiled_code(base: Registry, content: Registry) -> None:
     """
     Raise TypeError where only a compiled `UpstreamEdit` would, so that both builds refuse the entry.
 
-    Such a backup can be in a log that 1.0.0rc6 wrote. New ones do not pass `lb.cluster.proposal_checks`.
+    Such a backup can be in a log that 1.0.0rc6 wrote. New ones do not pass `lb.cluster.log.proposal_checks`.
     """
     if not isinstance(base.lease_generation, int):
         raise TypeError("lease_generation is not an integer")

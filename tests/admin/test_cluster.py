@@ -15,9 +15,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from cli.harness import run
 from lb.admin.endpoints import cluster as admin_group
 from lb.admin.framework.middleware import BODY_BYTES_MAX
-from lb.cluster.operations import _describe_unavailable_voters
-from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
-from lb.cluster.status import ClusterStatus, MemberStatus
+from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.log.status import ClusterStatus, MemberStatus
+from lb.cluster.operations.operations import _describe_unavailable_voters
 from lb.registry import Restore
 
 pytestmark = pytest.mark.core

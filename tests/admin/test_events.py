@@ -20,8 +20,8 @@ from compat.current import event_kinds
 from e2e.harness import UnixConnection
 from lb.admin.endpoints import events
 from lb.admin.endpoints.events import CLOSE_DETAILS, EventLog, event_dict
-from lb.cluster.registry_store import NoQuorum
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.registry_store import NoQuorum
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.registry import (
     Actor,
     FileBackend,

@@ -10,7 +10,7 @@ from admin_harness import AdminHarness
 
 from admin.test_sites import configure, run
 from lb.admin.peers.peer_calls import config_hash
-from lb.cluster.registry_store import NoQuorum
+from lb.cluster.log.registry_store import NoQuorum
 from lb.config.load import ConfigErrors, load
 from lb.registry import (
     Command,

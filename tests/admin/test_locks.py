@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from admin_harness import AdminHarness, AdminResponse
 
-from lb.cluster.calls import RenewLock
+from lb.cluster.membership.calls import RenewLock
 from lb.registry import AcquireLock, Actor, EndLocks
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.locks import acme_lock_name

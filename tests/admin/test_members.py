@@ -12,8 +12,8 @@ from peer_reports import status_report
 from lb.admin.endpoints import reads as reads
 from lb.admin.peers import peer_calls
 from lb.admin.peers.peer_calls import GetBackendViews, Routed, WaitRouted, config_hash, local_backend_views
-from lb.cluster.calls import GetStatus
-from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.membership.calls import GetStatus
 from lb.config.load import load
 from lb.model import Health
 from lb.registry import Command, Registry, RemoveUpstream, Reply

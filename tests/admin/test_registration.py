@@ -11,8 +11,8 @@ from admin_harness import AdminHarness
 
 from admin.conftest import admin_with_tokens, bearer, with_admin
 from lb.admin.endpoints.agents import CONCURRENT_RENEWALS_MAX
-from lb.cluster.calls import RenewBackendLease
-from lb.cluster.registry_store import NoQuorum, RefusedError
+from lb.cluster.log.registry_store import NoQuorum, RefusedError
+from lb.cluster.membership.calls import RenewBackendLease
 
 pytestmark = pytest.mark.core
 

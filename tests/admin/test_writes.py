@@ -13,7 +13,7 @@ from admin_harness import APP, FIRST, SECOND, AdminHarness
 from lb.admin import writes
 from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.writes import parse_if_match
-from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
+from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.registry import Command, RefusalCode, Registry, Reply
 from lb.telemetry.metrics import MetricsSnapshot
 

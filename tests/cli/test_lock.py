@@ -16,7 +16,7 @@ from fake_admin import fake_admin
 
 from lb.cli.cluster import lock
 from lb.cli.root import lb
-from lb.cluster.registry_store import NoQuorum
+from lb.cluster.log.registry_store import NoQuorum
 from lb.registry import AcquireLock, Actor
 
 NAME = "nightly"

@@ -7,8 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lb.cluster.journal_replay import JournalState
-from lb.cluster.registry_store import OnChange
+from lb.cluster.log.registry_store import OnChange
 from lb.cluster.stores.journal import (
     EntriesCompacted,
     JournalEntry,
@@ -16,6 +15,7 @@ from lb.cluster.stores.journal import (
     StoreFull,
     StoreUnavailable,
 )
+from lb.cluster.stores.journal_replay import JournalState
 from lb.registry import Command, Registry, Reply, apply, registry_from_dict, to_dict
 from lb.storage.atomic_file import AtomicFileIo, decode_checksummed, encode_checksummed
 from simulator.virtual_loop import pass_time

@@ -12,13 +12,13 @@ from typing import Any, cast
 import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
-from lb.cluster.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap
-from lb.cluster.calls import GetIdentity, IdentityReport
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
-from lb.cluster.member_state import HaltReason
-from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import RefusedError
+from lb.cluster.membership.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap
+from lb.cluster.membership.calls import GetIdentity, IdentityReport
+from lb.cluster.membership.member_state import HaltReason
+from lb.cluster.operations.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
 from lb.cluster.transport.resolver import LOOKUP_TIMEOUT_S
 from lb.config.sections.cluster import Cluster as ClusterConfig
 from lb.errors import StartError
@@ -66,7 +66,7 @@ async def test_rejected_bootstrap_request_does_not_run_later(
 ) -> None:
     replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
     async with forming(tmp_path / "d", replies) as (member, formation):
-        monkeypatch.setattr("lb.cluster.operations.BOOTSTRAP_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("lb.cluster.operations.operations.BOOTSTRAP_TIMEOUT_S", 0.05)
         with pytest.raises(RefusedError, match="cannot bootstrap the cluster"):
             await ClusterOperations(member).bootstrap(BY)
         replies.clear()

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.cluster.bootstrap import (
+from lb.cluster.membership.bootstrap import (
     CreateCluster,
     Decision,
     JoinCluster,
@@ -14,7 +14,7 @@ from lb.cluster.bootstrap import (
     choose_peer_address,
     decide_join_or_bootstrap,
 )
-from lb.cluster.calls import IdentityReport, RegistryVersion
+from lb.cluster.membership.calls import IdentityReport, RegistryVersion
 
 LISTED = {"a": "h1:1", "b": "h2:1", "c": "h3:1"}
 EMPTY = {address: IdentityReport(name) for name, address in LISTED.items()}

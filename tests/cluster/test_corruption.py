@@ -15,12 +15,12 @@ from types import SimpleNamespace
 import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
-from lb.cluster import recovery
-from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGoodFile
-from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
-from lb.cluster.operations import ClusterOperations
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum, RefusedError
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.last_known_good import LAST_GOOD_FILE, LastGoodFile
+from lb.cluster.log.registry_store import NoQuorum, RefusedError
+from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
+from lb.cluster.operations import recovery
+from lb.cluster.operations.operations import ClusterOperations
 from lb.errors import StartError
 from lb.registry import ChangeStamp, Member, Registry
 from lb.storage.data_dir import lock_data_dir

@@ -11,9 +11,9 @@ import pytest
 from next_version import NEXT, next_version
 from peer_reports import status_report
 
+from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
-from lb.cluster.member_monitor import MemberMonitor
-from lb.cluster.registry_store import RefusedError
+from lb.cluster.membership.member_monitor import MemberMonitor
 from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Command, Member, Registry
 from simulator.virtual_loop import run_virtually
 

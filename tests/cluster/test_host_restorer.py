@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from admin_harness import MemoryStore
 
-from lb.cluster import host_restorer
-from lb.cluster.host_restorer import PENDING_RESTORE_FILE, HostRestorer
-from lb.cluster.registry_store import NoQuorum, UnknownOutcome
+from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome
+from lb.cluster.operations import host_restorer
+from lb.cluster.operations.host_restorer import PENDING_RESTORE_FILE, HostRestorer
 from lb.registry import (
     Command,
     Host,

@@ -11,13 +11,13 @@ from math import inf
 import pytest
 
 from cluster.fake_stores import MemoryJournal, Store
-from lb.cluster import journal_replica, journal_snapshots
-from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, JournalState, decode_batch
-from lb.cluster.journal_replica import JournalReplica
-from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
-from lb.cluster.replica import REQUEST_TIMEOUT_S, ReplicaCallbacks
-from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
+from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
+from lb.cluster.log.replica import REQUEST_TIMEOUT_S, ReplicaCallbacks
+from lb.cluster.log.state_machine import AppliedEntry, UnreadableSnapshotError
+from lb.cluster.stores import journal_replica, journal_snapshots
 from lb.cluster.stores.journal import StoreUnavailable
+from lb.cluster.stores.journal_replay import Batch, BatchItem, ItemKind, JournalState, decode_batch
+from lb.cluster.stores.journal_replica import JournalReplica
 from lb.raft.codec import encode
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry as LogEntry

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from lb.cluster import last_known_good
-from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGoodFile
+from lb.cluster.log import last_known_good
+from lb.cluster.log.last_known_good import LAST_GOOD_FILE, LastGoodFile
 from lb.registry import Registry
 from lb.storage.atomic_file import AtomicFileIo
 

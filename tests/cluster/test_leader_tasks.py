@@ -13,10 +13,10 @@ from typing import Any, cast
 import pytest
 from next_version import NEXT, next_version
 
-from lb.cluster.leader_tasks import LeaderTasks, MemberReport
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import DISK_NEARLY_FULL, NoQuorum
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.registry_store import DISK_NEARLY_FULL, NoQuorum
+from lb.cluster.log.state_machine import AppliedEntry
+from lb.cluster.membership.leader_tasks import LeaderTasks, MemberReport
 from lb.model import State
 from lb.raft.membership import MemberChange
 from lb.raft.messages import ConfState

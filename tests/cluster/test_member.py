@@ -22,18 +22,24 @@ from peer_reports import status_report
 from cluster.fake_stores import MemoryJournal, Store
 from cluster.transport.test_security import Files
 from lb.admin.framework.middleware import error_to_api_problem
-from lb.cluster import leader_logging, store_bootstrap
-from lb.cluster.calls import GetStatus, IdentityReport, RegistryVersion, RenewBackendLease, StatusReport
-from lb.cluster.divergence import DivergenceCheck
-from lb.cluster.last_known_good import LastGoodFile
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.last_known_good import LastGoodFile
+from lb.cluster.log.registry_store import DISK_NEARLY_FULL, NoQuorum, RefusedError, WriteNotStored
+from lb.cluster.log.replica import Replica
 from lb.cluster.member import SELF_ELECTION_TIMEOUT_S, ClusterMember
-from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
-from lb.cluster.migration import migrate_registry
-from lb.cluster.operations import ClusterOperations
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import DISK_NEARLY_FULL, NoQuorum, RefusedError, WriteNotStored
-from lb.cluster.replica import Replica
-from lb.cluster.store_bootstrap import StoreBootstrap
+from lb.cluster.membership import leader_logging, store_bootstrap
+from lb.cluster.membership.calls import (
+    GetStatus,
+    IdentityReport,
+    RegistryVersion,
+    RenewBackendLease,
+    StatusReport,
+)
+from lb.cluster.membership.divergence import DivergenceCheck
+from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
+from lb.cluster.membership.store_bootstrap import StoreBootstrap
+from lb.cluster.operations.migration import migrate_registry
+from lb.cluster.operations.operations import ClusterOperations
 from lb.cluster.transport.rpc import Replies
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError

@@ -23,13 +23,13 @@ from cluster.transport.harness import (
     until,
 )
 from cluster.transport.test_security import CA, OTHER_CA, Files
-from lb.cluster import calls, member_directory, store_bootstrap
-from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, leader_claim_item
+from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.member import ClusterMember
-from lb.cluster.member_directory import has_majority, speaks_for_another_member, trusted_seeds
-from lb.cluster.member_monitor import REMOVED
-from lb.cluster.operations import ClusterOperations
-from lb.cluster.raft_replica import RaftReplica
+from lb.cluster.membership import calls, member_directory, store_bootstrap
+from lb.cluster.membership.member_directory import has_majority, speaks_for_another_member, trusted_seeds
+from lb.cluster.membership.member_monitor import REMOVED
+from lb.cluster.operations.operations import ClusterOperations
+from lb.cluster.stores.journal_replay import Batch, BatchItem, ItemKind, leader_claim_item
 from lb.cluster.transport.connection import PeerConnection
 from lb.cluster.transport.handshake import ConnectionPurpose, Refusal
 from lb.cluster.transport.peers import PeerRefused

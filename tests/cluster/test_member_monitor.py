@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peer_reports import status_report
 
-from lb.cluster.member_monitor import describe_clock_skew
+from lb.cluster.membership.member_monitor import describe_clock_skew
 
 
 def test_clock_skew_is_reported() -> None:

@@ -8,15 +8,15 @@ from typing import Any, cast
 
 import pytest
 
-from lb.cluster.calls import GetIdentity, IdentityReport
-from lb.cluster.peer_diagnosis import (
+from lb.cluster.embedded.raft_driver import describe_log_conflict, describe_log_rollback
+from lb.cluster.membership.calls import GetIdentity, IdentityReport
+from lb.cluster.membership.peer_diagnosis import (
     ClusterIdAndStore,
     MemberDiagnosis,
     explain_no_quorum,
     format_diagnoses,
     probe_member,
 )
-from lb.cluster.raft_driver import describe_log_conflict, describe_log_rollback
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
 from lb.raft.log import MemoryLog
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Message, MessageType

@@ -13,10 +13,10 @@ from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin, g
 import pytest
 
 from cluster.test_raft_replica import backends, file, group_of, put
-from lb.cluster.last_known_good import ActiveRegistry, LastGoodFile
-from lb.cluster.proposal_checks import find_refusal
-from lb.cluster.registry_store import RefusedError
-from lb.cluster.state_machine import decode_state, encode_state
+from lb.cluster.log.last_known_good import ActiveRegistry, LastGoodFile
+from lb.cluster.log.proposal_checks import find_refusal
+from lb.cluster.log.registry_store import RefusedError
+from lb.cluster.log.state_machine import decode_state, encode_state
 from lb.ipc.config_snapshot import _encode_blocks
 from lb.ipc.deploy_plans import deploy_plans
 from lb.net.cidr import Networks

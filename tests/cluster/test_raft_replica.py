@@ -9,11 +9,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum
-from lb.cluster.replica import ReplicaCallbacks
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.registry_store import NoQuorum
+from lb.cluster.log.replica import ReplicaCallbacks
+from lb.cluster.log.state_machine import AppliedEntry
+from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.raft.membership import MemberChange
 from lb.raft.messages import NO_MEMBER, SoftState
 from lb.registry import (

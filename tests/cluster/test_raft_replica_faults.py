@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from cluster.test_raft_replica import FakeNetwork, ReplicaHost, backends, file, group_of, put
-from lb.cluster.pending_requests import PendingProposals
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
-from lb.cluster.state_machine import StateMachine, UnsupportedLogEntryError
+from lb.cluster.embedded.pending_requests import PendingProposals
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
+from lb.cluster.log.state_machine import StateMachine, UnsupportedLogEntryError
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
     Entry,
@@ -45,7 +45,7 @@ async def test_unknown_membership_change_halts_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A later version would admit this change.
-    monkeypatch.setattr("lb.cluster.raft_replica.check_member_context", lambda _: None)
+    monkeypatch.setattr("lb.cluster.embedded.raft_replica.check_member_context", lambda _: None)
     fake_network = FakeNetwork()
     replica_host = ReplicaHost(tmp_path / "a", fake_network, 7)
     replica = await replica_host.lead_alone()
@@ -110,14 +110,14 @@ async def test_failed_snapshot_is_reported_and_retried(
     replica = await replica_host.lead_alone()
     seen: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context["exception"]))
-    monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_ENTRIES", 1)
-    monkeypatch.setattr("lb.cluster.snapshots.DISK_FULL_RETRY_S", 0.0)
+    monkeypatch.setattr("lb.cluster.log.snapshots.SNAPSHOT_ENTRIES", 1)
+    monkeypatch.setattr("lb.cluster.log.snapshots.DISK_FULL_RETRY_S", 0.0)
     with monkeypatch.context() as patch:
 
         def broken(_: Registry) -> bytes:
             raise ZeroDivisionError("a bug")
 
-        patch.setattr("lb.cluster.snapshots.encode_state", broken)
+        patch.setattr("lb.cluster.log.snapshots.encode_state", broken)
         await replica.propose(file("10.0.0.1:80"))
         await async_until(lambda: bool(seen))
     with monkeypatch.context() as patch:
@@ -137,9 +137,11 @@ async def test_failed_snapshot_is_reported_and_retried(
 
 async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even a few large writes trigger a snapshot that replaces them in memory and on disk."""
-    monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_BYTES", 100 << 10)
-    monkeypatch.setattr("lb.cluster.snapshots.TRAILING_BYTES", 50 << 10)
-    monkeypatch.setattr("lb.cluster.member_identity.SIZES", PreallocSizes(segment=64 << 10, reserve=64 << 10))
+    monkeypatch.setattr("lb.cluster.log.snapshots.SNAPSHOT_BYTES", 100 << 10)
+    monkeypatch.setattr("lb.cluster.log.snapshots.TRAILING_BYTES", 50 << 10)
+    monkeypatch.setattr(
+        "lb.cluster.membership.member_identity.SIZES", PreallocSizes(segment=64 << 10, reserve=64 << 10)
+    )
     replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
     replica_host.found()
     replica = replica_host.start()
@@ -192,7 +194,7 @@ async def test_leader_with_a_full_disk_rejects_forwarded_writes(
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         leader, other = boxes[0].replica, boxes[1].replica
         fill_disk(leader, monkeypatch)
-        monkeypatch.setattr("lb.cluster.raft_replica.REQUEST_TIMEOUT_S", 0.5)
+        monkeypatch.setattr("lb.cluster.embedded.raft_replica.REQUEST_TIMEOUT_S", 0.5)
         with pytest.raises(WriteNotStored):
             await leader.propose(put("10.0.0.2:80"))
         with pytest.raises(UnknownOutcome):
@@ -215,7 +217,7 @@ async def test_later_of_two_snapshots_wins(tmp_path: Path, monkeypatch: pytest.M
         later.wait(0.2) if data == b"1" else later.set()
         return replace(replica.registry, revision=int(data))
 
-    monkeypatch.setattr("lb.cluster.raft_replica.decode_state", unpack)
+    monkeypatch.setattr("lb.cluster.embedded.raft_replica.decode_state", unpack)
     for data in (b"1", b"2"):
         replica.restore(Snapshot(meta, data))
     await async_until(lambda: len(replica_host.restored) == 2)
@@ -235,7 +237,7 @@ async def test_no_snapshot_is_installed_after_shutdown(
         assert ended.wait(60)
         return replica.registry
 
-    monkeypatch.setattr("lb.cluster.raft_replica.decode_state", unpack)
+    monkeypatch.setattr("lb.cluster.embedded.raft_replica.decode_state", unpack)
     for data in (b"1", b"2"):
         replica.restore(Snapshot(meta, data))
     await asyncio.sleep(0)

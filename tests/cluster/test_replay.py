@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lb.cluster.journal_replay import (
+from lb.cluster.log.state_machine import UnsupportedLogEntryError
+from lb.cluster.stores.journal_replay import (
     WRITERS_MAX,
     Batch,
     BatchItem,
@@ -14,7 +15,6 @@ from lb.cluster.journal_replay import (
     decode_entry_batches,
     leader_claim_item,
 )
-from lb.cluster.state_machine import UnsupportedLogEntryError
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import NO_MEMBER
 from lb.registry import Actor, ApplyFile, Registry, encode_member_context

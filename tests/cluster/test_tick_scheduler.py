@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from cluster.test_raft_replica import file, group_of
-from lb.cluster.raft_driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
-from lb.cluster.raft_replica import HEARTBEAT_TICKS, RaftReplica
-from lb.cluster.replica import ELECTION_TICKS, TICK_S
+from lb.cluster.embedded.raft_driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
+from lb.cluster.embedded.raft_replica import HEARTBEAT_TICKS, RaftReplica
+from lb.cluster.log.replica import ELECTION_TICKS, TICK_S
 from lb.raft.membership import MemberChange
 from lb.raft.messages import MessageType, Role
 from lb.raft.node import Node

@@ -22,7 +22,7 @@ from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import RootGroup
 from lb.cli.root import lb as command
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.config.display.key_docs import describe_key, list_keys
 from lb.errors import ExitCode
 from lb.raft.membership import MemberChange

@@ -16,7 +16,7 @@ from config.harness import ConfigDir
 from lb.admin.endpoints.deploys import _parse_settings
 from lb.cli.instance.lifecycle import READY_TIMEOUT_S
 from lb.cli.traffic.deploy import deploy
-from lb.cluster.bootstrap import DEFAULT_ELECTION
+from lb.cluster.membership.bootstrap import DEFAULT_ELECTION
 from lb.config.display.key_docs import EFFECTIVE_DEFAULTS, SITE_DEFAULT, describe_key, list_keys
 from lb.config.display.reference import render_page
 from lb.config.plugins.discovery import discover_plugins

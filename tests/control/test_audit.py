@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lb.cluster.state_machine import AppliedEntry, StateMachine
+from lb.cluster.log.state_machine import AppliedEntry, StateMachine
 from lb.control import audit
 from lb.control.audit import BATCH_THRESHOLD, LINE_MAX, format_audit_line, write_audit_lines
 from lb.model import State

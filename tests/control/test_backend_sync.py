@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cluster.fake_stores import FileStore
-from lb.cluster.registry_store import NoQuorum, UnknownOutcome
+from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome
 from lb.config.sections.schema import Config
 from lb.control.backend_sync import (
     LAST_APPLIED_FILE,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.control import change_history
 from lb.control.change_history import CHANGES_FILE, ChangeHistory, InstanceStateSample, describe_state_changes
 from lb.model import State

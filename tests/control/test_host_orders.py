@@ -17,7 +17,7 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 
 from control.test_acme_invalid_responses import account
-from lb.cluster.registry_store import NoQuorum
+from lb.cluster.log.registry_store import NoQuorum
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.acme import Acme
 from lb.control.acme import holds, host_copies, host_orders

@@ -11,7 +11,7 @@ from admin_harness import FakeInstance
 from peer_reports import status_report
 
 from lb.admin.views import upstream_entry
-from lb.cluster.calls import StatusReport
+from lb.cluster.membership.calls import StatusReport
 from lb.control import readiness
 from lb.control.readiness import ISOLATED_AFTER_S, IsolationDetector
 from wire.harness import GET_CLOSE, LISTENER, Origin, Proxy, response, response_script

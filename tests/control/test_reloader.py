@@ -14,8 +14,8 @@ import pytest
 from peer_reports import status_report
 
 from cluster.fake_stores import FileStore
-from lb.cluster.calls import StatusReport
-from lb.cluster.registry_store import RefusedError, WriteNotStored
+from lb.cluster.log.registry_store import RefusedError, WriteNotStored
+from lb.cluster.membership.calls import StatusReport
 from lb.cluster.transport.rpc import Replies
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.sections.schema import Config

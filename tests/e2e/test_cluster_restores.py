@@ -11,7 +11,7 @@ from pathlib import Path
 from e2e.cluster_harness import Instance
 from e2e.harness import TOKEN, until
 from e2e.test_cluster_hosts import CONFIG
-from lb.cluster.host_restorer import PENDING_RESTORE_FILE
+from lb.cluster.operations.host_restorer import PENDING_RESTORE_FILE
 from lb.registry import Host, HostTable
 
 RESTORE = "/v1/cluster/restore"

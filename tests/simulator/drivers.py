@@ -27,12 +27,12 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from lb.cluster import raft_replica as replica_module
-from lb.cluster.leader_tasks import LeaderTasks, MemberReport
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
-from lb.cluster.replica import ReplicaCallbacks
-from lb.cluster.state_machine import AppliedEntry, encode_state
+from lb.cluster.embedded import raft_replica as replica_module
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
+from lb.cluster.log.replica import ReplicaCallbacks
+from lb.cluster.log.state_machine import AppliedEntry, encode_state
+from lb.cluster.membership.leader_tasks import LeaderTasks, MemberReport
 from lb.raft.messages import ConfState, HardState, PersistRequest, SnapMeta, Snapshot
 from lb.registry import FEATURE_LEVEL, Actor, BackendFields, ExpireLeases, PutBackend, RenewLease, state_hash
 from lb.storage.log_store import LogStore, PreallocSizes

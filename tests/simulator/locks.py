@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from next_version import NEXT
 
-from lb.cluster import feature_level
+from lb.cluster.log import feature_level
 from lb.raft.messages import Role
 from lb.registry import (
     FEATURE_LEVEL,

@@ -399,7 +399,7 @@ MUTANTS = (
     ),
     Mutant(
         "new kinds of commands are used before all members know them",
-        "lb.cluster.feature_level:common_feature_level",
+        "lb.cluster.log.feature_level:common_feature_level",
         (("min(", "max("),),
         ("members know what they apply",),
         first=LOCK_SEEDS[0],

@@ -10,8 +10,8 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, JournalState
-from lb.cluster.pending_requests import AttemptOutcome, PendingProposals
+from lb.cluster.embedded.pending_requests import AttemptOutcome, PendingProposals
+from lb.cluster.stores.journal_replay import Batch, BatchItem, ItemKind, JournalState
 from lb.raft.log import MemoryLog
 from lb.raft.messages import (
     ConfState,
@@ -148,7 +148,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "an applied command is reported as not applied",
-            "lb.cluster.pending_requests:PendingProposals.record_position",
+            "lb.cluster.embedded.pending_requests:PendingProposals.record_position",
             (("future.set_result(AttemptOutcome.UNKNOWN)", "future.set_result(AttemptOutcome.NOT_APPLIED)"),),
             (),
         ),
@@ -157,7 +157,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a read that failed passes for confirmed",
-            "lb.cluster.raft_replica:RaftReplica.read_barrier",
+            "lb.cluster.embedded.raft_replica:RaftReplica.read_barrier",
             (("if await future is None:", "if await future or True:"),),
             (),
         ),
@@ -166,7 +166,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch frees space for the next one",
-            "lb.cluster.journal_replay:JournalState.apply_batch",
+            "lb.cluster.stores.journal_replay:JournalState.apply_batch",
             (("max(before, batch.number)", "batch.number"),),
             (),
         ),
@@ -175,7 +175,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch acts twice",
-            "lb.cluster.journal_replay:JournalState.apply_batch",
+            "lb.cluster.stores.journal_replay:JournalState.apply_batch",
             (("if batch.number <= before:", "if batch.number == before:"),),
             (),
         ),

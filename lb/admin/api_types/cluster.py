@@ -6,7 +6,7 @@ from typing_extensions import TypedDict
 
 from lb.admin.api_types.json_schema import SchemaKeywords
 from lb.admin.api_types.registry import Actor, ChangeStamp, Revision, RolloutRef, UnixTime
-from lb.cluster.status import ClusterState, Role
+from lb.cluster.log.status import ClusterState, Role
 
 
 class ClusterSummary(Revision):

@@ -19,8 +19,8 @@ from lb.admin.framework.middleware import JsonResponse, read_json_body, reject_u
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.views import linearize_read
 from lb.admin.writes import request_actor
-from lb.cluster.calls import RenewBackendLease
-from lb.cluster.registry_store import RefusedError
+from lb.cluster.log.registry_store import RefusedError
+from lb.cluster.membership.calls import RenewBackendLease
 from lb.ipc.worker_config import has_health_check
 from lb.model import AGENT_LABEL
 from lb.registry import BackendEntry

@@ -35,7 +35,7 @@ from lb.admin.views import (
     require_upstream,
 )
 from lb.admin.writes import RegistryWriter, parse_address, request_actor
-from lb.cluster.calls import RenewBackendLease
+from lb.cluster.membership.calls import RenewBackendLease
 from lb.config.values.value_types import NAME, whole_float_to_int
 from lb.model import State
 from lb.registry import (

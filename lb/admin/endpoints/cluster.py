@@ -30,9 +30,9 @@ from lb.admin.framework.middleware import (
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.views import cluster_status_dict
 from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, RegistryWriter, request_actor
-from lb.cluster.calls import TransferLeadership
-from lb.cluster.migration import EMBEDDED_LOG
-from lb.cluster.status import ClusterStatus
+from lb.cluster.log.status import ClusterStatus
+from lb.cluster.membership.calls import TransferLeadership
+from lb.cluster.operations.migration import EMBEDDED_LOG
 from lb.config.sections.cluster import MemberAddress
 from lb.config.values.value_types import NAME
 from lb.net.ip import parse_client_ip

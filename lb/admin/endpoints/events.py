@@ -32,7 +32,7 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import SECURITY_HEADERS
 from lb.admin.framework.operation_decorator import EVENTS, Operation, Permission
 from lb.admin.views import linearize_read
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.registry import (
     BackendChange,
     BlockClient,

@@ -34,8 +34,8 @@ from lb.admin.framework.middleware import (
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.views import linearize_read
 from lb.admin.writes import propose_command, raise_if_refused, request_actor
-from lb.cluster.calls import RenewLock
-from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.membership.calls import RenewLock
 from lb.config.values.value_types import whole_float_to_int
 from lb.registry import (
     AcquireLock,

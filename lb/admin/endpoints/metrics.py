@@ -22,7 +22,7 @@ from lb.admin.stats.alarms import ALARMS, AlarmMonitor
 from lb.admin.stats.backend_status import BackendStatus, StatusReader
 from lb.admin.stats.host_status import HostSummarizer
 from lb.admin.views import upstream_entry
-from lb.cluster.status import ClusterStatus, Role
+from lb.cluster.log.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import BackendEntry
 from lb.registry.deploys import Deploy, DeployStage

@@ -39,7 +39,7 @@ from lb.admin.views import (
     upstream_entry,
     upstream_names,
 )
-from lb.cluster.status import ClusterStatus
+from lb.cluster.log.status import ClusterStatus
 from lb.cluster.transport.rpc import Call
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import Percentage

@@ -24,7 +24,7 @@ from pydantic_core import PydanticCustomError
 
 from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem
 from lb.admin.framework.operation_decorator import PURGE
-from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
+from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.values.value_types import Duration, ValueType
 from lb.errors import AccordError

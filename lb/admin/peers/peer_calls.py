@@ -19,7 +19,7 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.stats.backend_status import BackendStatus, backend_status
 from lb.admin.views import BackendViews, upstream_entry, upstream_names
-from lb.cluster.calls import GetStatus
+from lb.cluster.membership.calls import GetStatus
 from lb.cluster.transport.rpc import Call, Done, R, Replies, RpcHandler
 from lb.config.sections.schema import Config
 from lb.config.validation.table_cache import LARGE_SECTIONS

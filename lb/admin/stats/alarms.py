@@ -16,7 +16,7 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, PrimaryState, compute_from_counters_in_thread
 from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.stats.traffic_rates import STATUS_CLASSES, TrafficHistory
-from lb.cluster.status import ClusterStatus
+from lb.cluster.log.status import ClusterStatus
 from lb.config.sections.schema import Upstream
 from lb.model import FOLLOW, STOP
 from lb.support.aligned_timers import sleep_aligned

@@ -20,10 +20,10 @@ from lb.support.lazy_import import LazyModule
 
 if TYPE_CHECKING:
     from lb import registry
-    from lb.cluster import proposal_checks
+    from lb.cluster.log import proposal_checks
 else:
     registry = LazyModule("lb.registry")  # The other `lb cluster` commands start faster without it.
-    proposal_checks = LazyModule("lb.cluster.proposal_checks")
+    proposal_checks = LazyModule("lb.cluster.log.proposal_checks")
 
 RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
 INVALID_BACKUP_HINT = "use a file written by `lb cluster backup`"

@@ -1,1 +1,1 @@
-"""Adapters for the external stores that can hold a cluster's log: etcd, Redis and ZooKeeper."""
+"""The replica that keeps the log in an external store, and its drivers for etcd, Redis and ZooKeeper."""

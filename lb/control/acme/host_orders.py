@@ -18,7 +18,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from lb.cluster.registry_store import PROPOSAL_ERRORS
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.config.files.certificates import format_utc_minute
 from lb.control.acme import host_schedule as schedule
 from lb.control.acme import order_messages as msg

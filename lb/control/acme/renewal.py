@@ -25,10 +25,10 @@ from uuid import uuid4
 import orjson
 from pydantic import NonNegativeInt
 
-from lb.cluster.calls import RenewLock
-from lb.cluster.leader_rpc import LeaderRpc
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.cluster.member import ClusterMember
-from lb.cluster.registry_store import PROPOSAL_ERRORS
+from lb.cluster.membership.calls import RenewLock
+from lb.cluster.operations.leader_rpc import LeaderRpc
 from lb.cluster.transport.rpc import Call
 from lb.config.files.certificates import CertKeyPair, format_utc_minute
 from lb.config.sections.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 import admin_harness
 import pytest
 
-from lb.cluster import journal_replica, leader_rpc, raft_replica
-from lb.cluster.stores import etcd, redis, zookeeper
+from lb.cluster.embedded import raft_replica
+from lb.cluster.operations import leader_rpc
+from lb.cluster.stores import etcd, journal_replica, redis, zookeeper
 
 WAIT_TIMEOUT_S = 60.0
 

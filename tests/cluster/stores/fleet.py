@@ -15,7 +15,7 @@ from store_servers import SERVERS, Server
 from e2e.harness import free_ports
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cluster.member import ClusterMember
-from lb.cluster.operations import ClusterOperations
+from lb.cluster.operations.operations import ClusterOperations
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.support.wall_clock import wall_time
 

@@ -13,7 +13,7 @@ from store_servers import Etcd
 
 from cluster.stores.fleet import Fleet, MemberAdmin, fleet
 from e2e.harness import until
-from lb.cluster.store_bootstrap import StoreBootstrap
+from lb.cluster.membership.store_bootstrap import StoreBootstrap
 from lb.cluster.stores.journal import StoreError
 
 APP = "/v1/upstreams/app"

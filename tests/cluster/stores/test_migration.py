@@ -10,8 +10,8 @@ from store_servers import Etcd, Redis
 
 from cluster.stores.fleet import MemberAdmin, fleet
 from e2e.harness import until
-from lb.cluster import divergence
-from lb.cluster.migration import destination_store_config
+from lb.cluster.membership import divergence
+from lb.cluster.operations.migration import destination_store_config
 from lb.config.sections.schema import Cluster as ClusterConfig
 
 APP = "/v1/upstreams/app"

@@ -21,8 +21,7 @@ from store_servers import SERVERS, Server
 from cluster.stores.fleet import Fleet, MemberAdmin, fleet
 from cluster.stores.test_etcd import ask
 from e2e.harness import until
-from lb.cluster import journal_replica, journal_snapshots
-from lb.cluster.stores import etcd, redis, zookeeper
+from lb.cluster.stores import etcd, journal_replica, journal_snapshots, redis, zookeeper
 from lb.registry import Registry, state_hash
 
 SECONDS = float(os.environ.get("STORE_SECONDS", "60"))

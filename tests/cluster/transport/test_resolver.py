@@ -18,7 +18,7 @@ from cluster.transport.harness import (
     until,
     with_secret,
 )
-from lb.cluster.pending_requests import resolve_if_pending
+from lb.cluster.embedded.pending_requests import resolve_if_pending
 from lb.cluster.transport import peers
 from lb.cluster.transport.connection import PeerUnreachable
 from lb.cluster.transport.resolver import PeerResolver

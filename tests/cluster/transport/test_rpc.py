@@ -33,11 +33,11 @@ from cluster.transport.harness import (
     with_secret,
 )
 from lb import registry
-from lb.cluster import calls
-from lb.cluster.operations import ClusterOperations
-from lb.cluster.peer_diagnosis import ClusterIdAndStore, probe_member
-from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum, UnknownOutcome
+from lb.cluster.embedded.raft_replica import RaftReplica
+from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome
+from lb.cluster.membership import calls
+from lb.cluster.membership.peer_diagnosis import ClusterIdAndStore, probe_member
+from lb.cluster.operations.operations import ClusterOperations
 from lb.cluster.transport.frames import FrameKind, encode_frame
 from lb.cluster.transport.peers import PeerRefused
 from lb.cluster.transport.rpc import (

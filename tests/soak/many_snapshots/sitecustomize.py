@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 if ENTRIES := os.environ.get("LB_SNAPSHOT_ENTRIES"):
-    from lb.cluster import snapshots
+    from lb.cluster.log import snapshots
 
     snapshots.SNAPSHOT_ENTRIES = int(ENTRIES)
     snapshots.TRAILING_ENTRIES = int(ENTRIES) // 5

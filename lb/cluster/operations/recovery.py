@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from lb.cluster.bootstrap import registry_for_new_cluster
+from lb.cluster.log.registry_store import RefusedError, raise_if_refused
 from lb.cluster.member import ClusterMember
-from lb.cluster.peer_diagnosis import format_diagnoses, probe_member
-from lb.cluster.registry_store import RefusedError, raise_if_refused
+from lb.cluster.membership.bootstrap import registry_for_new_cluster
+from lb.cluster.membership.peer_diagnosis import format_diagnoses, probe_member
 from lb.errors import AccordError, error_reason
 from lb.registry import Actor, BumpRevision
 

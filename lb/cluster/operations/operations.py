@@ -13,14 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal, cast
 
-from lb.cluster import calls, recovery
-from lb.cluster.host_restorer import HostRestorer
-from lb.cluster.leader_rpc import LeaderRpc
-from lb.cluster.member import ClusterMember
-from lb.cluster.member_identity import MemberStage
-from lb.cluster.migration import migrate_registry
-from lb.cluster.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
-from lb.cluster.registry_store import (
+from lb.cluster.log.registry_store import (
     DISK_FULL,
     DISK_HUNG,
     DISK_NEARLY_FULL,
@@ -28,8 +21,16 @@ from lb.cluster.registry_store import (
     RefusedError,
     UnknownOutcome,
 )
-from lb.cluster.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
-from lb.cluster.status import Role as RoleName
+from lb.cluster.log.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
+from lb.cluster.log.status import Role as RoleName
+from lb.cluster.member import ClusterMember
+from lb.cluster.membership import calls
+from lb.cluster.membership.member_identity import MemberStage
+from lb.cluster.membership.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
+from lb.cluster.operations import recovery
+from lb.cluster.operations.host_restorer import HostRestorer
+from lb.cluster.operations.leader_rpc import LeaderRpc
+from lb.cluster.operations.migration import migrate_registry
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
 from lb.config.values.value_types import NAME

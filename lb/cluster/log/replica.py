@@ -6,10 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from lb.cluster.last_known_good import LogPosition
-from lb.cluster.state_machine import (
-    AppliedEntry,
-)
+from lb.cluster.log.last_known_good import LogPosition
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.membership import MemberChange
 from lb.raft.messages import (
     SoftState,

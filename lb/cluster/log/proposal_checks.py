@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
-from lb.cluster.registry_store import RefusedError
+from lb.cluster.log.registry_store import RefusedError
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.net.cidr import is_network
 from lb.registry import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from lb.cluster.journal_replay import JournalState
-from lb.cluster.snapshots import SNAPSHOT_BYTES, SNAPSHOT_ENTRIES
+from lb.cluster.log.snapshots import SNAPSHOT_BYTES, SNAPSHOT_ENTRIES
 from lb.cluster.stores.journal import Journal, StoreError
+from lb.cluster.stores.journal_replay import JournalState
 
 
 class JournalSnapshotter:

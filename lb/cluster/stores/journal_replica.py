@@ -21,7 +21,27 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 
-from lb.cluster.journal_replay import (
+from lb.cluster.log.last_known_good import LogPosition
+from lb.cluster.log.proposal_checks import ForwardedProposals, check_member_context, refuse_invalid_command
+from lb.cluster.log.registry_store import (
+    NoQuorum,
+    RefusedError,
+    WriteNotStored,
+    check_entry_size,
+    unknown_outcome_error,
+)
+from lb.cluster.log.replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
+from lb.cluster.log.state_machine import AppliedEntry, UnreadableSnapshotError, UnsupportedLogEntryError
+from lb.cluster.log.status import NO_SYNCS
+from lb.cluster.stores.journal import (
+    EntriesCompacted,
+    Journal,
+    JournalEntry,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+)
+from lb.cluster.stores.journal_replay import (
     BATCH_HEADER_BYTES,
     Batch,
     BatchItem,
@@ -31,28 +51,8 @@ from lb.cluster.journal_replay import (
     decode_entry_batches,
     leader_claim_item,
 )
-from lb.cluster.journal_snapshots import JournalSnapshotter
-from lb.cluster.last_known_good import LogPosition
-from lb.cluster.proposal_checks import ForwardedProposals, check_member_context, refuse_invalid_command
-from lb.cluster.registry_store import (
-    NoQuorum,
-    RefusedError,
-    WriteNotStored,
-    check_entry_size,
-    unknown_outcome_error,
-)
-from lb.cluster.replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
-from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError, UnsupportedLogEntryError
-from lb.cluster.status import NO_SYNCS
-from lb.cluster.stores.journal import (
-    EntriesCompacted,
-    Journal,
-    JournalEntry,
-    StoreError,
-    StoreFull,
-    StoreUnavailable,
-)
-from lb.cluster.write_queue import QueuedItem, WriteQueue
+from lb.cluster.stores.journal_snapshots import JournalSnapshotter
+from lb.cluster.stores.write_queue import QueuedItem, WriteQueue
 from lb.errors import OperatorError
 from lb.raft.codec import BadMessageError, decode, encode
 from lb.raft.membership import BadConfChangeError, ConfChange, MemberChange, decode_conf_change

@@ -31,9 +31,9 @@ from lb.balance.primary import (
     View,
     candidates,
 )
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, raise_if_refused
+from lb.cluster.log.replica import Replica
 from lb.cluster.member import ClusterMember
-from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, raise_if_refused
-from lb.cluster.replica import Replica
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.rpc import Call, RpcHandler
 from lb.model import PRIMARY_UPSTREAMS_MAX

@@ -13,13 +13,13 @@ import asyncio
 from dataclasses import replace
 from typing import Protocol
 
-from lb.cluster.bootstrap import Bootstrap, BootstrapHost
-from lb.cluster.journal_replay import JournalState
-from lb.cluster.journal_replica import JournalReplica
-from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
-from lb.cluster.replica import Replica, ReplicaCallbacks
+from lb.cluster.log.replica import Replica, ReplicaCallbacks
+from lb.cluster.membership.bootstrap import Bootstrap, BootstrapHost
+from lb.cluster.membership.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
+from lb.cluster.stores.journal_replay import JournalState
+from lb.cluster.stores.journal_replica import JournalReplica
 from lb.raft.membership import MemberChange
 from lb.registry import (
     FEATURE_LEVEL,

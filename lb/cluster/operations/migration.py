@@ -13,12 +13,12 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError
 
-from lb.cluster.journal_replay import JournalState
+from lb.cluster.log.registry_store import RefusedError, raise_if_refused
 from lb.cluster.member import ClusterMember
-from lb.cluster.registry_store import RefusedError, raise_if_refused
-from lb.cluster.store_bootstrap import registry_to_seed_store
+from lb.cluster.membership.store_bootstrap import registry_to_seed_store
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
+from lb.cluster.stores.journal_replay import JournalState
 from lb.config.sections.cluster import Cluster as ClusterConfig
 from lb.config.sections.store import parse_store_url
 from lb.errors import AccordError

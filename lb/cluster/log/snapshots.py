@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from lb.cluster.state_machine import StateMachine, encode_state
+from lb.cluster.log.state_machine import StateMachine, encode_state
 from lb.raft.log import MemoryLog
 from lb.raft.messages import Entry, SnapMeta, Snapshot
 from lb.raft.node import Node

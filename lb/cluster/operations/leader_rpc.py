@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from typing import cast
 
-from lb.cluster import calls
-from lb.cluster.leader_tasks import LeaderTasks
+from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused
+from lb.cluster.log.replica import ELECTION_TIMEOUT_S, Replica
 from lb.cluster.member import TRANSFER_TIMEOUT_S, ClusterMember
-from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused
-from lb.cluster.replica import ELECTION_TIMEOUT_S, Replica
+from lb.cluster.membership import calls
+from lb.cluster.membership.leader_tasks import LeaderTasks
 from lb.cluster.transport.peers import MALFORMED_REPLY, PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.rpc import Call, Done, R
 from lb.errors import AccordError

@@ -21,12 +21,12 @@ from contextlib import suppress
 from functools import partial
 from time import monotonic
 
-from lb.cluster import raft_driver
-from lb.cluster.last_known_good import LogPosition
-from lb.cluster.pending_requests import AttemptOutcome, PendingProposals, resolve_if_pending
-from lb.cluster.proposal_checks import ForwardedProposals, check_member_context, refuse_invalid_command
-from lb.cluster.raft_driver import TickScheduler, batching_delay, can_sleep_through_ticks
-from lb.cluster.registry_store import (
+from lb.cluster.embedded import raft_driver
+from lb.cluster.embedded.pending_requests import AttemptOutcome, PendingProposals, resolve_if_pending
+from lb.cluster.embedded.raft_driver import TickScheduler, batching_delay, can_sleep_through_ticks
+from lb.cluster.log.last_known_good import LogPosition
+from lb.cluster.log.proposal_checks import ForwardedProposals, check_member_context, refuse_invalid_command
+from lb.cluster.log.registry_store import (
     DISK_FULL,
     DISK_HUNG,
     DISK_NEARLY_FULL,
@@ -35,7 +35,7 @@ from lb.cluster.registry_store import (
     check_entry_size,
     unknown_outcome_error,
 )
-from lb.cluster.replica import (
+from lb.cluster.log.replica import (
     ELECTION_TICKS,
     ELECTION_TIMEOUT_S,
     PENDING_MAX,
@@ -43,15 +43,15 @@ from lb.cluster.replica import (
     TICK_S,
     ReplicaCallbacks,
 )
-from lb.cluster.snapshots import Snapshotter
-from lb.cluster.state_machine import (
+from lb.cluster.log.snapshots import Snapshotter
+from lb.cluster.log.state_machine import (
     AppliedEntry,
     StateMachine,
     UnreadableSnapshotError,
     UnsupportedLogEntryError,
     decode_state,
 )
-from lb.cluster.status import NO_SYNCS
+from lb.cluster.log.status import NO_SYNCS
 from lb.raft.codec import BadMessageError, decode, encode
 from lb.raft.log import MemoryLog
 from lb.raft.membership import ConfChange, MemberChange, decode_conf_change

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.quorum import quorum_size
 from lb.registry import Registry, state_hash
 

@@ -12,7 +12,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from lb.cluster.registry_store import (
+from lb.cluster.log.registry_store import (
     PROPOSAL_ERRORS,
     NoQuorum,
     RefusedError,

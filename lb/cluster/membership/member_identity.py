@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 
-from lb.cluster.state_machine import StateMachine, decode_state, encode_state
+from lb.cluster.log.state_machine import StateMachine, decode_state, encode_state
 from lb.errors import AccordError, StartError, error_reason
 from lb.raft.messages import NO_MEMBER, ConfState, HardState, PersistRequest, SnapMeta, Snapshot
 from lb.registry import Registry

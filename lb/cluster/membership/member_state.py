@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from lb.cluster.last_known_good import ActiveRegistry
-from lb.cluster.member_identity import IdentityAndLogFiles
-from lb.cluster.replica import Replica
+from lb.cluster.log.last_known_good import ActiveRegistry
+from lb.cluster.log.replica import Replica
+from lb.cluster.membership.member_identity import IdentityAndLogFiles
 from lb.cluster.transport.peers import PeerTransport
 from lb.config.sections.schema import Cluster
 from lb.registry import Registry

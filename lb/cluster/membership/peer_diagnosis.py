@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from lb.cluster.calls import GetIdentity, IdentityReport, RegistryVersion
+from lb.cluster.membership.calls import GetIdentity, IdentityReport, RegistryVersion
 from lb.cluster.transport.peers import (
     MALFORMED_REPLY,
     PeerRefused,

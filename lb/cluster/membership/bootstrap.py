@@ -20,12 +20,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from lb.cluster.calls import GetIdentity, IdentityReport, Join
-from lb.cluster.feature_level import common_feature_level
-from lb.cluster.member_directory import MemberDirectory
-from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
-from lb.cluster.member_state import MemberState
-from lb.cluster.registry_store import RefusedError
+from lb.cluster.log.feature_level import common_feature_level
+from lb.cluster.log.registry_store import RefusedError
+from lb.cluster.membership.calls import GetIdentity, IdentityReport, Join
+from lb.cluster.membership.member_directory import MemberDirectory
+from lb.cluster.membership.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
+from lb.cluster.membership.member_state import MemberState
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError

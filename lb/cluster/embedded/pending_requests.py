@@ -13,7 +13,7 @@ from collections import defaultdict
 from enum import Enum
 from typing import TypeVar
 
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.messages import Entry, FailedCall, FailedCallOutcome, ProposalPosition
 
 CTX_BYTES = 8

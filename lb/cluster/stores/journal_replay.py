@@ -20,7 +20,7 @@ from typing import Final
 
 import orjson
 
-from lb.cluster.state_machine import (
+from lb.cluster.log.state_machine import (
     AppliedEntry,
     StateMachine,
     UnreadableSnapshotError,

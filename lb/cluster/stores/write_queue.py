@@ -7,8 +7,8 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 
-from lb.cluster.journal_replay import BatchItem
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.state_machine import AppliedEntry
+from lb.cluster.stores.journal_replay import BatchItem
 
 # After a write, the next batch waits for more items for as long as that write took, up to this
 # limit.

@@ -8,16 +8,27 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Protocol
 
-from lb.cluster.bootstrap import Bootstrap
-from lb.cluster.calls import GetStatus, RegistryVersion, StatusReport
-from lb.cluster.divergence import DivergenceCheck
-from lb.cluster.feature_level import common_feature_level
-from lb.cluster.leader_tasks import MemberReport
-from lb.cluster.member_identity import MemberIdentity
-from lb.cluster.member_state import MemberState
-from lb.cluster.peer_diagnosis import ClusterIdAndStore, MemberDiagnosis, diagnose_from_report, probe_member
-from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
-from lb.cluster.replica import Replica
+from lb.cluster.log.feature_level import common_feature_level
+from lb.cluster.log.registry_store import (
+    PROPOSAL_ERRORS,
+    NoQuorum,
+    RefusedError,
+    UnknownOutcome,
+    WriteNotStored,
+)
+from lb.cluster.log.replica import Replica
+from lb.cluster.membership.bootstrap import Bootstrap
+from lb.cluster.membership.calls import GetStatus, RegistryVersion, StatusReport
+from lb.cluster.membership.divergence import DivergenceCheck
+from lb.cluster.membership.leader_tasks import MemberReport
+from lb.cluster.membership.member_identity import MemberIdentity
+from lb.cluster.membership.member_state import MemberState
+from lb.cluster.membership.peer_diagnosis import (
+    ClusterIdAndStore,
+    MemberDiagnosis,
+    diagnose_from_report,
+    probe_member,
+)
 from lb.cluster.transport.rpc import Call, R, Replies
 from lb.registry import (
     Actor,

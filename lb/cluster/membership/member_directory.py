@@ -18,11 +18,11 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, Protocol
 
-from lb.cluster.calls import GetIdentity, GetMembers, MemberContact
-from lb.cluster.journal_replay import BatchItem, ItemKind, decode_batch, leader_claim_item
-from lb.cluster.member_identity import MemberIdentity
-from lb.cluster.member_state import MemberState
-from lb.cluster.state_machine import UnsupportedLogEntryError
+from lb.cluster.log.state_machine import UnsupportedLogEntryError
+from lb.cluster.membership.calls import GetIdentity, GetMembers, MemberContact
+from lb.cluster.membership.member_identity import MemberIdentity
+from lb.cluster.membership.member_state import MemberState
+from lb.cluster.stores.journal_replay import BatchItem, ItemKind, decode_batch, leader_claim_item
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
 from lb.errors import OperatorError
 from lb.raft.codec import decode, peek_type

@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from lb.cluster.feature_level import DOWNGRADE_WINDOW_S, common_feature_level
-from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError
-from lb.cluster.replica import ELECTION_TIMEOUT_S, Replica
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.log.feature_level import DOWNGRADE_WINDOW_S, common_feature_level
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError
+from lb.cluster.log.replica import ELECTION_TIMEOUT_S, Replica
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.membership import VOTERS_MAX, MemberChange
 from lb.raft.messages import NO_MEMBER
 from lb.registry import (
