@@ -38,9 +38,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from dns_server import DnsServer
 from proxy_configs import BenchError, checkout_lb, free_port, program, run_script
 
+from lb.certificates.hosts.host_files import file_content
+from lb.certificates.hosts.host_policy import issuer_of
 from lb.config.sections.acme import Acme
-from lb.control.acme.host_files import file_content
-from lb.control.acme.host_policy import issuer_of
 from lb.support.host_shards import certificate_path
 
 TIMEOUT_S = 600.0

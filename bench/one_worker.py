@@ -17,8 +17,8 @@ import time
 
 import uvloop
 
+from lb.certificates.store import CertificateStore
 from lb.config.load import load
-from lb.control.certificates import CertificateStore
 from lb.ipc.config_snapshot import TLS
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables

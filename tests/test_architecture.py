@@ -62,7 +62,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/proxy/sockets/quic_transport.py QuicTransport.process": "ends the connection and logs the error",
     "lb/proxy/sockets/quic_transport.py QuicTransport.flush": "ends the connection and logs the error",
     "lb/registry/state_machine.py apply": "becomes a refusal, which the replica logs",
-    "lb/control/acme/order_server.py _run_request": "sent to the controller as a failed order",
+    "lb/certificates/order/order_server.py _run_request": "sent to the controller as a failed order",
     "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",
     "lb/control/parser_process.py validate_with_cache": "the fork repeats the work and reports the error",
     "lb/balance/plugin_balancer.py PluginBalancer.set_policy": "falls back to the default",
@@ -341,9 +341,9 @@ def test_entry_points_do_not_import_each_other() -> None:
 
 
 def test_only_the_order_process_imports_the_acme_and_dns_provider_libraries() -> None:
-    heavy = {"acme", "josepy", "requests", "lb.control.acme.dns_challenge"}
+    heavy = {"acme", "josepy", "requests", "lb.certificates.order.dns_challenge"}
 
-    assert heavy <= closure("lb.control.acme.order_server").keys()
+    assert heavy <= closure("lb.certificates.order.order_server").keys()
     assert not heavy & closure("lb.control.controller").keys()
 
 

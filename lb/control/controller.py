@@ -38,23 +38,23 @@ from lb.admin.peers.deploy_reports import (
 from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, SavedEjections
+from lb.certificates import renewal
+from lb.certificates import store as certificates
+from lb.certificates.hosts.host_dns import lookup_uncached
+from lb.certificates.hosts.host_files import HostFiles
+from lb.certificates.hosts.host_orders import HostOrders
+from lb.certificates.hosts.host_policy import CurrentPolicy, HostDeps
+from lb.certificates.renewal import GetCertificate
+from lb.certificates.store import CertificateStore
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership.calls import GetStatus, InstanceReport
 from lb.cluster.operations.operations import ClusterOperations
 from lb.config.sections.acme import Acme
 from lb.config.sections.schema import Config
-from lb.control import certificates
-from lb.control.acme import renewal
-from lb.control.acme.host_dns import lookup_uncached
-from lb.control.acme.host_files import HostFiles
-from lb.control.acme.host_orders import HostOrders
-from lb.control.acme.host_policy import CurrentPolicy, HostDeps
-from lb.control.acme.renewal import GetCertificate
 from lb.control.active_config import PART, ActiveConfig, read_saved_snapshot, via_pseudonym
 from lb.control.audit import format_requester, write_audit_lines
 from lb.control.backend_sync import LastAppliedStore
-from lb.control.certificates import CertificateStore
 from lb.control.change_history import RELOAD_UNDO_PATH, ChangeHistory
 from lb.control.connection_rules import ConnectionRules
 from lb.control.deploys import DeployRunner

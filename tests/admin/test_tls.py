@@ -19,9 +19,9 @@ from click.testing import CliRunner, Result
 from admin.conftest import TOKENS, author_of, bearer, read_all, tokens, with_admin
 from lb.admin.framework import connections
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
+from lb.certificates.store import CertificateStore
 from lb.cli.root import lb
 from lb.config.sections.admin import AdminTls
-from lb.control.certificates import CertificateStore
 
 pytestmark = pytest.mark.core
 

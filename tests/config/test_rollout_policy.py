@@ -9,12 +9,12 @@ import pytest
 
 from config.harness import SMALLEST, ConfigDir
 from lb.admin.explain.plugin_dry_run import dry_run_plugins
+from lb.certificates.store import CertificateStore
 from lb.config.files.certificates import BadCertificateError
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.sections.schema import Config
 from lb.config.source.rollout import LOCAL_SECTIONS, SHARED_SECTIONS, StoredRollout
 from lb.config.values.section import config_keys
-from lb.control.certificates import CertificateStore
 from lb.ipc.worker_config import build_worker_config
 from lb.ipc.worker_messages import SimulatedRequest
 from lb.plugin.external import read_file

@@ -15,22 +15,22 @@ from acme import errors
 from requests import Response
 
 from e2e.harness import WAIT_TIMEOUT_S
-from lb.cluster.member import ClusterMember
-from lb.cluster.transport.rpc import Replies
-from lb.config.files.certificates import CertKeyPair
-from lb.config.sections.schema import Config
-from lb.control.acme.account import AcmeAccount, acme_account_for
-from lb.control.acme.order import format_error
-from lb.control.acme.order_process import CaRefusedError, TransientError
-from lb.control.acme.renewal import (
+from lb.certificates.account import AcmeAccount, acme_account_for
+from lb.certificates.order.order import format_error
+from lb.certificates.order.order_process import CaRefusedError, TransientError
+from lb.certificates.renewal import (
     AcmeManager,
     GetCertificate,
     OrderFailure,
     SharedCertificate,
     hostnames_by_urgency,
 )
-from lb.control.acme.schedule import needs_renewal
-from lb.control.certificates import CertificateStore
+from lb.certificates.schedule import needs_renewal
+from lb.certificates.store import CertificateStore
+from lb.cluster.member import ClusterMember
+from lb.cluster.transport.rpc import Replies
+from lb.config.files.certificates import CertKeyPair
+from lb.config.sections.schema import Config
 from lb.registry import AcquireLock, Actor, Lock, LockRequest, Outcome, Refusal, RefusalCode, Reply
 from lb.support.wall_clock import wall_time
 from waiting import async_until

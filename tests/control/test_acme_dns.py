@@ -31,11 +31,11 @@ from acme_servers import (
 from soak.netns import ip, isolate_thread_network
 
 from e2e.harness import free_ports
+from lb.certificates.order import dns_challenge, dns_lookup, dns_providers
+from lb.certificates.order.dns_challenge import DnsChallenge
+from lb.certificates.order.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord
+from lb.certificates.order.order_messages import CacheWait, DnsSettings, Progress, RecordInUse
 from lb.config.sections.acme import AcmeDns
-from lb.control.acme import dns_challenge, dns_lookup, dns_providers
-from lb.control.acme.dns_challenge import DnsChallenge
-from lb.control.acme.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord
-from lb.control.acme.order_messages import CacheWait, DnsSettings, Progress, RecordInUse
 from waiting import until
 
 RECORDS = f"""

@@ -21,10 +21,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from josepy.b64 import b64decode
 
-from lb.control.acme import order_messages as msg
-from lb.control.acme.account import AcmeAccount
-from lb.control.acme.order import RESPONSE_BYTES_MAX, order_certificate
-from lb.control.acme.order_server import _raise_timeout
+from lb.certificates.account import AcmeAccount
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order import RESPONSE_BYTES_MAX, order_certificate
+from lb.certificates.order.order_server import _raise_timeout
 
 NAME = "shop.example"
 Said = tuple[int, dict[str, str], bytes]

@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from control.test_acme_invalid_responses import FaultyCa, Said, faulty_ca, order_request
-from lb.control.acme import order_messages as msg
-from lb.control.acme import order_process
-from lb.control.acme.order_process import OrderProcess
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order import order_process
+from lb.certificates.order.order_process import OrderProcess
 from lb.errors import OperatorError
 from waiting import async_until
 

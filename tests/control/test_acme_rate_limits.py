@@ -11,13 +11,13 @@ from control.test_acme import DAY, NOW, USES_DNS, Member, lasts
 from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
 from control.test_acme_renewal_info import ModernCa, Standalone, ca
 from control.test_acme_retries import STEPS, problem, require_a_challenge
-from lb.control.acme import holds
-from lb.control.acme import order_messages as msg
-from lb.control.acme.holds import ACCOUNT, UNKNOWN, Hold, Holds, name_subject
-from lb.control.acme.order import run_order
-from lb.control.acme.order_process import RateLimitedError, RecordHandler
-from lb.control.acme.rate_limits import limit_scope, retry_after_s
-from lb.control.acme.renewal import hostnames_by_urgency
+from lb.certificates import holds
+from lb.certificates.holds import ACCOUNT, UNKNOWN, Hold, Holds, name_subject
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order import run_order
+from lb.certificates.order.order_process import RateLimitedError, RecordHandler
+from lb.certificates.order.rate_limits import limit_scope, retry_after_s
+from lb.certificates.renewal import hostnames_by_urgency
 
 __all__ = ["ca", "faulty_ca"]
 

@@ -22,15 +22,15 @@ from josepy.b64 import b64decode
 from control.test_acme import DAY, NOW, SECRET, lasts
 from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
 from control.test_acme_retries import problem
+from lb.certificates import renewal
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order import RetryingAcmeHttpClient, ari_identifier, run_order
+from lb.certificates.order.order_process import check_result
+from lb.certificates.renewal import AcmeManager, SharedCertificate, is_newer_certificate
+from lb.certificates.schedule import RenewalInfo
+from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
 from lb.config.sections.schema import Config
-from lb.control.acme import order_messages as msg
-from lb.control.acme import renewal
-from lb.control.acme.order import RetryingAcmeHttpClient, ari_identifier, run_order
-from lb.control.acme.order_process import check_result
-from lb.control.acme.renewal import AcmeManager, SharedCertificate, is_newer_certificate
-from lb.control.acme.schedule import RenewalInfo
-from lb.control.certificates import CertificateStore
 from lb.support.wall_clock import wall_time
 from waiting import async_until
 

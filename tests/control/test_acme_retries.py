@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
-from lb.control.acme import order
-from lb.control.acme import order_messages as msg
-from lb.control.acme.order import RetryingAcmeHttpClient, run_order
+from lb.certificates.order import order
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order import RetryingAcmeHttpClient, run_order
 
 __all__ = ["faulty_ca"]
 

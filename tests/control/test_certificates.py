@@ -14,11 +14,11 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
+from lb.certificates.store import CertificateStore
 from lb.config.files.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
 from lb.config.load import load
 from lb.config.sections.schema import Config
 from lb.config.sections.schema import Health as Check
-from lb.control.certificates import CertificateStore
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs, pack
 from lb.ipc.snapshot_files import SnapshotFiles, read_snapshot
@@ -463,7 +463,7 @@ async def test_previous_config_can_be_restored(files: Files) -> None:
 async def test_only_the_newest_unused_self_signed_certificates_are_retained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.control.certificates.UNUSED_SELF_SIGNED_MAX", 1)
+    monkeypatch.setattr("lb.certificates.store.UNUSED_SELF_SIGNED_MAX", 1)
     store, path = CertificateStore(lambda: NOW, lambda: None), tmp_path / "lb.toml"
     directory = tmp_path / "data/self-signed"
 

@@ -17,22 +17,18 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 
 from control.test_acme_invalid_responses import account
+from lb.certificates import holds
+from lb.certificates.holds import Holds
+from lb.certificates.hosts import host_copies, host_orders
+from lb.certificates.hosts.host_copies import GetHostCertificates, PutHostCertificate
+from lb.certificates.hosts.host_files import RETAINED_S, HostFiles
+from lb.certificates.hosts.host_orders import HostOrders
+from lb.certificates.hosts.host_policy import HostDeps, HostPolicy
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order_process import ORDERS_MAX, CaRefusedError, RateLimitedError, TransientError
 from lb.cluster.log.registry_store import NoQuorum
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.acme import Acme
-from lb.control.acme import holds, host_copies, host_orders
-from lb.control.acme import order_messages as msg
-from lb.control.acme.holds import Holds
-from lb.control.acme.host_copies import GetHostCertificates, PutHostCertificate
-from lb.control.acme.host_files import RETAINED_S, HostFiles
-from lb.control.acme.host_orders import HostOrders
-from lb.control.acme.host_policy import HostDeps, HostPolicy
-from lb.control.acme.order_process import (
-    ORDERS_MAX,
-    CaRefusedError,
-    RateLimitedError,
-    TransientError,
-)
 from lb.discovery.dns import DnsAnswer, NoSuchNameError
 from lb.registry import (
     Actor,

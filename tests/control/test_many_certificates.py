@@ -22,11 +22,11 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from many_certificates import issue, sites_config
 
+from lb.certificates import store as certificates
+from lb.certificates.store import POLLED_MAX, CertificateStore
 from lb.config.files import certificates as validation
 from lb.config.files.certificates import BadCertificateError, check_certificates, read_cert_and_key
 from lb.config.sections.schema import Config
-from lb.control import certificates
-from lb.control.certificates import POLLED_MAX, CertificateStore
 from lb.control.parser_process import ParseRequest, loaded_config_from_dict, parse
 from lb.ipc.message import encode_message
 from lb.net.tls import load_cert_and_key

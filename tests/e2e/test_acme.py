@@ -22,7 +22,7 @@ from dns_server import DnsServer
 from e2e.conftest import Make, MakeGroup
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, ask, free_ports, until
 from e2e.programs import Command, lb
-from lb.control.acme.renewal import BACKOFFS_S
+from lb.certificates.renewal import BACKOFFS_S
 
 QUESTION = "/.well-known/acme-challenge/" + 43 * "a"
 

@@ -24,7 +24,7 @@ from e2e.conftest import NO_BACKENDS, Make, MakeGroup
 from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Daemon, until
 from e2e.programs import lb
 from e2e.test_acme import ordered_before, serves, shown
-from lb.control.acme.renewal import LOCK_TTL_S
+from lb.certificates.renewal import LOCK_TTL_S
 
 WILDCARD, HOST = f"*.{ZONE}", f"www.{ZONE}"
 CHALLENGE = f"_acme-challenge.{ZONE}"

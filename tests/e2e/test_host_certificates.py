@@ -22,7 +22,7 @@ from e2e.harness import ROOT, Backend, Daemon, until
 from e2e.programs import lb
 from e2e.test_acme import Web, serves, shown
 from e2e.test_documented_commands import lines_of
-from lb.control.acme.order_process import ORDERS_MAX
+from lb.certificates.order.order_process import ORDERS_MAX
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
 from lb.registry.hosts import HOSTS_MAX
 from lb.support.host_shards import certificate_path

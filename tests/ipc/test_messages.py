@@ -12,7 +12,7 @@ import pytest
 from typing_extensions import is_typeddict
 
 from lb.admin.explain.plugin_dry_run import DryRunJob, DryRunResult
-from lb.control.acme import order_messages as order
+from lb.certificates.order import order_messages as order
 from lb.control.parser_process import ParseRequest, ParseResult
 from lb.ipc import supervisor_messages as msg
 from lb.ipc import worker_messages as link

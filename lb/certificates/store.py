@@ -28,6 +28,7 @@ from typing import Final
 import orjson
 
 from lb.admin import api_types as api
+from lb.certificates.account import AcmeAccount, acme_account_for
 from lb.config.files.certificates import (
     BadCertificateError,
     CaBundle,
@@ -40,7 +41,6 @@ from lb.config.files.certificates import (
     read_cert_and_key,
 )
 from lb.config.sections.schema import Config
-from lb.control.acme.account import AcmeAccount, acme_account_for
 from lb.errors import OperatorError, error_reason
 from lb.ipc.config_snapshot import TLS
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, acme_cert_paths

@@ -25,9 +25,9 @@ from typing import Final, NoReturn
 
 from acme import errors
 
-from lb.control.acme import order_messages as msg
-from lb.control.acme.dns_providers import COMMAND_TIMEOUT_S
-from lb.control.acme.order import ORDER_TIMEOUT_S, CaSession, run_order
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.dns_providers import COMMAND_TIMEOUT_S
+from lb.certificates.order.order import ORDER_TIMEOUT_S, CaSession, run_order
 from lb.ipc.message import Message, decode_message, encode_message
 from lb.support.linux import create_memfd, set_parent_death_signal
 

@@ -8,13 +8,13 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final
 
+from lb.certificates.account import AcmeAccount
+from lb.certificates.holds import Holds
+from lb.certificates.hosts.host_dns import Lookup
+from lb.certificates.hosts.host_files import HostFiles
+from lb.certificates.order.order_process import RunRequest
 from lb.cluster.member import ClusterMember
 from lb.config.sections.acme import Acme
-from lb.control.acme.account import AcmeAccount
-from lb.control.acme.holds import Holds
-from lb.control.acme.host_dns import Lookup
-from lb.control.acme.host_files import HostFiles
-from lb.control.acme.order_process import RunRequest
 from lb.http.runtime_hosts import HostRules
 
 ISSUER_DIGITS: Final = 8

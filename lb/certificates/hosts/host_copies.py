@@ -19,12 +19,12 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
+from lb.certificates.account import AcmeAccount
+from lb.certificates.holds import Hold
+from lb.certificates.hosts.host_files import CertificateFile, parse_file
+from lb.certificates.hosts.host_policy import HostDeps
+from lb.certificates.renewal import LOCK_WAIT_S, PEER_TIMEOUT_S, WRITE_ERRORS
 from lb.cluster.transport.rpc import Call, Done, RpcHandler
-from lb.control.acme.account import AcmeAccount
-from lb.control.acme.holds import Hold
-from lb.control.acme.host_files import CertificateFile, parse_file
-from lb.control.acme.host_policy import HostDeps
-from lb.control.acme.renewal import LOCK_WAIT_S, PEER_TIMEOUT_S, WRITE_ERRORS
 from lb.errors import error_reason
 from lb.registry import HostTable, RefusalError
 from lb.registry.host_commands import check_host_name

@@ -8,7 +8,7 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Final
 
-from lb.control.acme.holds import ACCOUNT, NAME, UNKNOWN
+from lb.certificates.holds import ACCOUNT, NAME, UNKNOWN
 
 # No known limit lasts longer than a week. A longer wait is taken for a fault, and could let
 # certificates expire, so the CA is asked again after `IMPLAUSIBLE_WAIT_S`.

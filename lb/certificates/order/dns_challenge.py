@@ -21,7 +21,8 @@ import dns.rdatatype
 from dns.message import Message
 from dns.name import Name
 
-from lb.control.acme.dns_lookup import (
+from lb.certificates.holds import CACHE_MARGIN_S, CACHE_WAIT_MAX_S
+from lb.certificates.order.dns_lookup import (
     ADDRESS_TYPES,
     DnsLookup,
     Servers,
@@ -29,9 +30,8 @@ from lb.control.acme.dns_lookup import (
     query_servers,
     records_in,
 )
-from lb.control.acme.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord
-from lb.control.acme.holds import CACHE_MARGIN_S, CACHE_WAIT_MAX_S
-from lb.control.acme.order_messages import CacheWait, DnsSettings, Progress, RecordInUse
+from lb.certificates.order.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord
+from lb.certificates.order.order_messages import CacheWait, DnsSettings, Progress, RecordInUse
 
 POLL_S: Final = 1.0
 ASSUMED_TTL_S: Final = 60  # If no server has shown the record's TTL.

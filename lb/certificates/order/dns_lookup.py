@@ -26,9 +26,9 @@ import dns.resolver
 from dns.message import Message
 from dns.name import Name
 
+from lb.certificates.order.dns_providers import DNS_PORT, DnsChallengeError
+from lb.certificates.order.order_messages import DnsSettings
 from lb.config.sections.acme import RECORD_NAME
-from lb.control.acme.dns_providers import DNS_PORT, DnsChallengeError
-from lb.control.acme.order_messages import DnsSettings
 from lb.support.host_port import split_host_port
 
 CNAMES_MAX: Final = 8

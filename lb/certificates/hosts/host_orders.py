@@ -18,20 +18,18 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from lb.cluster.log.registry_store import PROPOSAL_ERRORS
-from lb.config.files.certificates import format_utc_minute
-from lb.control.acme import host_schedule as schedule
-from lb.control.acme import order_messages as msg
-from lb.control.acme.account import AcmeAccount
-from lb.control.acme.ca_requests import fetch_advice, order_request
-from lb.control.acme.holds import ACCOUNT, RENEWAL_INFO, Hold, name_subject
-from lb.control.acme.host_copies import HostCopies
-from lb.control.acme.host_dns import DnsCheck, KnownAddresses, check_dns
-from lb.control.acme.host_files import CertificateFile, file_content, parse_file
-from lb.control.acme.host_policy import HostDeps, HostPolicy
-from lb.control.acme.host_schedule import Plan, Timers, WorkQueue
-from lb.control.acme.order_process import ORDERS_MAX, RateLimitedError, TransientError
-from lb.control.acme.renewal import (
+from lb.certificates.account import AcmeAccount
+from lb.certificates.ca_requests import fetch_advice, order_request
+from lb.certificates.holds import ACCOUNT, RENEWAL_INFO, Hold, name_subject
+from lb.certificates.hosts import host_schedule as schedule
+from lb.certificates.hosts.host_copies import HostCopies
+from lb.certificates.hosts.host_dns import DnsCheck, KnownAddresses, check_dns
+from lb.certificates.hosts.host_files import CertificateFile, file_content, parse_file
+from lb.certificates.hosts.host_policy import HostDeps, HostPolicy
+from lb.certificates.hosts.host_schedule import Plan, Timers, WorkQueue
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order_process import ORDERS_MAX, RateLimitedError, TransientError
+from lb.certificates.renewal import (
     ARI_BATCH_MAX,
     LOCK_WAIT_S,
     RECHECK_S,
@@ -40,13 +38,15 @@ from lb.control.acme.renewal import (
     URGENT_FRACTION,
     WRITE_ERRORS,
 )
-from lb.control.acme.schedule import (
+from lb.certificates.schedule import (
     ARI_ERROR_INTERVAL_S,
     ARI_INTERVAL_MAX_S,
     RenewalInfo,
     needs_renewal,
     renewal_time,
 )
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS
+from lb.config.files.certificates import format_utc_minute
 from lb.errors import OperatorError, error_reason
 from lb.registry import Actor, Host, HostFailure, HostOrder, HostState, HostTable, RecordHostOrders
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX

@@ -25,18 +25,9 @@ from uuid import uuid4
 import orjson
 from pydantic import NonNegativeInt
 
-from lb.cluster.log.registry_store import PROPOSAL_ERRORS
-from lb.cluster.member import ClusterMember
-from lb.cluster.membership.calls import RenewLock
-from lb.cluster.operations.leader_rpc import LeaderRpc
-from lb.cluster.transport.rpc import Call
-from lb.config.files.certificates import CertKeyPair, format_utc_minute
-from lb.config.sections.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
-from lb.config.sections.schema import Config
-from lb.control.acme import order_messages as msg
-from lb.control.acme.account import AcmeAccount
-from lb.control.acme.ca_requests import fetch_advice, order_request
-from lb.control.acme.holds import (
+from lb.certificates.account import AcmeAccount
+from lb.certificates.ca_requests import fetch_advice, order_request
+from lb.certificates.holds import (
     ACCOUNT,
     CACHE_MARGIN_S,
     CACHE_WAIT_MAX_S,
@@ -46,7 +37,8 @@ from lb.control.acme.holds import (
     name_subject,
     record_subject,
 )
-from lb.control.acme.order_process import (
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order_process import (
     ORDER_TIMEOUT_S,
     ORDERS_MAX,
     CaRefusedError,
@@ -54,14 +46,22 @@ from lb.control.acme.order_process import (
     RateLimitedError,
     TransientError,
 )
-from lb.control.acme.schedule import (
+from lb.certificates.schedule import (
     ARI_ERROR_INTERVAL_S,
     ARI_INTERVAL_S,
     RenewalInfo,
     Validity,
     needs_renewal,
 )
-from lb.control.certificates import CertificateStore
+from lb.certificates.store import CertificateStore
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS
+from lb.cluster.member import ClusterMember
+from lb.cluster.membership.calls import RenewLock
+from lb.cluster.operations.leader_rpc import LeaderRpc
+from lb.cluster.transport.rpc import Call
+from lb.config.files.certificates import CertKeyPair, format_utc_minute
+from lb.config.sections.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
+from lb.config.sections.schema import Config
 from lb.errors import OperatorError, error_reason
 from lb.ipc.worker_config import acme_cert_paths
 from lb.registry import AcquireLock, Actor, Lock, ReleaseLock

@@ -22,7 +22,7 @@ import dns.update
 import requests
 from dns.name import Name
 
-from lb.control.acme.order_messages import DnsSettings
+from lb.certificates.order.order_messages import DnsSettings
 from lb.errors import error_reason
 from lb.support.host_port import split_host_port
 

@@ -3,7 +3,7 @@ Orders one certificate from an ACME CA (RFC 8555), or fetches renewal informatio
 
 The `acme` library is large and blocks on I/O, so only the order process (`order_server`) imports this
 module. It publishes DNS-01 challenges, but does not serve HTTP-01 challenges: every worker in the
-cluster can (see `lb.control.acme.account`).
+cluster can (see `lb.certificates.account`).
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from requests import PreparedRequest, RequestException, Response, exceptions
 from requests.adapters import HTTPAdapter
 
 from lb import __version__
-from lb.control.acme import order_messages as msg
-from lb.control.acme.dns_challenge import DnsChallenge
-from lb.control.acme.dns_providers import DnsChallengeError, root_cause, system_ca_file
-from lb.control.acme.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
-from lb.control.acme.rate_limits import limit_scope, retry_after_s
-from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S
+from lb.certificates.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.dns_challenge import DnsChallenge
+from lb.certificates.order.dns_providers import DnsChallengeError, root_cause, system_ca_file
+from lb.certificates.order.rate_limits import limit_scope, retry_after_s
+from lb.certificates.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
 
 ORDER_TIMEOUT_S: Final = 150

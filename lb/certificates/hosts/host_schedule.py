@@ -9,8 +9,8 @@ from enum import IntEnum
 from math import ceil, inf
 from typing import Final, NamedTuple
 
-from lb.control.acme.renewal import ARI_RENEWAL_GAP_S, OrderFailure
-from lb.control.acme.schedule import needs_renewal, renewal_time
+from lb.certificates.renewal import ARI_RENEWAL_GAP_S, OrderFailure
+from lb.certificates.schedule import needs_renewal, renewal_time
 from lb.registry import Host, HostCertificate, HostFailure, HostState
 from lb.registry.host_commands import storable_reason
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from lb.certificates.account import AcmeAccount
+from lb.certificates.holds import RENEWAL_INFO, Hold, Holds
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order.order_process import RateLimitedError, RunRequest
+from lb.certificates.schedule import ARI_ERROR_INTERVAL_S
 from lb.config.files.certificates import format_utc_minute
 from lb.config.sections.acme import Acme
-from lb.control.acme import order_messages as msg
-from lb.control.acme.account import AcmeAccount
-from lb.control.acme.holds import RENEWAL_INFO, Hold, Holds
-from lb.control.acme.order_process import RateLimitedError, RunRequest
-from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import OperatorError
 
 log = logging.getLogger(__name__)

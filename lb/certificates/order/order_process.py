@@ -1,4 +1,4 @@
-"""Runs `lb.control.acme.order_server` as a subprocess of the controller, and interprets its output."""
+"""Runs `lb.certificates.order.order_server` as a subprocess of the controller, and interprets its output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from lb.control.acme import order_messages as msg
+from lb.certificates.order import order_messages as msg
 from lb.errors import OperatorError, error_reason
 from lb.ipc.message import decode_message, encode_message
 
@@ -150,7 +150,7 @@ class OrderProcess:
         self._process = None
         with theirs:
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "lb.control.acme.order_server"),
+                *(sys.executable, "-m", "lb.certificates.order.order_server"),
                 stdin=theirs.fileno(),
                 stdout=DEVNULL,
                 stderr=PIPE,

@@ -1,0 +1,1 @@
+"""The certificates of runtime host names, which the members order and share."""

@@ -1,1 +1,0 @@
-"""The ACME client (RFC 8555), which obtains and renews certificates."""
