@@ -18,7 +18,7 @@ TIMEOUT := 7200
 PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
 QUICK_PARALLEL := --numprocesses 4 --dist loadfile --no-loadscope-reorder
 # Run pytest as $(1), with the parallel options $(2). If tests fail, rerun them once, serially (docs/decisions/0024).
-# Any status other than 1 fails the run immediately, such as the one that tests/crashes.py gives a crash.
+# Any status other than 1 fails the run immediately, such as the one that tests/harness/crashes.py gives a crash.
 run_tests = $(1) $(2) || { [ $$? = 1 ] && echo "Rerunning the failed tests serially:" >&2 \
   && $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
 PYTEST := $(BIN)/python -m pytest
@@ -87,7 +87,7 @@ compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
 	  >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/test_dependencies.pth
 	ln -s $(abspath $(TOOLS)) $(COMPILED)/venv/tools
-	cp tests/refuse_checkout.py $(COMPILED)/venv/lib/python*/site-packages
+	cp tests/harness/refuse_checkout.py $(COMPILED)/venv/lib/python*/site-packages
 	echo 'import refuse_checkout' >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/refuse_checkout.pth
 	@# The wheels of a release lack the binding, which is added to its other files in the same way.
 	[ "$(ACCORD_HTTP3)" = 0 ] || $(COMPILED)/venv/bin/lb version | grep -q 'with HTTP/3' \
@@ -116,16 +116,16 @@ soak: compiled $(TOOLS)/.installed test-packages soak-packages $(BINDING) ## Run
 	PYTHONPATH=tests $(BIN)/python -m soak.drills --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.memory
 	CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) -s tests/chaos
-	RELOADS=1000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/e2e/test_faults_processes.py -k many_reloads
+	RELOADS=1000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/e2e/faults/test_faults_processes.py -k many_reloads
 	PYTHONPATH=tests $(BIN)/python -m soak.servers --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --clients 1000 --times 6
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --how upgrade --clients 1000 --times 3
 
 soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the fuzzers for a long time (options: SECONDS=600 each, EXAMPLES=10000)
 	SIMULATOR_SECONDS=$(or $(SECONDS),600) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/simulator
-	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_fast_parser.py
+	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/conformance/test_fuzz.py tests/wire/conformance/test_fuzz_nginx.py tests/http1/test_fast_parser.py
 	HELLO_EXAMPLES=$(or $(EXAMPLES),100000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/net/test_client_hello.py
-	PLUGIN_EXAMPLES=$(or $(EXAMPLES),10000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
+	PLUGIN_EXAMPLES=$(or $(EXAMPLES),10000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/plugins/test_plugin_properties.py
 	PYTHONPATH=tests $(BIN)/python -m quic.fuzzer --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 
 deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)

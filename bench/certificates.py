@@ -29,7 +29,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
-from many_certificates import issue, site_name, sites_config
+from harness.many_certificates import issue, site_name, sites_config
 
 TIMEOUT_S = 180.0
 IDLE_S = 10.0

@@ -27,13 +27,8 @@ import aiohttp
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]
 
-from e2e.container_hosts import (  # type: ignore[import-not-found,unused-ignore]  # noqa: E402
-    SOCKETS,
-    install_checkout,
-    missing_requirement,
-    start_engine,
-)
-from e2e.systemd_machine import machine  # type: ignore[import-not-found,unused-ignore]  # noqa: E402
+from harness.daemons.container_hosts import SOCKETS, install_checkout, missing_requirement, start_engine  # type: ignore[import-not-found,unused-ignore]  # noqa: E402
+from harness.daemons.systemd_machine import machine  # type: ignore[import-not-found,unused-ignore]  # noqa: E402
 
 RATE = 50  # Requests per second to each proxy.
 REPLICAS = 2

@@ -29,15 +29,15 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
-from acme_servers import Pebble
 from at_rest import pss_mib
-from certificates import cpu_seconds, descendants
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from dns_server import DnsServer
 from proxy_configs import BenchError, checkout_lb, free_port, program, run_script
 
+from certificates import cpu_seconds, descendants
+from harness.acme_servers import Pebble
+from harness.dns_server import DnsServer
 from lb.certificates.hosts.host_files import file_content
 from lb.certificates.hosts.host_policy import issuer_of
 from lb.config.sections.acme import Acme

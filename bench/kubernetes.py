@@ -35,7 +35,7 @@ import aiohttp
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests"))
 
-from dns_server import DnsServer  # type: ignore[import-not-found,unused-ignore]  # noqa: E402
+from harness.dns_server import DnsServer  # type: ignore[import-not-found,unused-ignore]  # noqa: E402
 
 WAIT_TIMEOUT_S = 90.0
 PODS = 4

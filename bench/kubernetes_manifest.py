@@ -35,7 +35,7 @@ from lb.support.json_types import JsonDict
 
 sys.path.insert(0, str(ROOT / "tests"))
 
-from dns_server import DnsServer  # type: ignore[import-not-found,unused-ignore]
+from harness.dns_server import DnsServer  # type: ignore[import-not-found,unused-ignore]
 
 HOST = "10.77.0.1"
 PODS = "/api/v1/namespaces/default/pods"

@@ -25,12 +25,12 @@ import pytest
 import uvloop
 from hypothesis import HealthCheck, settings
 
+from harness.suites import INTEGRATION, may_have_tests_of
+from harness.tested_build import SCRIPT_PYTHON
 from lb.ipc.event_loop import EventLoop
 from lb.net.quic_support import missing_http3_reason
-from suites import INTEGRATION, may_have_tests_of
-from tested_build import SCRIPT_PYTHON
 
-pytest_plugins = ["crashes", "suites"]
+pytest_plugins = ["harness.crashes", "harness.suites"]
 
 HERE = Path(__file__).parent
 
@@ -43,9 +43,7 @@ AREAS = {
     "http2": "wire and fuzz",
     "quic": "wire and fuzz",
     "wire": "wire and fuzz",
-    "test_architecture.py": "project and docs",
-    "test_docs.py": "project and docs",
-    "test_package.py": "project and docs",
+    "project": "project and docs",
 }
 UNITS = "unit and properties"
 LEFT_SECONDS = 10.0
@@ -69,11 +67,12 @@ LONG = (
     "chaos",
     "simulator",
     "e2e",
-    "test_package.py",
-    "test_architecture.py",
+    "docs_site",
+    "project",
     "admin",
     "cluster",
     "control",
+    "certificates",
     "wire",
 )
 
@@ -134,7 +133,7 @@ def open_resources() -> set[str]:
     for path in Path("/proc/self/task").glob("*/children"):
         with suppress(OSError):  # The thread may have exited.
             found.update(f"process {pid}" for pid in path.read_text().split())
-    starter = sys.modules.get("e2e.fork_server")
+    starter = sys.modules.get("harness.daemons.fork_server")
     return found - starter.belongings() if starter else found
 
 

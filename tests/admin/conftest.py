@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 
+from harness.admin_api import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 from lb.config.sections.admin import ROLES, Token
 from lb.config.sections.schema import Config
 from lb.registry import to_full_dict

@@ -8,11 +8,11 @@ import shutil
 from collections.abc import Iterator
 from typing import Any
 
-from fake_admin import FakeAdmin, Page, ReceivedRequest, fake_admin
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Request, expect, sync_playwright
 from playwright.sync_api import Page as Tab
 
 from admin import dashboard_fixture
+from harness.fake_admin import FakeAdmin, Page, ReceivedRequest, fake_admin
 from lb.admin.endpoints.dashboard import load_assets
 from lb.admin.framework.middleware import SECURITY_HEADERS
 

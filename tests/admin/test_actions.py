@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
 import pytest
-from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 
+from harness.admin_api import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.endpoints import instance_actions as actions
 from lb.admin.explain.explain import ExplainRequest, decode_snapshot, explain_request

@@ -15,10 +15,10 @@ from socket import create_connection
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse, admin_harness_in
 from prometheus_client.parser import text_string_to_metric_families
 
 from admin.dashboard_fixture import exchange
+from harness.admin_api import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse, admin_harness_in
 from lb import __version__
 from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem
 from lb.admin.endpoints import instance_actions as actions

@@ -8,9 +8,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from admin_harness import AdminHarness
 
 from cli.harness import run
+from harness.admin_api import AdminHarness
 from lb.admin.stats.alarms import ALARMS
 
 pytestmark = pytest.mark.core

@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import cast
 
 import pytest
-from admin_harness import AdminHarness
 
 from admin import dashboard_fixture
+from harness.admin_api import AdminHarness
 from lb.admin import api_types as api
 from lb.admin.stats.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.stats.recent_stats import RecentStats

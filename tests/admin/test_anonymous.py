@@ -7,10 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from admin_harness import AdminHarness
 from click.testing import CliRunner
 
 from admin.conftest import admin_with_tokens, bearer
+from harness.admin_api import AdminHarness
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.untrusted_writes import check_anonymous_write
 from lb.cli.root import lb

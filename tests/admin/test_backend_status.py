@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from admin_harness import AdminHarness
 
 from cli.harness import run
+from harness.admin_api import AdminHarness
 from lb.admin.stats.backend_status import HEALTH_ORDER, combine_check_statuses
 from lb.balance.outlier import Ejection
 from lb.cli.observe.top_view import TopViewState

@@ -7,9 +7,9 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
+from harness.admin_api import AdminHarness
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import PURGES
 from lb.registry.purges import TAGS_MAX

@@ -6,9 +6,9 @@ import json
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
+from harness.admin_api import AdminHarness
 from lb.admin.endpoints.client_blocks import GetBusiestClients
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import BLOCKS

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, AdminHarness, admin_harness_in
 from prometheus_client.parser import text_string_to_metric_families
 
 from cli.harness import run
+from harness.admin_api import APP, FIRST, AdminHarness, admin_harness_in
 from lb.admin.endpoints import cluster as admin_group
 from lb.admin.framework.middleware import BODY_BYTES_MAX
 from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome

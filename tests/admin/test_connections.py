@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from admin_harness import WAIT_TIMEOUT_S
 from aiohttp import web
 
 from admin.conftest import TOKENS, admin_with_tokens
+from harness.admin_api import WAIT_TIMEOUT_S
 from lb.admin.framework import connections
 from lb.admin.framework.connections import AdminListener
 

@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, expect
 
 from admin.dashboard_harness import CHROMIUM, WAIT_TIMEOUT_MS, View, chromium, view_of
 from e2e.conftest import config_of
-from e2e.harness import Backend, Daemon, under_load
+from harness.daemons.daemon import Backend, Daemon, under_load
 
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
 

@@ -25,8 +25,8 @@ from admin.dashboard_harness import (
     stage,
     view_of,
 )
+from harness.waiting import until
 from lb.support.json_types import JsonDict
-from waiting import until
 
 # Screenshot directory; `make pictures` sets docs/pictures.
 PICTURES = os.environ.get("LB_PICTURES", "")

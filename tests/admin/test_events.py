@@ -14,10 +14,10 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 
 from compat.current import event_kinds
-from e2e.harness import UnixConnection
+from harness.admin_api import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
+from harness.daemons.daemon import UnixConnection
 from lb.admin.endpoints import events
 from lb.admin.endpoints.events import CLOSE_DETAILS, EventLog, event_dict
 from lb.cluster.log.registry_store import NoQuorum

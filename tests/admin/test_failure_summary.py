@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import pytest
-from admin_harness import AdminHarness
 
 from cli.harness import run
+from harness.admin_api import AdminHarness
 from lb.admin.stats.failure_summary import LABELS, format_failures
 from lb.admin.stats.recent_stats import RecentStats
 

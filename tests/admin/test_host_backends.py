@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness
 
 from admin.test_sites import configure, run
+from harness.admin_api import AdminHarness
 from lb.config.load import ConfigErrors, load
 from lb.ipc.worker_config import runtime_split_shares
 

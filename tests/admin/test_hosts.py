@@ -6,9 +6,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from admin_harness import AdminHarness
 
 from admin.test_sites import configure, run
+from harness.admin_api import AdminHarness
 from lb.admin.peers.peer_calls import config_hash
 from lb.cluster.log.registry_store import NoQuorum
 from lb.config.load import ConfigErrors, load

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from admin_harness import AdminHarness
 
+from harness.admin_api import AdminHarness
 from lb.balance.outlier import Ejection
 from lb.health.overrides import BackendOverrides
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs

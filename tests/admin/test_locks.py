@@ -9,13 +9,13 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness, AdminResponse
 
+from harness.admin_api import AdminHarness, AdminResponse
+from harness.waiting import until
 from lb.cluster.membership.calls import RenewLock
 from lb.registry import AcquireLock, Actor, EndLocks
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.locks import acme_lock_name
-from waiting import until
 
 pytestmark = pytest.mark.core
 

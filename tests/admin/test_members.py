@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, AdminHarness
-from peer_reports import status_report
 
-from lb.admin.endpoints import reads as reads
+from harness.admin_api import APP, FIRST, AdminHarness
+from harness.peer_reports import status_report
+from lb.admin.endpoints import reads
 from lb.admin.peers import peer_calls
 from lb.admin.peers.peer_calls import GetBackendViews, Routed, WaitRouted, config_hash, local_backend_views
 from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome

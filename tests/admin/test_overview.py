@@ -12,10 +12,11 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner
 
 from admin import dashboard_fixture
+from harness.admin_api import AdminHarness, admin_harness_in
+from harness.waiting import until
 from lb.admin.endpoints import metrics
 from lb.admin.endpoints.overview import (
     CachedResponse,
@@ -32,7 +33,6 @@ from lb.model import Health
 from lb.support import tasks
 from lb.telemetry.exposition import render_metrics, wants_openmetrics
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
-from waiting import until
 
 pytestmark = pytest.mark.core
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness, admin_harness_in
 
 from admin.conftest import bearer, tokens, with_admin
+from harness.admin_api import AdminHarness, admin_harness_in
 
 pytestmark = pytest.mark.core
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness
 
 from admin.conftest import admin_with_tokens, bearer, with_admin
+from harness.admin_api import AdminHarness
 from lb.admin.endpoints.agents import CONCURRENT_RENEWALS_MAX
 from lb.cluster.log.registry_store import NoQuorum, RefusedError
 from lb.cluster.membership.calls import RenewBackendLease

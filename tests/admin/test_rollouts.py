@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness, AdminResponse
 from click.testing import CliRunner, Result
 
+from harness.admin_api import AdminHarness, AdminResponse
 from lb.cli.root import lb
 
 pytestmark = pytest.mark.core

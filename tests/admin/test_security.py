@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -24,6 +23,7 @@ from admin.conftest import (
     tokens,
     with_admin,
 )
+from harness.admin_api import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from lb.admin.auth.tokens import Caller, find_token
 from lb.admin.framework import connections, middleware
 from lb.admin.framework.operation_decorator import (

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 
 from admin.conftest import (
     TOKENS,
@@ -23,6 +22,7 @@ from admin.conftest import (
     tokens,
     with_admin,
 )
+from harness.admin_api import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from lb.admin.auth.sessions import COOKIE, KEY_HEADER, KEY_PARAM, PER_TOKEN_MAX, SESSION_TTL_S, SessionStore
 from lb.admin.auth.tokens import (
     ADDRESSES_MAX,

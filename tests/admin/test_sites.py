@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
+from harness.admin_api import AdminHarness
 from lb.cli.root import lb
 from lb.config.load import load
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner, Result
 
+from harness.admin_api import AdminHarness, admin_harness_in
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import SnapshotAssembler
 from lb.registry import Actor, PutBackend

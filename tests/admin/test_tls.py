@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 import trustme
-from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from click.testing import CliRunner, Result
 
 from admin.conftest import TOKENS, author_of, bearer, read_all, tokens, with_admin
+from harness.admin_api import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from lb.admin.framework import connections
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.certificates.store import CertificateStore

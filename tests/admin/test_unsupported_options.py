@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from admin_harness import AdminHarness
 from click.testing import CliRunner
 
+from harness.admin_api import AdminHarness
 from lb.cli.root import lb
 
 pytestmark = pytest.mark.core

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, SECOND, AdminHarness
 
+from harness.admin_api import APP, FIRST, SECOND, AdminHarness
 from lb.admin import writes
 from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.writes import parse_if_match

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from chaos.checkers import CALLS_OF_A_KEY_MAX, ReportedRevision, WatcherLog, note_of
-from e2e.harness import connection_to
+from harness.daemons.daemon import connection_to
 from simulator.histories import NEVER, Call, End, History, Kind
 
 UPSTREAMS = ("u0", "u1", "u2", "u3")

@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 
 from chaos.undo_log import RECORD
-from e2e.fork_server import PATCH_MODULE
+from harness.daemons.fork_server import PATCH_MODULE
 
 
 class PowerCutDisk:

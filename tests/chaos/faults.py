@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from chaos.proxy import Link, Proxy
-from e2e.cluster_harness import Cluster, Instance, suspended
+from harness.daemons.cluster import Cluster, Instance, suspended
 
 FaultInjection = Callable[["FaultTargets"], AbstractContextManager[None]]
 

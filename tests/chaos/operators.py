@@ -28,8 +28,8 @@ from chaos.command_checks import (
     SentCommand,
     find_command_violations,
 )
-from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import WAIT_TIMEOUT_S, Backend, ask, until
+from harness.daemons.cluster import Cluster, Instance
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, ask, until
 from simulator.histories import End
 
 REST_SECONDS = 0.6  # Maximum delay between an operator's commands.

@@ -18,8 +18,8 @@ from chaos.clients import REST_SECONDS, UPSTREAMS, Client, SharedClientState, Wa
 from chaos.faults import NETWORK, ON_THE_WIRE, PROCESSES, FaultSchedule, FaultTargets
 from chaos.operators import Operators, operators_config, servers
 from chaos.proxy import Proxy
-from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import until
+from harness.daemons.cluster import Cluster, Instance
+from harness.daemons.daemon import until
 
 CLIENTS = 8
 WATCHERS = 3

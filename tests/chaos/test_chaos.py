@@ -16,8 +16,8 @@ import pytest
 from chaos.disks import PowerCutDisk
 from chaos.proxy import Proxy
 from chaos.runner import CONFIG, FAULTS, ClientPool, Goal, Outcome, behind_a_bad_network, run
-from e2e.cluster_harness import Cluster
-from e2e.harness import until
+from harness.daemons.cluster import Cluster
+from harness.daemons.daemon import until
 from versions.record import program_of, versions
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chaos.proxy import Link, Proxy
-from e2e.harness import WAIT_TIMEOUT_S, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, until
 
 HELLO = b"hello"
 

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from admin_harness import AdminHarness, admin_harness_in
+
+from harness.admin_api import AdminHarness, admin_harness_in
 
 
 @pytest.fixture(autouse=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
+from harness.admin_api import AdminHarness
 from lb.cli.root import lb
 
 

@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 import pytest
-from fake_admin import fake_admin
 
 from cli.harness import run
+from harness.fake_admin import fake_admin
 from lb.cli.toolkit.admin_address import (
     AdminEndpoint,
     find_admin_endpoint,

@@ -6,11 +6,11 @@ import tomllib
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness
 from click.testing import Result
-from fake_admin import fake_admin
 
 from cli.harness import json_of, run
+from harness.admin_api import AdminHarness
+from harness.fake_admin import fake_admin
 from lb.cli.traffic import backends
 
 

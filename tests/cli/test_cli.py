@@ -15,11 +15,12 @@ from typing import Any
 
 import click
 import pytest
-from admin_harness import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
-from fake_admin import Page, fake_admin
 
 from admin.dashboard_fixture import exchange
 from cli.harness import json_of, run
+from harness.admin_api import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
+from harness.fake_admin import Page, fake_admin
+from harness.tested_build import IMPORT_PATH
 from lb import __version__
 from lb.admin import api_types as api
 from lb.cli.instance.lifecycle import print_reload_result
@@ -36,7 +37,6 @@ from lb.cli.toolkit.param_types import DURATION
 from lb.http1.fast_parser import COMPILED
 from lb.model import Health
 from lb.support.wall_clock import wall_time
-from tested_build import IMPORT_PATH
 
 ROOT = Path(__file__).resolve().parents[2]
 

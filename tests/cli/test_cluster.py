@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner, Result
 from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder, Store
-from fake_admin import FakeAdmin, fake_admin
 
+from harness.fake_admin import FakeAdmin, fake_admin
 from lb.admin import api_types as api
 from lb.cli.cluster.cluster_backup import diff_backup
 from lb.cli.cluster.cluster_status import cluster_warnings, describe_cluster, format_cluster_summary

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from fake_admin import FakeAdmin, fake_admin
 
 from admin import dashboard_fixture
+from harness.fake_admin import FakeAdmin, fake_admin
+from harness.tested_build import IMPORT_PATH
 from lb.cli.root import lb
-from tested_build import IMPORT_PATH
 
 LINE = '#!/bin/sh\nPYTHONPATH="{root}" exec "{python}" -m lb.cli "$@"\n'
 BACKENDS = [{"name": None, "address": f"127.0.0.1:900{i}"} for i in (1, 2)]

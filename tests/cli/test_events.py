@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from fake_admin import FakeAdmin, fake_admin
 
+from harness.fake_admin import FakeAdmin, fake_admin
 from lb.cli.observe import events
 from lb.cli.root import lb
 

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner, Result
-from fake_admin import fake_admin
 
+from harness.admin_api import AdminHarness, admin_harness_in
+from harness.fake_admin import fake_admin
 from lb.cli.cluster import lock
 from lb.cli.root import lb
 from lb.cluster.log.registry_store import NoQuorum

@@ -12,10 +12,10 @@ from urllib.parse import quote
 
 import click
 import pytest
-from admin_harness import AdminHarness
 
 from admin.dashboard_fixture import exchange
 from cli.harness import run
+from harness.admin_api import AdminHarness
 from lb.cli.root import lb
 from lb.cli.toolkit import admin_client
 from lb.cli.toolkit.output import echo, echo_text, print_table

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner
 
+from harness.admin_api import AdminHarness, admin_harness_in
 from lb.cli.root import lb
 from lb.model import State
 from lb.registry import Actor, BackendFields, PatchBackend

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import trustme
 from click.testing import CliRunner, Result
-from fake_admin import FakeAdmin, fake_admin
 
+from harness.fake_admin import FakeAdmin, fake_admin
 from lb.cli.root import lb
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import cast
 
 import pytest
-from fake_admin import FakeAdmin, fake_admin
 
 from admin import dashboard_fixture
-from e2e.harness import until
+from harness.daemons.daemon import until
+from harness.fake_admin import FakeAdmin, fake_admin
 from lb.admin import api_types as api
 from lb.cli.observe.top_view import CLIENT_KEY_HELP, KEY_HELP, TopViewState
 

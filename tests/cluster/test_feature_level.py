@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
-from next_version import NEXT, next_version
-from peer_reports import status_report
 
+from harness.next_version import NEXT, next_version
+from harness.peer_reports import status_report
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership.member_monitor import MemberMonitor

@@ -7,8 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from admin_harness import MemoryStore
 
+from harness.admin_api import MemoryStore
+from harness.waiting import async_until
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome
 from lb.cluster.operations import host_restorer
 from lb.cluster.operations.host_restorer import PENDING_RESTORE_FILE, HostRestorer
@@ -25,7 +26,6 @@ from lb.registry import (
     to_dict,
 )
 from registry.harness import BY
-from waiting import async_until
 
 
 def names(prefix: str, count: int) -> HostTable:

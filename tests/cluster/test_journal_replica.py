@@ -11,6 +11,7 @@ from math import inf
 import pytest
 
 from cluster.fake_stores import MemoryJournal, Store
+from harness.waiting import async_until
 from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.log.replica import REQUEST_TIMEOUT_S, ReplicaCallbacks
 from lb.cluster.log.state_machine import AppliedEntry, UnreadableSnapshotError
@@ -24,7 +25,6 @@ from lb.raft.messages import Entry as LogEntry
 from lb.raft.messages import EntryKind, Message, MessageType
 from lb.registry import Actor, ApplyFile, BumpRevision, Registry, encode_command, encode_member_context
 from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
-from waiting import async_until
 
 BY = Actor(member="a", source="api")
 WAIT_TIMEOUT_S = 60.0

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from next_version import NEXT, next_version
 
+from harness.next_version import NEXT, next_version
+from harness.waiting import async_until
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.registry_store import DISK_NEARLY_FULL, NoQuorum
 from lb.cluster.log.state_machine import AppliedEntry
@@ -41,7 +42,6 @@ from lb.registry import (
     apply,
 )
 from simulator.virtual_loop import pass_time, run_virtually
-from waiting import async_until
 
 BY = Actor(member="a", source="api")
 STAMP = ChangeStamp(Actor(), 1, 0.0)

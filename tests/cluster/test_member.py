@@ -16,11 +16,13 @@ from pathlib import Path
 from typing import cast
 
 import pytest
-from next_version import NEXT, next_version
-from peer_reports import status_report
 
 from cluster.fake_stores import MemoryJournal, Store
 from cluster.transport.test_security import Files
+from harness.next_version import NEXT, next_version
+from harness.peer_reports import status_report
+from harness.tested_build import IMPORT_PATH
+from harness.waiting import async_until
 from lb.admin.framework.middleware import error_to_api_problem
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.last_known_good import LastGoodFile
@@ -58,8 +60,6 @@ from lb.registry import (
     Restore,
 )
 from lb.support.tasks import RestartingTasks
-from tested_build import IMPORT_PATH
-from waiting import async_until
 
 BY = Actor(member="a", source="api")
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from peer_reports import status_report
-
+from harness.peer_reports import status_report
 from lb.cluster.membership.member_monitor import describe_clock_skew
 
 

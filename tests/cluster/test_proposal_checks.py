@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin, g
 import pytest
 
 from cluster.test_raft_replica import backends, file, group_of, put
+from harness.waiting import async_until
 from lb.cluster.log.last_known_good import ActiveRegistry, LastGoodFile
 from lb.cluster.log.proposal_checks import find_refusal
 from lb.cluster.log.registry_store import RefusedError
@@ -50,7 +51,6 @@ from lb.registry.restore import restorable_parts
 from lb.registry.timed_changes import iter_overrides
 from registry.harness import BY, first_file, json_round_trip
 from registry.mutations import ABOUT, TERM, history, mutations
-from waiting import async_until
 
 EMPTY = Registry("f" * 32)
 type_hints: Callable[[Any], dict[str, Any]] = cache(get_type_hints)

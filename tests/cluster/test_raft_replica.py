@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from harness.waiting import async_until
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.registry_store import NoQuorum
 from lb.cluster.log.replica import ReplicaCallbacks
@@ -29,7 +30,6 @@ from lb.registry import (
     encode_member_context,
     state_hash,
 )
-from waiting import async_until
 
 GROUP = "0123456789abcdef" * 2
 SECONDS_MAX = 30.0

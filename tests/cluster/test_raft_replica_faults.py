@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.test_raft_replica import FakeNetwork, ReplicaHost, backends, file, group_of, put
+from harness.waiting import async_until
 from lb.cluster.embedded.pending_requests import PendingProposals
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
@@ -28,7 +29,6 @@ from lb.raft.messages import (
 )
 from lb.registry import Actor, BackendFields, PatchBackend, Registry
 from lb.storage.log_store import DiskFullError, LogStore, PreallocSizes
-from waiting import async_until
 
 
 def test_unknown_membership_change_stops_applying() -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.test_raft_replica import file, group_of
+from harness.waiting import async_until
 from lb.cluster.embedded.raft_driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
 from lb.cluster.embedded.raft_replica import HEARTBEAT_TICKS, RaftReplica
 from lb.cluster.log.replica import ELECTION_TICKS, TICK_S
@@ -16,7 +17,6 @@ from lb.raft.membership import MemberChange
 from lb.raft.messages import MessageType, Role
 from lb.raft.node import Node
 from lb.registry import Actor, encode_member_context
-from waiting import async_until
 
 
 async def passed(seconds: float) -> None:

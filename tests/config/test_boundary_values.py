@@ -25,6 +25,7 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
 from config.harness import SCHEMA
+from harness.wire.proxy import DEADLINE_S, Proxy
 from lb.config.display import toml_writer
 from lb.config.display.key_docs import list_keys
 from lb.config.load import ConfigErrors, load
@@ -45,7 +46,6 @@ from lb.net.tls import client_context
 from lb.plugin.loader import dry_run_plugin, load_plugin_class
 from lb.registry import Registry
 from lb.testing import call
-from wire.harness import DEADLINE_S, Proxy
 
 LONG = "a" * 300
 WRONG_TYPES: list[Any] = [True, False, 0, -1, 1.5, float("nan"), 2**63, [], {}, [[]], datetime.date.min]

@@ -1,7 +1,7 @@
 """
 The JSON Schema for editors accepts valid configs and rejects common mistakes.
 
-In addition, `ConfigDir.load` validates every config that a test loads, and `tests/test_docs.py`
+In addition, `ConfigDir.load` validates every config that a test loads, and `tests/project/test_docs.py`
 validates every example in the documentation.
 """
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
+from harness.tested_build import IMPORT_PATH
 from lb.control.parser_process import (
     ConfigValid,
     ParserCrashed,
@@ -21,7 +22,6 @@ from lb.control.parser_process import (
 )
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.message import decode_message
-from tested_build import IMPORT_PATH
 
 PLUGIN = """
 from lb.plugin import Plugin

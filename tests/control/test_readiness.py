@@ -7,14 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from admin_harness import FakeInstance
-from peer_reports import status_report
 
+from harness.admin_api import FakeInstance
+from harness.peer_reports import status_report
+from harness.wire.proxy import GET_CLOSE, LISTENER, Origin, Proxy, response, response_script
 from lb.admin.views import upstream_entry
 from lb.cluster.membership.calls import StatusReport
 from lb.control import readiness
 from lb.control.readiness import ISOLATED_AFTER_S, IsolationDetector
-from wire.harness import GET_CLOSE, LISTENER, Origin, Proxy, response, response_script
 
 
 class Member(IsolationDetector):

@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from peer_reports import status_report
 
 from cluster.fake_stores import FileStore
+from harness.peer_reports import status_report
 from lb.cluster.log.registry_store import RefusedError, WriteNotStored
 from lb.cluster.membership.calls import StatusReport
 from lb.cluster.transport.rpc import Replies

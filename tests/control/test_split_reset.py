@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 import pytest
-from admin_harness import MemoryStore
 
 from config.harness import ConfigDir
+from harness.admin_api import MemoryStore
 from lb.control.split_reset import latest_mtime, reset_superseded_splits
 from lb.registry import Actor, SetSplits
 

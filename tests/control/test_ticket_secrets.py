@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from harness.waiting import async_until
 from lb.config.sections.schema import Config
 from lb.control import ticket_secrets
 from lb.control.publisher import SnapshotPublisher
@@ -13,7 +14,6 @@ from lb.control.ticket_secrets import ROTATE_S, TicketSecretRotator, rotate_if_d
 from lb.ipc.config_snapshot import TICKETS, SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.model import TicketSecrets
 from lb.registry import Registry
-from waiting import async_until
 
 
 @pytest.mark.parametrize(

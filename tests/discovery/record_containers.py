@@ -15,9 +15,9 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from e2e.container_hosts import SOCKETS, start_engine
-from e2e.systemd_machine import Machine, machine
-from waiting import until
+from harness.daemons.container_hosts import SOCKETS, start_engine
+from harness.daemons.systemd_machine import Machine, machine
+from harness.waiting import until
 
 RUN = "$engine run -d -l lb.upstream=app"
 HEALTH = "--health-cmd 'test -e /ok' --health-interval 2s --health-retries 1 --health-start-period 0s"

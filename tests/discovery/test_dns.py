@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 
 import pytest
-from dns_server import DnsServer
 
+from harness.dns_server import DnsServer
 from lb.certificates.hosts.host_dns import lookup_uncached
 from lb.discovery import dns as naming
 from lb.discovery.dns import TCP_TIMEOUT_S, DnsAnswer, DnsClient, LookupFailedError, NoSuchNameError

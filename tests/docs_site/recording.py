@@ -23,13 +23,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from acme_servers import Pebble
-from dns_server import DnsServer
 from soak.netns import ip
 
 from docs_site.terminal_svg import Step, render
-from e2e.cluster_harness import Cluster, Instance, running
-from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, until
+from harness.acme_servers import Pebble
+from harness.daemons.cluster import Cluster, Instance, running
+from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Backend, until
+from harness.dns_server import DnsServer
 
 README = (ROOT / "README.md").read_text()
 INSTANCES = {"lb-1": "10.0.0.1", "lb-2": "10.0.0.2", "lb-3": "10.0.0.3"}

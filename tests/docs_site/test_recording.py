@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from docs_site.recording import SHORT_STEPS, readme_commands
-from e2e.harness import ROOT
+from harness.daemons.daemon import ROOT
 
 RECORDING = ROOT / "docs/pictures/recording.svg"
 SIZE_MAX = 16 * 1024

@@ -13,8 +13,8 @@ from playwright.sync_api import Page as Tab
 from playwright.sync_api import expect
 
 from admin.dashboard_harness import WAIT_TIMEOUT_MS, chromium, view_of
-from e2e.harness import ROOT
-from e2e.programs import file_server, serving
+from harness.daemons.daemon import ROOT
+from harness.daemons.programs import file_server, serving
 
 pytestmark = pytest.mark.long("tests the documentation site in a browser")
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import Backend, Daemon
+from harness.daemons.cluster import Cluster, Instance
+from harness.daemons.daemon import Backend, Daemon
 
 Make = Callable[..., Daemon]
 Shared = Callable[[str], Daemon]

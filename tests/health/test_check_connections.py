@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trustme
 
+from harness.waiting import TIMEOUT_S
 from health.test_probe import Backend, reply
 from health.test_prober import sources
 from lb.config.display.diff import diff
@@ -23,7 +24,6 @@ from lb.control.parser_process import config_to_dict
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import CheckStatus, Prober, ProbeTargetCollector
 from lb.registry import Registry
-from waiting import TIMEOUT_S
 
 SECRET = "correct-horse-battery-staple"
 UPSTREAM = '[listener.web]\naddress = ":8080"\n[upstream.db]\nbackends = ["10.0.0.5:80"]\n'

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 
 import pytest
-from dns_server import DnsServer
 
-from e2e.harness import WAIT_TIMEOUT_S
+from harness.daemons.daemon import WAIT_TIMEOUT_S
+from harness.dns_server import DnsServer
 from lb.discovery import dns as naming
 from lb.discovery import resolver as resolving
 from lb.discovery.dns import DnsClient, NoSuchNameError

@@ -14,6 +14,7 @@ from typing import Any, cast
 
 import pytest
 
+from harness.waiting import async_until
 from lb.config.sections.schema import Config
 from lb.config.sections.schema import Health as Check
 from lb.health import prober as probers
@@ -27,7 +28,6 @@ from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates
 from lb.model import Health
 from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
 from lb.support.gc_control import gc_paused
-from waiting import async_until
 
 GOOD = ProbeResult(True, "status 200")
 BAD = ProbeResult(False, "connection refused")

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import free_ports
-from e2e.programs import program
-from e2e.tcp_servers import background, wait_for_port
+from harness.daemons.daemon import free_ports
+from harness.daemons.programs import program
+from harness.daemons.tcp_servers import background, wait_for_port
+from harness.waiting import async_until
 from lb.config.sections.schema import Health as Check
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import Prober
 from lb.model import Health
-from waiting import async_until
 
 PASSWORD = "correct-horse-battery-staple"
 Start = Callable[..., str]

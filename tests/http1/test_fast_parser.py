@@ -10,6 +10,7 @@ from time import monotonic
 
 import pytest
 
+from harness.wire.inputs import INPUTS
 from lb.errors import BackendError, ClientError
 from lb.http.conditional import ConditionalHeaders
 from lb.http.header_policy import IDENTITY_HEADERS, IDENTITY_PREFIXES
@@ -30,7 +31,6 @@ from lb.http1.parser import (
     parse_request_head,
     parse_response_head,
 )
-from wire.inputs import INPUTS
 
 LINE_MAX, FIELDS_MAX = 200, 12
 # Attributes that only one parser sets, that neither sets, or that the fast path abbreviates.

@@ -24,7 +24,7 @@ from h2.events import (
 )
 from h2.settings import SettingCodes, Settings
 
-from wire.harness import Connection, Proxy
+from harness.wire.proxy import Connection, Proxy
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 Script = Callable[[Connection, int], None]

@@ -13,10 +13,10 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import RequestReceived
 
+from harness.wire.peers import CLIENTS, reset_connection
+from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, read_response, response, until
 from http2.harness import connect, h2_script, send_ok
 from lb.model import Retries, Route, Upstream, UpstreamTimeouts
-from wire.harness import LISTENER, Connection, Origin, Proxy, read_response, response, until
-from wire.peers import CLIENTS, reset_connection
 
 CALL = ((b"content-type", b"application/grpc"), (b"te", b"trailers"))
 Script = Callable[[Connection, int], None]

@@ -13,11 +13,7 @@ from h2.errors import ErrorCodes
 from h2.events import RequestReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
-from http2.harness import connect, frame, h2_script, send_ok
-from lb.model import Endpoint, Keepalive, Upstream, UpstreamTimeouts
-from lb.proxy.backends.http2_pool import Http2Pool
-from lb.proxy.sockets.deadlines import NEVER
-from wire.harness import (
+from harness.wire.proxy import (
     DEADLINE_S,
     Connection,
     Origin,
@@ -27,8 +23,12 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.tls_harness import BACKEND, PEM_FILES, tls_endpoint, tls_origin
-from wire.tls_harness import upstream as tls_upstream
+from harness.wire.tls import BACKEND, PEM_FILES, tls_endpoint, tls_origin
+from harness.wire.tls import upstream as tls_upstream
+from http2.harness import connect, frame, h2_script, send_ok
+from lb.model import Endpoint, Keepalive, Upstream, UpstreamTimeouts
+from lb.proxy.backends.http2_pool import Http2Pool
+from lb.proxy.sockets.deadlines import NEVER
 
 # Connecting includes waiting for a test thread's SETTINGS, which is slow on a busy machine.
 LONG_TIMEOUTS = UpstreamTimeouts(connect=30.0)

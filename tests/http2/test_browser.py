@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 from playwright.sync_api import sync_playwright
 
-from wire.harness import LISTENER, Connection, Origin, Proxy, until
-from wire.test_clients import CHROMIUM
-from wire.tls_harness import PEM_FILES, TLS
+from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, until
+from harness.wire.tls import PEM_FILES, TLS
+from wire.conformance.test_clients import CHROMIUM
 
 DOT = b'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"></svg>'
 PAGE = b"<!doctype html><title>x</title>" + b"".join(b'<img src="/%d.svg">' % n for n in range(100))

@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 from h2.settings import SettingCodes
 
+from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 from http2.harness import PREFACE, SETTINGS, Client, connect, frame
 from http2.test_budget import GET, KIB, Frames
 from lb.http2.codes import ErrorCode
@@ -21,7 +22,6 @@ from lb.http2.settings import RESET_RATE_LIMIT
 from lb.model import ListenerTimeouts, Respond, Route
 from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.sockets.http2_socket import BACKLOG_MAX
-from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 LARGE = 200_000

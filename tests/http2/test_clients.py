@@ -12,12 +12,7 @@ from time import monotonic
 import pytest
 from h2.settings import SettingCodes
 
-from http2.harness import PREFACE, SETTINGS, Client, connect, frame
-from lb.model import Buffer, ListenerLimits, ListenerTimeouts, Route, Upstream
-from lb.proxy.clients import http2
-from lb.proxy.clients.http2 import Http2Connection
-from lb.proxy.worker_state import BUFFERED_BYTES_MAX
-from wire.harness import (
+from harness.wire.proxy import (
     DEADLINE_S,
     LISTENER,
     Connection,
@@ -28,7 +23,12 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.tls_harness import connected, serving, trusting_context
+from harness.wire.tls import connected, serving, trusting_context
+from http2.harness import PREFACE, SETTINGS, Client, connect, frame
+from lb.model import Buffer, ListenerLimits, ListenerTimeouts, Route, Upstream
+from lb.proxy.clients import http2
+from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 
 BIG = b"x" * 300_000
 

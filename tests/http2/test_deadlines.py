@@ -10,13 +10,13 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import RequestReceived
 
+from harness.wire.proxy import Connection, Origin, Proxy, response, response_script, until
 from http2.harness import h2_script
 from http2.test_attribution import ask, standing, upstream
 from lb.balance.client_deadline_failures import EVIDENCE_S, ClientDeadlineHistory, failed_at_client_deadline
 from lb.balance.retry import Failure
 from lb.http1.client_timeout import client_timeout
 from lb.model import Retries
-from wire.harness import Connection, Origin, Proxy, response, response_script, until
 
 SHORT = (b"connect-timeout-ms", b"20")
 LONG = (b"connect-timeout-ms", b"600000")

@@ -14,7 +14,10 @@ from pathlib import Path
 import pytest
 from hpack import Encoder
 
-from e2e.harness import ROOT, Daemon
+from harness.daemons.daemon import ROOT, Daemon
+from harness.tested_build import IMPORT_PATH
+from harness.wire.clients import backend
+from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, read_all, response, until
 from http2.harness import PREFACE, SETTINGS, connect, frame
 from http2.test_clients import answer
 from lb.http2.events import DataReceived, RequestReceived, StreamClosed
@@ -22,10 +25,7 @@ from lb.http2.settings import new_downstream_connection, new_upstream_connection
 from lb.model import ListenerTimeouts, Respond, Route
 from lb.proxy.clients.http2 import RESETS_PER_TURN_MAX
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
-from tested_build import IMPORT_PATH
-from wire.clients_harness import backend
-from wire.harness import LISTENER, Connection, Origin, Proxy, read_all, response, until
-from wire.test_slow_attacks import CONFIG, FASTER_IS_NOISE_S, p99
+from wire.limits.test_slow_attacks import CONFIG, FASTER_IS_NOISE_S, p99
 
 DATA, HEADERS, RESET, SETTING, PING, GOAWAY, WINDOW, CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
 END_STREAM, ACK, END_HEADERS = 1, 1, 4

@@ -7,10 +7,10 @@ import threading
 
 import httpx
 
+from harness.wire.proxy import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
 from http2.harness import PREFACE, frame
 from http2.test_stream_isolation import GET, POST, head
 from lb.proxy.clients.http2 import Http2Connection
-from wire.harness import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
 
 HEADERS, SETTINGS, GOAWAY = 1, 4, 7
 # The initial SETTINGS of httpx: table size, push, window, frame size, streams, header list size.

@@ -14,13 +14,13 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import RequestReceived
 
+from harness.wire.plugin import proxy_with_hooks
+from harness.wire.proxy import LISTENER, Origin, Proxy, response, response_script, until
 from http2.harness import h2_script, send_ok
 from lb.config.sections.schema import Health
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.model import Buffer, Endpoint, ListenerLimits, Upstream, UpstreamTimeouts
 from lb.proxy.clients import client
-from wire.harness import LISTENER, Origin, Proxy, response, response_script, until
-from wire.plugin_harness import proxy_with_hooks
 
 UPSTREAM = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(30.0, response_header=0.5, stall=0.5))
 Messages = Iterator[bytes]

@@ -12,9 +12,9 @@ from dataclasses import replace
 import grpc
 import pytest
 
+from harness.wire.proxy import Proxy, until
 from http2.harness import connect
 from lb.model import Endpoint, Health, Upstream, UpstreamTimeouts
-from wire.harness import Proxy, until
 
 UPSTREAM = Upstream("app", protocol="h2", checked=True, timeouts=UpstreamTimeouts(30.0))
 SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"

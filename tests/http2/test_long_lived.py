@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
+from harness.wire.peers import ProtocolPair, ReceivedRequest, pairs
+from harness.wire.proxy import DEADLINE_S
 from lb.model import Upstream, UpstreamTimeouts
-from wire.harness import DEADLINE_S
-from wire.peers import ProtocolPair, ReceivedRequest, pairs
 
 
 @pairs

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from e2e.conftest import config_of
-from e2e.harness import BREATH, WAIT_TIMEOUT_S, Backend, Daemon, until
+from harness.daemons.daemon import BREATH, WAIT_TIMEOUT_S, Backend, Daemon, until
 from http2.harness import Client
 
 

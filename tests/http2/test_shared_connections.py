@@ -15,6 +15,8 @@ from h2.errors import ErrorCodes
 from h2.events import RequestReceived, StreamReset
 from h2.settings import SettingCodes
 
+from harness.wire.peers import CLIENTS
+from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, until
 from http2.harness import connect, frame, h2_script, send_ok
 from lb.http2.reset_budget import RESET_EXPIRY_S, RESETS_MAX, ResetCounter
 from lb.model import Route, Upstream, UpstreamTimeouts
@@ -23,8 +25,6 @@ from lb.proxy.backends.http2 import COALESCE_BYTES
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.exchange import Exchange
-from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, until
-from wire.peers import CLIENTS
 
 H2 = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
 BATCH = 40

@@ -13,11 +13,11 @@ from h2.connection import H2Connection
 from h2.events import RequestReceived
 from hpack import Decoder
 
+from harness.wire.peers import CLIENTS
+from harness.wire.proxy import DEADLINE_S, Connection, Origin, Proxy, response, until
 from http2.harness import PREFACE, SETTINGS, Script, frame, h2_script, send_ok
 from http2.test_backends import H2
 from lb.model import Upstream
-from wire.harness import DEADLINE_S, Connection, Origin, Proxy, response, until
-from wire.peers import CLIENTS
 
 DATA, HEADERS, PRIORITY, RESET, GOAWAY, WINDOW, CONTINUATION = 0, 1, 2, 3, 7, 8, 9
 END, WHOLE = 1, 4  # END_STREAM and END_HEADERS

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from harness.wire.proxy import LISTENER, Proxy
 from http2.harness import connect
 from lb.http2.codes import ErrorCode
 from lb.model import ListenerLimits, Respond, Route
-from wire.harness import LISTENER, Proxy
 
 
 @pytest.mark.parametrize("limit", [2, 300])

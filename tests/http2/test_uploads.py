@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import Daemon, until
+from harness.daemons.daemon import Daemon, until
+from harness.wire.proxy import DEADLINE_S, Connection, Origin, Proxy, response, response_script
 from lb.http2.events import StreamClosed
 from lb.http2.settings import new_upstream_connection
 from lb.model import Buffer, Upstream, UpstreamLimits
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
-from wire.harness import DEADLINE_S, Connection, Origin, Proxy, response, response_script
 
 MIB = 1024 * 1024
 CLIENTS, EACH = 10, 100

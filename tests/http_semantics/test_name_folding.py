@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from cost import cpu_seconds
 
+from harness.cost import cpu_seconds
 from lb.errors import ClientError
 from lb.http.name_folding import FoldedFields
 from lb.http.routing import Router

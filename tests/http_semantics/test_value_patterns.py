@@ -7,10 +7,10 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 import pytest
-from cost import cpu_seconds
 from hypothesis import given
 from hypothesis import strategies as st
 
+from harness.cost import cpu_seconds
 from lb.errors import ClientError
 from lb.http.route_patterns import find_route_conflicts
 from lb.http.routing import Router

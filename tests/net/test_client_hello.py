@@ -7,10 +7,10 @@ import ssl
 from contextlib import suppress
 
 import pytest
-from client_hellos import extension, hello_message, in_records, openssl_hello, server_name, vector
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.client_hellos import extension, hello_message, in_records, openssl_hello, server_name, vector
 from lb.net.client_hello import HELLO_BYTES_MAX, ClientHelloError, ClientHelloReader, ClientHelloTooLargeError
 
 FUZZ = settings(max_examples=int(os.environ.get("HELLO_EXAMPLES", "200")))

@@ -16,7 +16,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from aiohttp import web
 
-from e2e.harness import WAIT_TIMEOUT_S
+from harness.daemons.daemon import WAIT_TIMEOUT_S
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make

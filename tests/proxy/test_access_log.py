@@ -18,6 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from harness.waiting import until
 from lb.model import AccessLog
 from lb.proxy import access_log
 from lb.proxy.access_log import AccessLogWriter
@@ -26,7 +27,6 @@ from lb.telemetry.line_writer import LineWriter, batch_lines_for_pipe
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 from lb.telemetry.request_record import Record
 from telemetry.records import record
-from waiting import until
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.waiting import until
 from lb.proxy.cache.ring import CHECKSUM_BYTES, WAYS, Record, RecordRing, release_pages
 from lb.support.linux import create_growable_memfd
-from waiting import until
 
 SIZE = 128 * 1024
 

@@ -8,9 +8,7 @@ from contextlib import ExitStack
 from itertools import pairwise
 from time import monotonic
 
-from http2.harness import connect
-from lb.proxy.clients.drain import CLOSE_END, CLOSE_START, ConnectionDrainer, max_remaining_connections
-from wire.harness import (
+from harness.wire.proxy import (
     GET,
     Connection,
     Origin,
@@ -21,6 +19,8 @@ from wire.harness import (
     response_script,
     until,
 )
+from http2.harness import connect
+from lb.proxy.clients.drain import CLOSE_END, CLOSE_START, ConnectionDrainer, max_remaining_connections
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
 

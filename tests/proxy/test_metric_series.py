@@ -6,8 +6,8 @@ import socket
 import threading
 from dataclasses import replace
 
+from harness.wire.proxy import GET, Origin, Proxy, read_response, response, response_script, until
 from lb.model import Endpoint, Listener, Route, Upstream
-from wire.harness import GET, Origin, Proxy, read_response, response, response_script, until
 
 
 def install(proxy: Proxy, origin: Origin, build: str, listeners: tuple[Listener, ...] = ()) -> None:

@@ -11,14 +11,14 @@ from dataclasses import replace
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self
 
+from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, response_script
+from harness.wire.tls import PEM_FILES, TLS
 from lb.ipc.supervisor_messages import OpenQuicSocket
 from lb.model import Listener
 from lb.net.quic_steering import UDP_PREFIX
 from lb.proxy.quic_sockets import QuicSockets
 from lb.supervisor.udp_sockets import configure_udp_socket
 from quic.peer import Field, Peer, Response, head, request
-from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, response_script
-from wire.tls_harness import PEM_FILES, TLS
 
 if TYPE_CHECKING:
     from lb.proxy.quic_listener import QuicListener

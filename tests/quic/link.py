@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
+from harness.wire.tls import PEM_FILES
 from quic.peer import NO_ERROR, Field, Peer
-from wire.tls_harness import PEM_FILES
 
 with suppress(ImportError):  # Without the binding, the tests that use this module are skipped.
     from lb.net import quic

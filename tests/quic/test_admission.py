@@ -8,12 +8,12 @@ from time import monotonic, time
 import pytest
 from aioquic.quic.packet import QuicErrorCode
 
+from harness.wire.proxy import LISTENER, read_response, until
+from harness.wire.tls import GET, connected
 from lb.model import ListenerLimits
 from quic.harness import Client, Server, serving, udp_socket, waiting_datagrams
 from quic.peer import DATA, FRAME_UNEXPECTED, NO_ERROR, frame
 from quic.test_handshakes import catch_up
-from wire.harness import LISTENER, read_response, until
-from wire.tls_harness import GET, connected
 
 pytestmark = pytest.mark.http3
 

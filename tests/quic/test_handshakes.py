@@ -13,13 +13,13 @@ from aioquic.quic.packet import QuicErrorCode
 from aioquic.quic.stream import QuicStream
 from aioquic.tls import Epoch
 
+from harness.wire.proxy import LISTENER, read_response, response, response_script, until
+from harness.wire.tls import CA, GET, PEM_FILES, connected, pem_of, trusting_context
 from http2.harness import Client as Http2Client
 from lb.model import ListenerTimeouts
 from lb.net.quic_steering import RANDOM_ID_BYTES, id_prefix
 from quic.harness import Client, Server, serving, udp_socket, waiting_datagrams
 from quic.peer import head, request
-from wire.harness import LISTENER, read_response, response, response_script, until
-from wire.tls_harness import CA, GET, PEM_FILES, connected, pem_of, trusting_context
 
 pytestmark = pytest.mark.http3
 

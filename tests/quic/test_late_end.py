@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from harness.wire.proxy import Connection, response
 from quic.harness import Client, Server, serving
 from quic.peer import CANCELLED, DATA, frame, head, request
-from wire.harness import Connection, response
 
 pytestmark = pytest.mark.http3
 

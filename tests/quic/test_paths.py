@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from harness.wire.proxy import Connection
 from quic.harness import Client, serving
-from wire.harness import Connection
 
 pytestmark = pytest.mark.http3
 

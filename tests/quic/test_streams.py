@@ -13,6 +13,7 @@ import pytest
 from aioquic.buffer import encode_uint_var
 from aioquic.quic.packet import QuicErrorCode
 
+from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, response, response_script, until
 from http2.test_clients import OVERSIZED_OR_INVALID, SMUGGLING
 from http2.test_stream_isolation import MALFORMED_HEADS
 from lb.http2 import settings
@@ -34,7 +35,6 @@ from quic.peer import (
     head,
     request,
 )
-from wire.harness import DEADLINE_S, LISTENER, Connection, response, response_script, until
 
 pytestmark = pytest.mark.http3
 

@@ -9,8 +9,8 @@ from dataclasses import replace
 from typing import Any, ClassVar
 
 import pytest
-from next_version import NEXT
 
+from harness.next_version import NEXT
 from lb.registry import (
     AcquireLock,
     BackendFields,

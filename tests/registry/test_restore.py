@@ -8,8 +8,8 @@ from dataclasses import fields, replace
 from typing import Any
 
 import pytest
-from next_version import NEXT, next_version
 
+from harness.next_version import NEXT, next_version
 from lb.model import State
 from lb.registry import (
     AcquireLock,

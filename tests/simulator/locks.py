@@ -23,8 +23,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from next_version import NEXT
-
+from harness.next_version import NEXT
 from lb.cluster.log import feature_level
 from lb.raft.messages import Role
 from lb.registry import (

@@ -12,8 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from next_version import NEXT
-
+from harness.next_version import NEXT
 from lb.raft.log import MemoryLog
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.tested_build import IMPORT_PATH
 from lb.model import ElectionAlgorithm
 from simulator.__main__ import explain, explore
 from simulator.mutants import MUTANTS, Mutant, catch
@@ -28,7 +29,6 @@ from simulator.run_mutants import HUNTS
 from simulator.shrink import shrink
 from simulator.stats import FAULTS
 from simulator.world import run
-from tested_build import IMPORT_PATH
 
 SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # Time limit for each exploration.
 ALL_FIRED = 150  # By seed 132, every fault but one has been injected.

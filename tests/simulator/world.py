@@ -11,8 +11,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import islice
 
-from next_version import next_version
-
+from harness.next_version import next_version
 from lb.raft.membership import MemberChange, apply_conf_change
 from lb.raft.messages import ConfState, Message, Role
 from simulator.clients import CallHandler, Client, SharedClientState

@@ -18,10 +18,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from e2e.backends.test_bad_backends import Process
 from e2e.conftest import config_of
-from e2e.harness import WAIT_TIMEOUT_S, Daemon, child_pids, free_ports
-from e2e.test_bad_backends import Process
-from e2e.test_overload import memory
+from e2e.faults.test_overload import memory
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, child_pids, free_ports
 from soak.clients import Client, Failure, pass_time, running_clients
 from soak.faults import FAULTS, Fault, FaultTargets
 

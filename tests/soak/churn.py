@@ -8,10 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from dns_server import DnsServer
-from many_certificates import issue
-
-from e2e.harness import Backend, Daemon
+from harness.daemons.daemon import Backend, Daemon
+from harness.dns_server import DnsServer
+from harness.many_certificates import issue
 
 BACKENDS, LOCKS, BLOCKS, RELOADS = 25, 25, 10, 2  # Changes per round.
 CONFIG = """

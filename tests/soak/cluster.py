@@ -29,8 +29,9 @@ from typing import Any
 from chaos.faults import NETWORK, PROCESSES, FaultInjection, FaultSchedule, FaultTargets
 from chaos.operators import Operators, operators_config, servers
 from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms, restart_the_ended
-from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import until
+from harness.daemons.cluster import Cluster, Instance
+from harness.daemons.daemon import until
+from harness.tested_build import IMPORT_PATH
 from soak.clients import pass_time
 from soak.netns import NamespaceNetwork, isolate_process, run
 from soak.ttl_checks import (
@@ -42,7 +43,6 @@ from soak.ttl_checks import (
     check_leases,
     check_locks,
 )
-from tested_build import IMPORT_PATH
 
 MEMBERS = ("abc", "abcde")
 REPLACEMENTS = 2  # Replacements per member.

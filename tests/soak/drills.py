@@ -24,10 +24,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms
-from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import until
+from harness.daemons.cluster import Cluster, Instance
+from harness.daemons.daemon import until
+from harness.tested_build import IMPORT_PATH
 from soak.clients import pass_time
-from tested_build import IMPORT_PATH
 
 SNAPSHOT_ENTRIES = 50
 REST_SECONDS = 0.2  # Between two calls of a client.

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from e2e.harness import Daemon, until
-from e2e.test_bad_backends import Process, is_out
+from e2e.backends.test_bad_backends import Process, is_out
+from harness.daemons.daemon import Daemon, until
 from soak.clients import Failure, pass_time
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"

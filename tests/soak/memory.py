@@ -21,12 +21,11 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from dns_server import DnsServer
-
-from e2e.cluster_harness import NODE, Cluster
-from e2e.harness import Backend, until
+from harness.daemons.cluster import NODE, Cluster
+from harness.daemons.daemon import Backend, until
+from harness.dns_server import DnsServer
+from harness.tested_build import IMPORT_PATH
 from soak.churn import Churn
-from tested_build import IMPORT_PATH
 
 ROUNDS = 300  # The cluster log is longest just before its second snapshot, after about 180 rounds.
 # The change history fills for as long as the test runs, by about 25 KiB per round.

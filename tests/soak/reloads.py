@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 from e2e.conftest import config_of
-from e2e.harness import Backend, Daemon
+from harness.daemons.daemon import Backend, Daemon
 from soak.clients import Client, pass_time, running_clients
 
 RELOADS = 20

@@ -27,7 +27,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from e2e.harness import WAIT_TIMEOUT_S, Daemon, free_ports, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, free_ports, until
 from soak.clients import pass_time
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"

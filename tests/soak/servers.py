@@ -25,8 +25,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from e2e.harness import WAIT_TIMEOUT_S, Daemon, ask, free_ports, until
-from e2e.programs import TEMPORARY, program
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, ask, free_ports, until
+from harness.daemons.programs import TEMPORARY, program
 from soak.clients import pass_time
 
 APPS = Path(__file__).parent / "apps"

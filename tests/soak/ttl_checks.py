@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from chaos.clients import AdminEndpoint, Watcher
-from e2e.harness import connection_to
+from harness.daemons.daemon import connection_to
 
 TTL = 5.0
 UPSTREAM = "leased"

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import until
+from harness.daemons.daemon import until
 from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.raft.messages import HardState, PersistRequest, SnapMeta, Snapshot
 from lb.storage.filesystem import RealFileSystem

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import Daemon, copy_of_package
+from harness.daemons.daemon import Daemon, copy_of_package
 from lb.supervisor.bytecode import IMPORTED_LAST, write_missing_pyc
 
 

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 
-from e2e.harness import until
+from harness.daemons.daemon import until
 from lb.supervisor.reaper import reap_orphans
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from e2e.harness import WAIT_TIMEOUT_S, free_ports
+from harness.daemons.daemon import WAIT_TIMEOUT_S, free_ports
 from lb.errors import StartError
 from lb.supervisor.sockets import (
     CONTROLLER_MODE,

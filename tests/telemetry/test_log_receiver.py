@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from e2e.harness import free_ports, until
-from e2e.programs import program
+from harness.daemons.daemon import free_ports, until
+from harness.daemons.programs import program
 from lb.errors import OperatorError
 from lb.telemetry import log_receiver
 from lb.telemetry.daemon_log import DaemonLogHandler

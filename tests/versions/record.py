@@ -24,7 +24,7 @@ from typing import Any, Final
 import pytest
 from _pytest.mark import ParameterSet
 
-from e2e.harness import ROOT, TOKEN, Daemon, HttpResponse, copy_of_package, until
+from harness.daemons.daemon import ROOT, TOKEN, Daemon, HttpResponse, copy_of_package, until
 from lb import __version__
 
 HERE: Final = Path(__file__).parent

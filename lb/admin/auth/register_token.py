@@ -3,8 +3,8 @@ Restrictions on what a `register` token can do and see.
 
 This is the least privileged role, because the token is stored on backend machines, which may be
 compromised. It can only add leased backends, with a limited weight, within its allowed networks, and
-host names to its own sites (see `lb.admin.endpoints.hosts`). It never sees health check results, which would let it
-scan ports from this instance's position in the network.
+host names to its own sites (see `lb.admin.endpoints.hosts`). It never sees health check results, which
+would let it scan ports from this instance's position in the network.
 """
 
 from __future__ import annotations

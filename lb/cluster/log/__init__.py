@@ -1,1 +1,1 @@
-"""What every kind of replicated log shares: the replica interface, checking proposals and applying entries."""
+"""What all kinds of replicated log share: the replica interface, checking proposals, applying entries."""

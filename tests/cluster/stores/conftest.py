@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import admin_harness
 import pytest
 
+from harness import admin_harness
 from lb.cluster.embedded import raft_replica
 from lb.cluster.operations import leader_rpc
 from lb.cluster.stores import etcd, journal_replica, redis, zookeeper

@@ -9,10 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from admin_harness import AdminHarness, AdminResponse, Rollouts
-from store_servers import SERVERS, Server
-
-from e2e.harness import free_ports
+from harness.admin_api import AdminHarness, AdminResponse, Rollouts
+from harness.daemons.daemon import free_ports
+from harness.store_servers import SERVERS, Server
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations.operations import ClusterOperations

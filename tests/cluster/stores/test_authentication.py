@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     load_pem_private_key,
 )
-from store_servers import Etcd, Redis, Server, ZooKeeper
 
 from cluster.stores.test_journals import read
+from harness.store_servers import Etcd, Redis, Server, ZooKeeper
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError

@@ -9,7 +9,7 @@ import pytest
 
 from admin.test_events import Stream
 from cluster.stores.fleet import MemberAdmin, fleet
-from e2e.harness import until
+from harness.daemons.daemon import until
 
 APP = "/v1/upstreams/app"
 FIRST = f"{APP}/backends/127.0.0.1:9001"

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from store_servers import Etcd, Server
 
 from cluster.stores.test_journals import read
+from harness.store_servers import Etcd, Server
 from lb.cluster.stores.etcd import EtcdJournal
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError, StoreFull, StoreUnavailable

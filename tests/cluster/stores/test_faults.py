@@ -9,10 +9,10 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from store_servers import Etcd
 
 from cluster.stores.fleet import Fleet, MemberAdmin, fleet
-from e2e.harness import until
+from harness.daemons.daemon import until
+from harness.store_servers import Etcd
 from lb.cluster.membership.store_bootstrap import StoreBootstrap
 from lb.cluster.stores.journal import StoreError
 

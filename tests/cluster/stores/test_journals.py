@@ -8,8 +8,8 @@ from contextlib import aclosing, asynccontextmanager
 from itertools import count
 
 import pytest
-from store_servers import SERVERS, Server
 
+from harness.store_servers import SERVERS, Server
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import EntriesCompacted, Journal, JournalEntry, StoreUnavailable

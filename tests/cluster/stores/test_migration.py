@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from store_servers import Etcd, Redis
 
 from cluster.stores.fleet import MemberAdmin, fleet
-from e2e.harness import until
+from harness.daemons.daemon import until
+from harness.store_servers import Etcd, Redis
 from lb.cluster.membership import divergence
 from lb.cluster.operations.migration import destination_store_config
 from lb.config.sections.schema import Cluster as ClusterConfig

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from store_servers import Redis
 
 from cluster.stores.test_etcd import fill
 from cluster.stores.test_journals import journals
+from harness.store_servers import Redis
 from lb.cluster.stores.journal import StoreError, StoreFull, StoreUnavailable
 from lb.cluster.stores.redis import RedisJournal
 

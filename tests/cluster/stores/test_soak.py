@@ -16,11 +16,11 @@ from time import monotonic
 from urllib.error import HTTPError
 
 import pytest
-from store_servers import SERVERS, Server
 
 from cluster.stores.fleet import Fleet, MemberAdmin, fleet
 from cluster.stores.test_etcd import ask
-from e2e.harness import until
+from harness.daemons.daemon import until
+from harness.store_servers import SERVERS, Server
 from lb.cluster.stores import etcd, journal_replica, journal_snapshots, redis, zookeeper
 from lb.registry import Registry, state_hash
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 from kazoo import exceptions as zk
-from store_servers import ZooKeeper
 
 from cluster.stores.test_journals import journals, read
-from e2e.harness import until
+from harness.daemons.daemon import until
+from harness.store_servers import ZooKeeper
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.journal import StoreError, StoreUnavailable
 from lb.config.sections.store import parse_store_url

@@ -14,6 +14,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from harness.waiting import async_until
 from lb.cluster.transport.frames import FrameKind, FrameReader, encode_frame
 from lb.cluster.transport.handshake import (
     AuthMode,
@@ -33,7 +34,6 @@ from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
 from lb.raft.messages import Message, MessageType
 from lb.support.json_types import JsonDict
-from waiting import async_until
 
 CLUSTER_ID = "0af1" * 8
 SECRET = b"correct horse battery staple"

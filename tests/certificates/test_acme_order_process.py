@@ -1,0 +1,70 @@
+"""The order process: reuse, concurrency, cancellation and crashes."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from certificates.test_acme_invalid_responses import FaultyCa, Said, faulty_ca, order_request
+from harness.waiting import async_until
+from lb.certificates.order import order_messages as msg
+from lb.certificates.order import order_process
+from lb.certificates.order.order_process import OrderProcess
+from lb.errors import OperatorError
+
+__all__ = ["faulty_ca"]
+
+
+@asynccontextmanager
+async def process_with_stalled_order(
+    ca: FaultyCa,
+) -> AsyncIterator[tuple[OrderProcess, asyncio.Task[object]]]:
+    """Yield a process, and an order of it that the CA does not respond to."""
+    released, orders = threading.Event(), OrderProcess()
+
+    def stall() -> Said:
+        del ca.overrides["/order"]
+        released.wait(60)
+        return 500, {}, b""
+
+    ca.overrides["/order"] = stall
+    stalled = asyncio.create_task(orders.run(order_request(ca)))
+    try:
+        await async_until(lambda: "/order" not in ca.overrides, 60)
+        yield orders, stalled
+    finally:
+        released.set()
+        stalled.cancel()
+        await asyncio.wait([stalled])
+        await orders.close()
+
+
+async def test_orders_pass_a_stalled_one_and_share_a_session(
+    faulty_ca: FaultyCa, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with process_with_stalled_order(faulty_ca) as (orders, stalled):
+        process = orders._process
+        for _ in range(2):
+            assert isinstance(await orders.run(order_request(faulty_ca)), msg.Issued)
+        assert faulty_ca.asked.count("/dir") == 2
+        assert process is not None
+        assert process is orders._process
+
+        monkeypatch.setattr(order_process, "IDLE_S", 0.0)
+        stalled.cancel()
+        await async_until(lambda: process.returncode == 0, 30)
+
+
+async def test_killed_process_fails_its_order_and_is_replaced(faulty_ca: FaultyCa) -> None:
+    async with process_with_stalled_order(faulty_ca) as (orders, stalled):
+        assert orders._process is not None
+        orders._process.kill()
+
+        with pytest.raises(OperatorError, match="process died"):
+            await stalled
+        await orders._process.wait()
+        assert isinstance(await orders.run(order_request(faulty_ca)), msg.Issued)

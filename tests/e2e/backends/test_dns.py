@@ -1,0 +1,136 @@
+"""Backends given by name follow DNS changes, and are retained if DNS fails (fault 12)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from e2e.conftest import Make
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, until
+from harness.dns_server import DnsServer
+
+
+@pytest.fixture
+def dns() -> Iterator[DnsServer]:
+    with DnsServer(ttl=1) as server:
+        yield server
+
+
+def config_of(*addresses: str) -> str:
+    backends = ", ".join(f'"{address}"' for address in addresses)
+    return (
+        '[listener.web]\naddress = "127.0.0.1:{port}"\n'
+        f'[upstream.app]\nbackends = [{backends}]\nkeepalive = {{ idle = "100ms" }}\n'
+    )
+
+
+def answers(one: Daemon, count: int = 8) -> set[str]:
+    return {one.ask().text for _ in range(count)}
+
+
+def same_port(wheres: str) -> list[Backend]:
+    """Create backends on several addresses with one port, since address records have no port."""
+    with ExitStack() as stack:
+        first, *others = wheres.split()
+        made = [Backend(first, first)]
+        stack.callback(made[0].close)
+        for where in others:
+            made.append(Backend(where, where, made[0].port))
+            stack.callback(made[-1].close)
+        stack.pop_all()
+        return made
+
+
+def test_backends_follow_dns_and_survive_a_dns_failure(dns: DnsServer, daemon: Make) -> None:
+    backends = same_port("127.0.0.2 127.0.0.3 127.0.0.4")
+    two, three, four = (backend.name for backend in backends)
+    try:
+        dns.records = {("app.test.", "A"): [two, three]}
+        address = f"app.test:{backends[0].port}"
+        one = daemon(config_of(address), node=f'resolver = ["{dns.address}"]').start()
+        assert answers(one) == {two, three}, "all addresses are used"
+        path = f"/v1/upstreams/app/backends/{address}"
+        assert len(one.admin(path).json()["endpoints"]) == 2
+
+        dns.records = {("app.test.", "A"): [three, four]}
+        until(lambda: answers(one) == {three, four}, "the change is followed")
+
+        for failure in ("SERVFAIL", "silence", "NXDOMAIN"):
+            dns.trouble = failure
+            asked = dns.asked.total()
+            until(lambda: dns.asked.total() >= asked + 2, f"more questions: {failure}")  # noqa: B023
+            assert answers(one) == {three, four}
+        assert "keeping its last known addresses" in one.log()
+
+        dns.trouble = ""
+        dns.records = {("app.test.", "A"): [two]}
+        until(lambda: answers(one) == {two}, "traffic continues")
+        assert "app.test resolves again" in one.log()
+    finally:
+        for backend in backends:
+            backend.close()
+
+
+def test_requests_to_a_removed_address_complete(dns: DnsServer, daemon: Make) -> None:
+    backends = same_port("127.0.0.2 127.0.0.3")
+    old, new = backends
+    try:
+        dns.records = {("app.test.", "A"): [old.name]}
+        address = f"app.test:{old.port}"
+        one = daemon(config_of(address), node=f'resolver = ["{dns.address}"]').start()
+        with ThreadPoolExecutor() as pool:
+            running = pool.submit(one.ask, "/hold")
+            assert old.holding.wait(WAIT_TIMEOUT_S)
+            dns.records = {("app.test.", "A"): [new.name]}
+            until(lambda: answers(one) == {new.name}, "the change is followed")
+            assert not running.done()
+            old.hold.set()
+            assert running.result(WAIT_TIMEOUT_S).text == old.name
+    finally:
+        for backend in backends:
+            backend.close()
+
+
+def test_srv_records_supply_ports(dns: DnsServer, daemon: Make, backends: list[Backend]) -> None:
+    service = ("_http._tcp.app.test.", "SRV")
+    dns.records = {
+        service: [f"1 1 {backend.port} here.test." for backend in backends],
+        ("here.test.", "A"): ["127.0.0.1"],
+    }
+    config = config_of("srv://_http._tcp.app.test")
+    one = daemon(config, node=f'resolver = ["{dns.address}"]').start()
+    assert answers(one) == {"a", "b"}
+    dns.records[service] = [f"1 1 {backends[1].port} here.test."]
+    until(lambda: answers(one) == {"b"}, "the change is followed")
+
+
+def test_a_session_stays_with_one_address_of_a_name(dns: DnsServer, daemon: Make) -> None:
+    backends = same_port("127.0.0.2 127.0.0.3 127.0.0.4")
+    names, port = [backend.name for backend in backends], backends[0].port
+    dns.records = {("app.test.", "A"): names}
+    sticky = '[plugins]\nuse = [{ use = "sticky", secret = "a secret of some length" }]\n'
+    try:
+        config = sticky + config_of(f"app.test:{port}")
+        one = daemon(config, node=f'resolver = ["{dns.address}"]').start()
+        cookies: dict[str, str] = {}
+
+        def all_visited() -> bool:
+            got = one.ask()
+            cookies[got.text] = got.headers["Set-Cookie"].partition(";")[0]
+            return len(cookies) == len(names)
+
+        until(all_visited, "every address has a visitor")
+        for name, cookie in [*cookies.items()] * 3:
+            again = one.ask(fields={"Cookie": cookie})
+            assert (again.text, again.headers["Set-Cookie"]) == (name, None)
+
+        dns.records = {("app.test.", "A"): names[1:]}
+        orphan = {"Cookie": cookies[names[0]]}
+        moved = until(lambda: one.ask(fields=orphan).headers["Set-Cookie"], "a new cookie")
+        assert moved.partition(";")[0] in {cookies[name] for name in names[1:]}
+    finally:
+        for backend in backends:
+            backend.close()

@@ -1,0 +1,1 @@
+"""Clusters of real instances: forming, writing, recovering and rolling out configs."""

@@ -1,0 +1,1 @@
+"""Deploys, drains and scaling, with real traffic."""

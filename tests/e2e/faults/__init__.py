@@ -1,0 +1,1 @@
+"""Injected faults and overload, and features that meet each other."""

@@ -1,0 +1,1 @@
+"""The demo, the tutorials and the examples, followed as they are written."""

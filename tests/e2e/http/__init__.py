@@ -1,0 +1,1 @@
+"""HTTP traffic through a real instance: routes, bodies, the cache and plugins."""

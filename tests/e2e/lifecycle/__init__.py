@@ -1,0 +1,1 @@
+"""Starting, reloading, upgrading and stopping an instance, also from its packages."""

@@ -1,0 +1,107 @@
+"""Install the Debian package on a machine with a real systemd."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from harness.daemons.systemd_machine import build_debian_package, cgroups, machine
+
+CONFIG = """\
+[[admin.tokens]]
+name = "ops"
+token_file = "${CREDENTIALS_DIRECTORY:-/etc/lb}/ops.token"
+role = "admin"
+[access_log]
+output = "/var/log/lb/access.log"
+[listener.web]
+address = "127.0.0.1:443"
+tls = { cert = "/etc/lb/example.pem", key = "${CREDENTIALS_DIRECTORY:-/etc/lb}/example.key" }
+[route.hello]
+respond = { status = 200, body = "hello" }
+"""
+KEYS = """\
+[Service]
+LoadCredential=example.key:/etc/lb/example.key
+LoadCredential=ops.token:/etc/lb/ops.token
+"""
+MAKE_KEYS = """\
+umask 077
+openssl rand -hex 32 > /etc/lb/ops.token
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 30 \\
+  -subj /CN=a.example -addext subjectAltName=DNS:a.example \\
+  -keyout /etc/lb/example.key -out /etc/lb/example.pem
+chmod 644 /etc/lb/example.pem
+"""
+ASK = "curl --silent --insecure https://127.0.0.1/"
+ASK_HTTP3 = """\
+import pycurl
+handle = pycurl.Curl()
+options = {"URL": "https://127.0.0.1/", "HTTP_VERSION": 31, "SSL_VERIFYPEER": 0, "SSL_VERIFYHOST": 0}
+for name, value in options.items():  # Version 31 allows only HTTP/3.
+    handle.setopt(getattr(pycurl, name), value)
+print(handle.perform_rs(), end="")
+"""
+PID = "systemctl show --property MainPID --value lb"
+
+pytestmark = [
+    pytest.mark.long("needs a Debian machine with systemd"),
+    pytest.mark.skipif(os.geteuid() != 0 or cgroups() is None, reason="namespaces are for root"),
+]
+
+
+def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
+    """Covers a key and a token readable only by root, replacement, rotation and removal."""
+    (tmp_path / "machine").mkdir()
+    package = build_debian_package(tmp_path)
+    files = subprocess.run(["dpkg-deb", "-c", package], capture_output=True, text=True, check=True)
+    assert "/usr/share/doc/accord-lb/docs/how-to/troubleshooting.md\n" in files.stdout
+    with machine(tmp_path / "machine") as debian:
+        debian.run(f"cp {package} /lb.deb")  # The machine must not rely on the underlying disk.
+        output = debian.run("dpkg -i /lb.deb; lb version; lb check -c /etc/lb/lb.toml")
+        assert "systemctl enable --now lb" in output
+        debian.run(MAKE_KEYS)
+        debian.put("/etc/lb/lb.toml", CONFIG)
+        debian.put("/etc/systemd/system/lb.service.d/keys.conf", KEYS)
+        debian.put("/etc/default/lb", "LB_TOKEN_FILE=/etc/lb/ops.token\n")
+        debian.run("systemctl daemon-reload; systemctl enable --now lb")
+        assert debian.run(ASK) == "hello"
+        debian.run("LB_TOKEN_FILE=/etc/lb/ops.token lb status --wait ready; systemctl reload lb")
+        debian.run("until test -s /var/log/lb/access.log; do sleep 0.1; done")
+        debian.run("logrotate --force /etc/logrotate.d/accord-lb")
+        debian.run(f"until {ASK} && test -s /var/log/lb/access.log; do sleep 0.1; done")
+        assert "access.log.1" in debian.run("ls /var/log/lb/")
+        before = debian.run(PID)
+        debian.run(f"dpkg -i /lb.deb; until test $({PID}) != {before.strip()}; do sleep 0.1; done")
+        assert debian.run(ASK) == "hello"
+        debian.run("dpkg -P accord-lb")
+        left = debian.run("ls -d /etc/lb /var/lib/lb /var/log/lb /usr/bin/lb", good=False)
+        assert left.count("No such file") == 4
+
+
+@pytest.mark.http3
+def test_the_sandbox_of_the_service_allows_http3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The unprivileged service binds UDP port 443 next to systemd's TCP port, and steers to two workers."""
+    monkeypatch.delenv("DEB_FILE", raising=False)
+    monkeypatch.setenv("ACCORD_COMPILE", "0")
+    monkeypatch.setenv("ACCORD_HTTP3", "1")
+    (tmp_path / "machine").mkdir()
+    package = build_debian_package(tmp_path)
+    config = CONFIG.replace('"127.0.0.1:443"', '"0.0.0.0:443"\nhttp3 = true')
+    ask = f"{sys.executable} /ask.py"
+    with machine(tmp_path / "machine") as debian:
+        debian.run(f"cp {package} /lb.deb; dpkg -i /lb.deb; {MAKE_KEYS}")
+        assert "libgnutls30" in debian.run("dpkg-deb --field /lb.deb Depends")
+        debian.put("/ask.py", ASK_HTTP3)
+        debian.put("/etc/lb/lb.toml", f"node.workers = 2\n{config}")
+        debian.put("/etc/systemd/system/lb.service.d/keys.conf", KEYS)
+        debian.put("/etc/default/lb", "LB_TOKEN_FILE=/etc/lb/ops.token\n")
+        debian.run("systemctl daemon-reload; systemctl enable --now lb.socket lb")
+        assert debian.run(ask) == "hello"
+        before = debian.run(PID)
+        debian.run(f"dpkg -i /lb.deb; until test $({PID}) != {before.strip()}; do sleep 0.1; done")
+        assert debian.run(ask) == "hello"

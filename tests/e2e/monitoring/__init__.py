@@ -1,0 +1,1 @@
+"""Status, metrics, logs and the description of the admin API."""

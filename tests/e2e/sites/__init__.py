@@ -1,0 +1,1 @@
+"""Sites, their host names and their static files."""

@@ -1,0 +1,1 @@
+"""TCP proxying and database failover."""

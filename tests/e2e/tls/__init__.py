@@ -1,0 +1,1 @@
+"""Certificates, from files and from an ACME CA."""

@@ -1,0 +1,1 @@
+"""Helpers that run real daemons, clusters and third-party servers."""

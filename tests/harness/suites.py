@@ -1,0 +1,103 @@
+"""
+A pytest plugin that selects the tests of a make target, with `--suite NAME`.
+
+- `unit` (`make check`): the tests that are neither integration tests nor marked `slow`.
+- `quick` (`make test`): `unit`, and the integration tests that are marked `core`.
+- `core` (`make test-wheel`): those integration tests alone, on the compiled build.
+- `compiled` (`make test-full`): every test that is not marked `pure_only`, on the compiled build.
+- `pure` (`make test-full`): the `pure_only` tests that `quick` leaves out.
+
+Only `compiled` and `pure` include the tests that are marked `needs`. No suite includes `long` tests.
+
+PYTEST_DONT_REWRITE, because conftest.py imports this module before pytest loads it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from lb.ipc.build_id import is_compiled
+
+HERE = Path(__file__).parents[1]
+SUITES = ("unit", "quick", "core", "compiled", "pure")
+# The tests in these directories are integration tests, because they start processes or wait for real timers,
+INTEGRATION = {
+    "admin", "certificates", "chaos", "cluster", "control", "e2e", "http2", "quic", "simulator", "soak",
+    "supervisor", "wire",
+}  # fmt: skip
+# and so are those in any other file that imports a harness for running Accord or one of its servers.
+HARNESS_IMPORT = re.compile(
+    r"^from (e2e|harness\.(daemons|wire\.proxy|admin_api|acme_servers|store_servers))\b", re.MULTILINE
+)
+
+
+def is_in_suite(suite: str, markers: Collection[str], *, is_integration: bool) -> bool:
+    """Return whether a test with these markers belongs to a suite."""
+    is_light = "slow" not in markers and "needs" not in markers
+    is_quick = is_light and ("core" in markers or not is_integration)
+    suites = {
+        "unit": is_light and not is_integration,
+        "quick": is_quick,
+        "core": is_quick and is_integration and "pure_only" not in markers,
+        "compiled": "pure_only" not in markers,
+        "pure": "pure_only" in markers and not is_quick,
+    }
+    return suites[suite]
+
+
+@cache
+def has_integration_tests(path: Path) -> bool:
+    """Return whether the tests in a file are integration tests."""
+    return path.relative_to(HERE).parts[0] in INTEGRATION or bool(HARNESS_IMPORT.search(path.read_text()))
+
+
+def may_have_tests_of(suite: str | None, path: Path) -> bool:
+    """Return whether to collect a file. This does not import it, which would take much longer."""
+    if suite == "pure":
+        return "mark.pure_only" in path.read_text()
+    if suite in ("unit", "quick", "core") and has_integration_tests(path):
+        return suite != "unit" and "mark.core" in path.read_text()
+    return suite != "core"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option that the Makefile uses."""
+    parser.addoption(
+        "--suite", choices=SUITES, help="run only the tests of a suite; see tests/harness/suites.py"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Refuse to report success for the compiled build after testing another one."""
+    if config.getoption("suite") in ("core", "compiled") and not is_compiled():
+        raise pytest.UsageError("this suite needs the compiled build of `lb`; run `make test-full`")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out the files that have no test of the suite."""
+    if collection_path.match("test_*.py") and not may_have_tests_of(
+        config.getoption("suite"), collection_path
+    ):
+        return True
+    return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests of other suites, and require a reason from each test that opts out."""
+    suite = config.getoption("suite")
+    selected: list[pytest.Item] = []
+    others: list[pytest.Item] = []
+    for item in items:
+        markers = {each.name: each for each in item.iter_markers()}
+        for name in {"long", "needs", "pure_only"} & markers.keys():
+            if not markers[name].args:
+                raise pytest.UsageError(f'{item.nodeid} must say why it opts out: pytest.mark.{name}("...")')
+        wanted = not suite or is_in_suite(suite, markers, is_integration=has_integration_tests(item.path))
+        (selected if wanted else others).append(item)
+    config.hook.pytest_deselected(items=others)
+    items[:] = selected

@@ -1,0 +1,1 @@
+"""Checks of the repository itself: its architecture, documentation, Makefile and packages."""

@@ -1,0 +1,732 @@
+"""
+Automated checks of the project's style and architecture rules.
+
+The layer order is read from docs/architecture.md, so the page and the test cannot drift apart.
+Every exception to a rule is listed here with its reason, and an unused exception fails too.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import re
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+from lb.supervisor.fork_server import PRELOAD_MODULES
+from lb.support.gc_control import gc_paused
+
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
+ROOT = Path(__file__).resolve().parents[2]
+
+FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review of that.
+FUNCTION_LINES_MAX = 60
+BOOLS_MAX = 3
+CYCLE_FILES_MAX = 2  # For example, a connection and its pool.
+NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
+
+LONG_FILES: dict[str, str] = {
+    "lb/proxy/clients/http1.py": "HTTP/1.1 with clients, both ways",
+    "lb/proxy/clients/http2.py": "its memory, flood and shutdown rules share stream state",
+    "lb/proxy/exchange.py": "the life of one request is read in one place",
+}
+LONG_FUNCTIONS: dict[str, str] = {}
+MANY_BOOLS: dict[str, str] = {
+    "lb/admin/controller_api.py PrimaryState": "independent facts, each with its own alarm",
+    "lb/ipc/relay_rules.py RelayRule": "independent facts in a format that two versions share",
+    "lb/model.py Route": "independent config settings",
+    "lb/model.py Upstream": "independent config settings",
+    "lb/proxy/backends/http1.py BackendConnection": "defined with its Phase enum",
+    "lb/http/message.py RequestFields": "facts read off one head, each of them final",
+    "lb/http/message.py ResponseFields": "as above",
+    "lb/proxy/clients/http1.py ClientConnection": "defined with its Phase enum",
+    "lb/proxy/backends/http2.py Http2BackendStream": "both directions, which end apart",
+    "lb/proxy/clients/http2.py Http2Connection": "both directions, and the loop",
+    "lb/proxy/clients/http2_stream.py Http2Stream": "both directions, which end apart",
+    "lb/proxy/exchange.py Exchange": "its Step is an Enum; these are facts of the two messages",
+}
+COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
+AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
+BROAD_EXCEPTS: dict[str, str] = {
+    "lb/proxy/sockets/quic_transport.py QuicTransport.receive": "ends the connection and logs the error",
+    "lb/proxy/sockets/quic_transport.py QuicTransport.process": "ends the connection and logs the error",
+    "lb/proxy/sockets/quic_transport.py QuicTransport.flush": "ends the connection and logs the error",
+    "lb/registry/state_machine.py apply": "becomes a refusal, which the replica logs",
+    "lb/certificates/order/order_server.py _run_request": "sent to the controller as a failed order",
+    "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",
+    "lb/control/parser_process.py validate_with_cache": "the fork repeats the work and reports the error",
+    "lb/balance/plugin_balancer.py PluginBalancer.set_policy": "falls back to the default",
+    "lb/balance/plugin_balancer.py PluginBalancer.pick": "likewise",
+    "lb/balance/plugin_balancer.py PluginBalancer._call_delegate": "likewise",
+    "lb/proxy/static/io_threads.py DiskThreads._run_jobs": "logged, and passed to the waiting task",
+    "lb/proxy/plugins/chain.py PluginChain.run_request_hooks": "applies the failure policy",
+    "lb/proxy/plugins/chain.py PluginChain.run_response_hooks": "likewise",
+    "lb/proxy/plugins/chain.py PluginChain.run_finish_hooks": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks.on_request_data": "one that fails cuts the message",
+    "lb/proxy/plugins/hooks.py PluginHooks._modified_reply": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks._forward_response": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks.send_data": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks.send_end": "likewise",
+    "lb/proxy/plugins/host.py WorkerContext._call_guarded": "a plugin's task that fails is logged",
+    "lb/proxy/plugins/host.py PluginHost._start_plugin": "one that cannot be made is replaced",
+    "lb/control/parser_process.py _parse_and_exit": "a failing fork reports the error and exits",
+    "lb/supervisor/fork_server.py _run_and_exit": "likewise",
+    "lb/health/probe.py _probe_plugin": "an exception is the check's result",
+    "lb/admin/explain/plugin_dry_run.py _call_request_hooks": "reports the failure as its result",
+    "lb/cluster/embedded/raft_replica.py RaftReplica._run_on_core": "logs it and halts the member",
+    (
+        "lb/cluster/transport/peers.py PeerTransport._maintain_connection"
+    ): "logged; given up, a member would seem to be away",
+    "lb/admin/framework/middleware.py error_middleware": "a bug becomes a logged 500, never a dead admin",
+}
+
+WORKERS_NEVER = {"pydantic", "aiohttp", "click", "rich", "cryptography", "prometheus_client", "dns"}
+COROUTINES_ALLOWED = {"lb/proxy/listener.py", "lb/proxy/sockets/tls.py", "lb/proxy/worker.py"}
+VAGUE_NAMES = {"utils", "util", "common", "helpers", "helper", "manager", "misc", "core", "base"}
+UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")  # unfinished-words: this line may.
+
+PURE = ("registry", "balance", "raft", "http", "http1")
+OUTSIDE_WORLD = {
+    "asyncio", "os", "random", "secrets", "select", "selectors", "socket", "ssl", "subprocess",
+    "tempfile", "threading", "time", "uuid",
+}  # fmt: skip
+IMPURE_CALLS = {"open", "print", "hash", "datetime.now"}  # hash() is salted per process.
+
+
+# --- Reading the tree -------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Import:
+    """An internal or external import, as a dotted name."""
+
+    name: str
+    line: int
+    typing_only: bool
+
+
+@dataclass(frozen=True)
+class Source:
+    """One Python file, parsed."""
+
+    path: str  # Relative to the root, with forward slashes.
+    text: str
+    tree: ast.Module
+
+    @property
+    def module(self) -> str:
+        """Return the dotted module name. A package is named after its directory."""
+        return self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+    def where(self, line: int) -> str:
+        """Return a location that editors can jump to."""
+        return f"{self.path}:{line}"
+
+
+@cache
+def sources(workdir: str) -> tuple[Source, ...]:
+    """Return all Python files under a project directory."""
+    found = []
+    for path in sorted((ROOT / workdir).rglob("*.py")):
+        text = path.read_text()
+        found.append(Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text)))
+    return tuple(found)
+
+
+def everything() -> tuple[Source, ...]:
+    """Return all of the project's Python files."""
+    return sources("lb") + sources("tests") + sources("bench") + sources("plugins")
+
+
+@cache
+def modules() -> dict[str, Source]:
+    """Return the package's files by module name."""
+    return {source.module: source for source in sources("lb")}
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Return the nodes inside a node, skipping expressions, which are many and define nothing."""
+    return (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
+
+
+@cache
+def imports_of(source: Source) -> tuple[Import, ...]:
+    """Return all of a file's imports, and whether each is only for type checking."""
+
+    def walk(node: ast.AST, typing_only: bool) -> Iterator[Import]:
+        for child in statements(node):
+            if isinstance(child, ast.Import):
+                for alias in child.names:
+                    yield Import(alias.name, child.lineno, typing_only)
+            elif isinstance(child, ast.ImportFrom) and child.module:
+                for alias in child.names:
+                    whole = f"{child.module}.{alias.name}"
+                    name = whole if whole in modules() else child.module
+                    yield Import(name, child.lineno, typing_only)
+            elif isinstance(child, ast.If) and "TYPE_CHECKING" in ast.unparse(child.test):
+                for part in child.body:
+                    yield from walk(ast.Module([part], []), True)
+                for part in child.orelse:
+                    yield from walk(ast.Module([part], []), typing_only)
+            else:
+                yield from walk(child, typing_only)
+
+    return tuple(walk(source.tree, False))
+
+
+Node = TypeVar("Node", bound=ast.AST)
+
+
+@cache
+def all_nodes(source: Source) -> tuple[ast.AST, ...]:
+    """Return all syntax nodes of a file, which many tests search."""
+    return tuple(ast.walk(source.tree))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _trees() -> Iterator[None]:
+    """Exclude the syntax nodes from garbage collection, where they would cost a second per pass."""
+    with gc_paused():
+        yield
+        for remembered in (sources, modules, imports_of, all_nodes, prose_lines):
+            remembered.cache_clear()
+
+
+def nodes(source: Source, kind: type[Node]) -> Iterator[Node]:
+    """Return a file's syntax nodes of one kind."""
+    return (node for node in all_nodes(source) if isinstance(node, kind))
+
+
+def functions(source: Source) -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
+    """Return a file's functions with their qualified names, such as Class.method."""
+
+    def walk(node: ast.AST, prefix: str) -> Iterator[tuple[str, ast.FunctionDef]]:
+        for child in statements(node):
+            if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
+                yield prefix + child.name, child  # type: ignore[misc]  # Either kind will do.
+                yield from walk(child, f"{prefix}{child.name}.")
+            elif isinstance(child, ast.ClassDef):
+                yield from walk(child, f"{prefix}{child.name}.")
+            else:
+                yield from walk(child, prefix)
+
+    yield from walk(source.tree, "")
+
+
+def agree(found: dict[str, str], excepted: dict[str, str]) -> None:
+    """Fail on violations that have no exception, and on unused exceptions."""
+    too_much = [text for key, text in found.items() if key not in excepted]
+    assert not too_much, "\n".join(too_much)
+    unneeded = sorted(set(excepted) - set(found))
+    assert not unneeded, f"exceptions that are no longer needed: {unneeded}"
+
+
+# --- Layers -----------------------------------------------------------------------------------
+
+
+def architecture() -> str:
+    """Return the architecture page that the code is checked against."""
+    return (ROOT / "docs/architecture.md").read_text()
+
+
+@cache
+def layers(name: str = "layers") -> dict[str, int]:
+    """Return the components listed in docs/architecture.md, each with its layer index."""
+    block = re.search(rf"^```{name}\n(.*?)^```", architecture(), re.MULTILINE | re.DOTALL)
+    assert block, f"docs/architecture.md has a list in a block named `{name}`"
+    return {part: place for place, layer in enumerate(block[1].split("|")) for part in layer.split()}
+
+
+def layer_of(module: str) -> str:
+    """Return the listed component that a module belongs to: `http1` for `lb.http1.parser`."""
+    return module.split(".")[1]
+
+
+def test_every_module_belongs_to_a_listed_layer() -> None:
+    words = {layer_of(name) for name in modules() if name != "lb"}
+
+    assert words <= set(layers()), f"give a place in docs/architecture.md: {words - set(layers())}"
+    assert set(layers()) <= words, f"in the list, but not there: {set(layers()) - words}"
+
+
+def test_modules_import_only_from_lower_layers() -> None:
+    wrong = []
+    for source in sources("lb"):
+        for imported in imports_of(source):
+            if not imported.name.startswith("lb.") or source.module == "lb":
+                continue
+            mine, theirs = layer_of(source.module), layer_of(imported.name)
+            if mine != theirs and layers()[theirs] <= layers()[mine]:
+                wrong.append(f"{source.where(imported.line)}: {mine} imports {imported.name}")
+
+    assert not wrong, "\n".join(wrong)
+
+
+def test_there_are_no_import_cycles() -> None:
+    """Imports that are used only for type annotations may go both ways."""
+    graph = {
+        source.module: {each.name for each in imports_of(source) if not each.typing_only} & set(modules())
+        for source in sources("lb")
+    }
+    try:
+        tuple(TopologicalSorter(graph).static_order())
+    except CycleError as error:
+        pytest.fail(" <- ".join(error.args[1]))
+
+
+def cycles(graph: dict[str, set[str]]) -> set[frozenset[str]]:
+    """Return each largest group of modules that all import each other, directly or indirectly."""
+
+    def reachable(start: str) -> set[str]:
+        found, left = set[str](), [start]
+        while left:
+            new = graph[left.pop()] - found
+            found |= new
+            left += new
+        return found
+
+    reach = {name: reachable(name) for name in graph}
+    return {frozenset(each for each in reach[name] if name in reach[each]) for name in graph} - {frozenset()}
+
+
+def test_type_only_import_cycles_span_at_most_two_files() -> None:
+    """To break a larger cycle, declare a small protocol in the module that only needs the type."""
+    graph = {
+        source.module: {each.name for each in imports_of(source)} & set(modules()) for source in sources("lb")
+    }
+
+    large = sorted(sorted(cycle) for cycle in cycles(graph) if len(cycle) > CYCLE_FILES_MAX)
+    assert not large, "\n".join(" ".join(cycle) for cycle in large)
+
+
+def closure(start: str) -> dict[str, str]:
+    """Return everything that `start` imports transitively, each with its importer."""
+    found, left = {start: "the start"}, [start]
+    while left:
+        source = modules()[left.pop()]
+        for imported in imports_of(source):
+            if imported.typing_only:
+                continue
+            parts = imported.name.split(".")
+            names = [".".join(parts[:end]) for end in range(1, len(parts) + 1)]
+            for name in names if parts[0] == "lb" else names[:1]:
+                if name not in found:
+                    found[name] = source.module
+                    if name in modules():
+                        left.append(name)
+    return found
+
+
+def test_workers_import_only_what_they_need() -> None:
+    brought = closure("lb.proxy.worker")
+
+    heavy = {name: brought[name] for name in WORKERS_NEVER & set(brought)}
+    assert not heavy, f"imported on the way to lb.proxy.worker: {heavy}"
+    control = [name for name in brought if name.startswith("lb.control")]
+    assert not control, f"a worker has no control plane in it: {control}"
+
+
+def test_entry_points_do_not_import_each_other() -> None:
+    assert not [name for name in closure("lb.control.controller") if name.startswith("lb.proxy")]
+
+
+def test_only_the_order_process_imports_the_acme_and_dns_provider_libraries() -> None:
+    heavy = {"acme", "josepy", "requests", "lb.certificates.order.dns_challenge"}
+
+    assert heavy <= closure("lb.certificates.order.order_server").keys()
+    assert not heavy & closure("lb.control.controller").keys()
+
+
+def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
+    """Modules imported before the first fork are loaded only once, and delay no child."""
+    shared = {name for each in PRELOAD_MODULES for name in closure(each)}
+    both = closure("lb.proxy.worker").keys() & closure("lb.control.lifecycle").keys()
+
+    assert not shared - both
+    assert {"lb.model", "lb.http.message", "lb.http.routing", "lb.plugin.api"} <= shared
+
+
+def test_real_worker_imports_no_forbidden_module() -> None:
+    code = "import sys, lb.proxy.worker; print(*sys.modules)"
+    command = [sys.executable, "-c", code]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
+
+    assert done.returncode == 0, done.stderr
+    assert not WORKERS_NEVER & set(done.stdout.split())
+    assert not {"email", "html"} & set(done.stdout.split())  # They would cost each worker 0.7 MiB.
+
+
+@pytest.mark.slow
+def test_controller_defers_the_libraries_that_many_configs_never_need() -> None:
+    """Together they occupy a tenth of an idle instance's memory. Use `LazyModule` to import them."""
+    code = "import sys, lb.control.__main__, lb.control.lifecycle; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, check=True)
+
+    assert not {"acme", "cryptography", "dns", "prometheus_client"} & set(done.stdout.split())
+
+
+def test_every_module_is_reachable_from_an_entry_point() -> None:
+    """Entry points are `python -m` targets, dynamically imported modules, and plugin imports."""
+    texts = [source.text for source in sources("lb")]
+    mains = [
+        name
+        for name, source in modules().items()
+        if name.endswith(".__main__")
+        or '__name__ == "__main__"' in source.text
+        or any(f'import_module(f"{name.rpartition(".")[0]}.' in text for text in texts)
+    ]
+    for plugin in sources("plugins"):
+        mains += {imported.name for imported in imports_of(plugin)} & set(modules())
+    reached: set[str] = set()
+    for main in mains:
+        reached |= set(closure(main))
+
+    unneeded = sorted(set(AWAITED) & reached)
+    assert not unneeded, f"exceptions that are no longer needed: {unneeded}"
+    for module in AWAITED:
+        reached |= set(closure(module))
+    dead = [name for name in modules() if name not in reached]
+    assert not dead, f"nothing imports {dead}"
+
+
+def test_pure_modules_do_not_touch_the_outside_world() -> None:
+    wrong = []
+    for source in sources("lb"):
+        if source.module == "lb" or layer_of(source.module) not in PURE:
+            continue
+        wrong += [
+            f"{source.where(imported.line)}: imports {imported.name}"
+            for imported in imports_of(source)
+            if not imported.typing_only and imported.name.split(".")[0] in OUTSIDE_WORLD
+        ]
+        wrong += [
+            f"{source.where(node.lineno)}: calls {ast.unparse(node.func)}"
+            for node in nodes(source, ast.Call)
+            if ast.unparse(node.func) in IMPURE_CALLS
+        ]
+
+    assert not wrong, "\n".join(wrong)
+
+
+# --- Size and shape ---------------------------------------------------------------------------
+
+
+@cache
+def prose_lines(source: Source) -> frozenset[int]:
+    """Return the numbers of the docstring and comment lines, which no length limit counts."""
+    lines = enumerate(source.text.splitlines(), 1)
+    found = {number for number, line in lines if line.lstrip().startswith("#")}
+    for node in nodes(source, ast.Expr):
+        if isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            found.update(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return frozenset(found)
+
+
+@pytest.mark.slow
+def test_files_are_within_the_line_limit() -> None:
+    long = {
+        source.path: f"{source.path}: {lines} lines"
+        for source in everything()
+        if (lines := source.text.count("\n") - len(prose_lines(source))) > FILE_LINES_MAX
+    }
+
+    agree(long, LONG_FILES)
+
+
+@pytest.mark.slow
+def test_functions_are_within_the_line_limit() -> None:
+    long = {}
+    for source in everything():
+        for name, node in functions(source):
+            span = set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+            if (lines := len(span - prose_lines(source))) > FUNCTION_LINES_MAX:
+                key = f"{source.path} {name}"
+                long[key] = f"{source.where(node.lineno)}: {name} has {lines} lines"
+
+    agree(long, LONG_FUNCTIONS)
+
+
+def bools_of(node: ast.ClassDef) -> set[str]:
+    """Return names of attributes that hold True or False, by annotation or by assignment."""
+    found = set()
+    for child in ast.walk(node):
+        if isinstance(child, ast.AnnAssign) and ast.unparse(child.annotation) == "bool":
+            found.add(ast.unparse(child.target).removeprefix("self."))
+        elif isinstance(child, ast.Assign) and ast.unparse(child.value) in {"True", "False"}:
+            targets = map(ast.unparse, child.targets)
+            found |= {name[5:] for name in targets if re.fullmatch(r"self\.\w+", name)}
+    return found
+
+
+def without_api_types() -> tuple[Source, ...]:
+    """Return `lb` without the admin API's JSON types, whose names and fields the API determines."""
+    return tuple(each for each in sources("lb") if not each.path.startswith("lb/admin/api_types/"))
+
+
+@pytest.mark.slow
+def test_state_is_not_kept_in_booleans() -> None:
+    many = {}
+    for source in without_api_types():
+        for node in nodes(source, ast.ClassDef):
+            if len(names := bools_of(node)) > BOOLS_MAX:
+                key = f"{source.path} {node.name}"
+                many[key] = f"{source.where(node.lineno)}: {sorted(names)}: an Enum says it better"
+
+    agree(many, MANY_BOOLS)
+
+
+def test_names_are_descriptive() -> None:
+    vague = [source.path for source in everything() if Path(source.path).stem in VAGUE_NAMES]
+    assert not vague
+
+
+def test_names_are_not_reused_for_different_things() -> None:
+    places = defaultdict(list)
+    for source in without_api_types() + sources("plugins"):
+        for node in nodes(source, ast.ClassDef):
+            places[node.name].append(source.where(node.lineno))
+    common = {
+        name: f"{name} is each of {', '.join(found)}"
+        for name, found in places.items()
+        if len(found) > NAMESAKES_MAX
+    }
+
+    agree(common, COMMON_NAMES)
+
+
+# --- Conventions ---
+
+
+def test_the_data_path_awaits_nothing() -> None:
+    wrong = [
+        source.where(node.lineno)
+        for source in sources("lb/proxy")
+        if source.path not in COROUTINES_ALLOWED
+        for node in all_nodes(source)
+        if isinstance(node, ast.AsyncFunctionDef | ast.AsyncFor | ast.AsyncWith | ast.Await)
+    ]
+
+    assert not wrong, f"callbacks, not coroutines: {wrong}"
+
+
+def test_every_queue_has_a_named_limit() -> None:
+    wrong = []
+    for source in sources("lb"):
+        for node in nodes(source, ast.Call):
+            made = ast.unparse(node.func).rpartition(".")[2].partition("[")[0]
+            if made in {"deque", "Queue", "SimpleQueue", "LifoQueue"} and "_MAX" not in source.text:
+                wrong.append(f"{source.where(node.lineno)}: {made} without a _MAX in the file")
+
+    assert not wrong, "\n".join(wrong)
+
+
+# For each mechanism: a pattern that betrays an implementation, and the files that may contain it.
+MECHANISMS: dict[str, tuple[str, set[str]]] = {
+    "lb.support.log_throttle": (r"(logged|warned|next_log|next_warning)_at\b", set()),
+    "lb.support.host_port": (
+        r"""(host|address|endpoint|authority)(\.\w+\(\w*\))?\.r(partition|split)\(["']:["']""",
+        # Plugins are examples to copy, and this one keeps the brackets of an IPv6 address.
+        {"lb/support/host_port.py", "plugins/redirect.py"},
+    ),
+    "lb.support.duration": (r"ms\|s\|m\|h\|d\)\"", {"lb/support/duration.py"}),
+    "lb.support.file_stamp": (r"st_[mc]time_ns", {"lb/support/file_stamp.py"}),
+    "lb.storage.atomic_file": (r"os\.replace\(|mkstemp\(", {"lb/storage/atomic_file.py"}),
+    "lb.errors.ExistsError": (r"class ExistsError", {"lb/errors.py"}),
+    "lb.http2.sender.PREFACE": (r'b"PRI \* HTTP', {"lb/http2/sender.py"}),
+}
+
+
+@pytest.mark.parametrize("shared", MECHANISMS)
+def test_each_mechanism_is_implemented_once(shared: str) -> None:
+    pattern, expected = MECHANISMS[shared]
+
+    found = {source.path for source in sources("lb") + sources("plugins") if re.search(pattern, source.text)}
+
+    assert found == expected, f"use {shared} instead of writing another"
+
+
+def test_tests_share_one_polling_helper() -> None:
+    helper = re.compile(r"^(async )?def (wait_|async_)?until\(", re.MULTILINE)
+
+    assert [source.path for source in sources("tests") if helper.search(source.text)] == [
+        "tests/harness/waiting.py"
+    ]
+
+
+def test_the_files_of_the_architecture_page_exist() -> None:
+    blocks = re.findall(r"^```files\n(.*?)^```", architecture(), re.MULTILINE | re.DOTALL)
+
+    assert blocks
+    missing = [n for n in " ".join(blocks).split() if not (ROOT / "lb" / f"{n}.py").exists()]
+    assert not missing
+
+
+def test_imports_are_absolute() -> None:
+    wrong = [
+        source.where(node.lineno)
+        for source in everything()
+        for node in nodes(source, ast.ImportFrom)
+        if node.level
+    ]
+
+    assert not wrong
+
+
+@pytest.mark.slow
+def test_no_error_is_swallowed() -> None:
+    broad = {}
+    for source in sources("lb"):
+        for name, function in functions(source):
+            for node in ast.walk(function):
+                if isinstance(node, ast.ExceptHandler) and catches_all(node):
+                    key = f"{source.path} {name}"
+                    broad[key] = f"{source.where(node.lineno)}: {name} catches everything"
+
+    agree(broad, BROAD_EXCEPTS)
+
+
+def catches_all(handler: ast.ExceptHandler) -> bool:
+    """Whether a handler catches every exception without re-raising it."""
+    caught = re.findall(r"\w+", ast.unparse(handler.type)) if handler.type else ["Exception"]
+    passes_on = any(isinstance(node, ast.Raise) for node in ast.walk(handler))
+    # PLUGIN_FAILURES is an equivalent alias: everything that a plugin may raise.
+    return not passes_on and bool({"Exception", "BaseException", "PLUGIN_FAILURES"} & set(caught))
+
+
+def name_of(called: ast.expr) -> str:
+    """Return the last component of the callee's name."""
+    return str(getattr(called, "attr", getattr(called, "id", "")))
+
+
+def polls(function: ast.AST) -> set[int]:
+    """Return the lines inside loops that poll until a deadline or pace a client."""
+    lines: set[int] = set()
+    for node in ast.walk(function):
+        if isinstance(node, ast.While) and re.search("deadline|_pace", ast.unparse(function)):
+            lines |= set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return lines
+
+
+@pytest.mark.slow
+def test_tests_wait_for_conditions_instead_of_sleeping() -> None:
+    """A sleep is a guess. Only a loop that polls until a deadline may pause."""
+    wrong = []
+    for source in sources("tests"):
+        allowed = set().union(*(polls(function) for _, function in functions(source)))
+        for node in nodes(source, ast.Call):
+            called = name_of(node.func)
+            just_a_turn = called == "sleep" and node.args and ast.unparse(node.args[0]) == "0"
+            if called == "sleep" and not just_a_turn and node.lineno not in allowed:
+                wrong.append(f"{source.where(node.lineno)}: sleeps")
+            if called in {"Mock", "MagicMock", "AsyncMock"}:
+                wrong.append(f"{source.where(node.lineno)}: a mock; a small real thing is better")
+
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.slow
+def test_no_unfinished_work_markers_remain() -> None:
+    names = [source.path for source in everything()]
+    names += [path.relative_to(ROOT).as_posix() for path in documents()]
+    wrong = []
+    for name in names:
+        for number, line in enumerate((ROOT / name).read_text().splitlines(), 1):
+            if UNFINISHED.search(line) and "unfinished-words" not in line:
+                wrong.append(f"{name}:{number}: {line.strip()}")
+
+    assert not wrong, "\n".join(wrong)
+
+
+def documents() -> list[Path]:
+    """Return the project's documentation pages."""
+    return [
+        *ROOT.glob("*.md"),
+        *(path for directory in ("docs", "bench", "plugins") for path in (ROOT / directory).rglob("*.md")),
+    ]
+
+
+# --- Tests of the checks ---
+
+
+def test_only_parsers_assign_forwarded_headers() -> None:
+    """Other code must call `with_forwarded`, or the state that is derived from the headers goes stale."""
+    assigning = {
+        source.path
+        for source in sources("lb")
+        for node in nodes(source, ast.Attribute)
+        if node.attr == "forwarded"
+        and isinstance(node.ctx, ast.Store)
+        and ast.unparse(node.value) not in ("self", "self._connection")  # These have their own meaning.
+    }
+
+    parsers = {"lb/http1/parser.py", "lb/http1/fast_parser.py", "lb/http2/fast_translate.py"}
+    assert assigning == {"lb/http/message.py", *parsers}
+
+
+def example(text: str) -> Source:
+    """Return a synthetic source file."""
+    return Source("lb/example.py", text, ast.parse(text))
+
+
+@pytest.mark.parametrize(
+    ("text", "typing_only"),
+    [
+        ("import lb.cli", False),
+        ("def f():\n    import lb.cli", False),
+        ("if TYPE_CHECKING:\n    import lb.cli", True),
+        ("if not here:\n    pass\nelse:\n    from lb.cli import main", False),
+    ],
+)
+def test_imports_are_detected_anywhere_in_a_file(text: str, typing_only: bool) -> None:
+    assert [(found.name, found.typing_only) for found in imports_of(example(text))] == [
+        ("lb.cli", typing_only)
+    ]
+
+
+def test_cycles_that_share_a_file_count_as_one() -> None:
+    graph = {"a": {"b"}, "b": {"a", "c"}, "c": {"b", "d"}, "d": {"e"}, "e": {"d"}, "f": {"a"}}
+
+    assert cycles(graph) == {frozenset("abc"), frozenset("de")}
+
+
+def test_methods_and_booleans_are_detected() -> None:
+    source = example("class A:\n    x: bool\n    async def f(self):\n        self.y = True\n")
+
+    assert [name for name, _ in functions(source)] == ["A.f"]
+    assert [bools_of(node) for node in nodes(source, ast.ClassDef)] == [{"x", "y"}]
+
+
+def test_raises_sections_name_existing_exceptions() -> None:
+    """A name must be a builtin, a class of the project, or imported by the file that uses it."""
+    files = sources("lb") + sources("plugins")
+    known = set(dir(builtins)) | {
+        name for source in files for name in re.findall(r"^ *class (\w+)", source.text, re.MULTILINE)
+    }
+    documented, unknown = 0, []
+    for source in files:
+        for indent, section in re.findall(r"^( *)Raises:\n((?:\1 +.*\n)+)", source.text, re.MULTILINE):
+            for entry in re.findall(rf"^{indent} {{4}}(\S[^:\n]*)", section, re.MULTILINE):
+                for name in entry.split(", "):
+                    documented += 1
+                    imported = rf"^(from \S+ )?import .*\b{re.escape(name.partition('.')[0])}\b"
+                    if name not in known and not re.search(imported, source.text, re.MULTILINE):
+                        unknown.append(f"{source.path}: {name}")
+    assert documented > 50, "the pattern no longer finds the sections"
+    assert not unknown
+
+
+def test_exchange_does_not_grow() -> None:
+    """New behaviour belongs in a filter or a pure function (decision 50)."""
+    [source] = [each for each in sources("lb") if str(each.path).endswith("lb/proxy/exchange.py")]
+
+    assert 100 < sum(name.startswith("Exchange.") for name, _ in functions(source)) <= 113

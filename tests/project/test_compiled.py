@@ -1,0 +1,131 @@
+"""Rules that keep the compiled build and its tests equivalent to pure Python. See CONTRIBUTING.md."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import re
+import runpy
+from collections.abc import Iterator
+from dataclasses import make_dataclass
+from pathlib import Path
+
+import pytest
+
+from lb.support.typed_json import from_json
+
+TESTS = Path(__file__).parents[1]
+BUILD_HOOK = runpy.run_path(str(TESTS.with_name("hatch_build.py")))
+MODULES = BUILD_HOOK["data_path_modules"](TESTS.parent)
+CONSENSUS_MODULES = BUILD_HOOK["find_modules"](TESTS.parent, BUILD_HOOK["CONSENSUS_MODULES"])
+# These classes stay in their process, or are encoded field by field.
+COMPILED_DATA_CLASSES = {
+    "lb/http/route_explanation.py": "MatchExplanation",
+    "lb/http/routing.py": "Match",
+    "lb/net/shedding.py": "QueueSample QueueState LoopSample LoopState",
+    "lb/raft/config.py": "Config",
+    "lb/raft/membership.py": "ConfChange",
+    "lb/raft/messages.py": """
+        Entry HardState ConfState SnapMeta Snapshot SnapChunk Message PersistRequest ReadState
+        ProposalPosition FailedCall SoftState Ready PeerStatus Status
+    """,
+    "lb/raft/outbox.py": "_PendingWrite NewlyDurableState",
+    "lb/raft/pending_calls.py": "_ForwardedCall",
+    "lb/raft/progress.py": "SnapshotTransfer",
+    "lb/raft/read_index.py": "ReadRequest _ReadRound",
+}
+# Matches `setattr(module, "NAME"` and `setattr("package.module.NAME"`.
+PATCH = re.compile(r'setattr\(\s*"?(?:\w+\.)*(\w+)(?:, "|\.)([A-Z][A-Z_0-9]+)"')
+
+
+def patched_constants(text: str) -> set[tuple[str, str]]:
+    """Return the last part of the module's name and the constant's name, for each patch in a test file."""
+    aliases = {alias: module for module, alias in re.findall(r"import [\w., ]*?(\w+) as (\w+)", text)}
+    return {(aliases.get(module, module), name) for module, name in PATCH.findall(text)}
+
+
+def test_constants_patched_by_tests_are_not_final() -> None:
+    """mypyc inlines `Final` numbers, so patching them has no effect."""
+    final = {
+        (path.stem, name)
+        for path in map(TESTS.parent.joinpath, MODULES)
+        for name in re.findall(r"^([A-Z][A-Z_0-9]+): Final", path.read_text(), re.MULTILINE)
+    }
+    final.remove(("fast_parser", "COMPILED"))  # The test that patches it is skipped in a compiled build.
+
+    patched = {path: final & patched_constants(path.read_text()) for path in TESTS.rglob("*.py")}
+
+    assert {path: constants for path, constants in patched.items() if constants} == {}
+
+
+def test_final_tuples_of_floats_have_a_variable_length_type() -> None:
+    """Compiled code cannot read them otherwise (findings/mypyc-final-tuple-of-floats.sh)."""
+    for path in MODULES:
+        module = importlib.import_module(str(path).removesuffix(".py").replace("/", "."))
+        for name in re.findall(r"^(\w+): Final = \(", (TESTS.parent / path).read_text(), re.MULTILINE):
+            value = getattr(module, name)
+            is_floats = isinstance(value, tuple) and {type(each) for each in value} == {float}
+            assert not is_floats, f"{path}: annotate {name} as Final[tuple[float, ...]]"
+
+
+def compiled_nodes() -> Iterator[tuple[str, ast.AST]]:
+    """Yield every node in the syntax tree of each compiled module, with the module's path."""
+    for path in (*MODULES, *CONSENSUS_MODULES):
+        for node in ast.walk(ast.parse((TESTS.parent / path).read_text())):
+            yield path, node
+
+
+def test_compiled_data_classes_are_listed() -> None:
+    """
+    A compiled data class cannot be given to a JSON encoder, to `from_json` or to a plugin.
+
+    If a new class goes to one of them, define it in a module that `hatch_build.py` excludes.
+    """
+    found: dict[str, set[str]] = {}
+    for path, node in compiled_nodes():
+        if isinstance(node, ast.ClassDef) and "dataclass" in " ".join(map(ast.unparse, node.decorator_list)):
+            found.setdefault(path, set()).add(node.name)
+
+    assert found == {path: set(names.split()) for path, names in COMPILED_DATA_CLASSES.items()}
+
+
+def test_compiled_modules_avoid_constructs_that_mypyc_changes() -> None:
+    """
+    In mypyc 2.5, coroutines can raise the wrong exception, and an abandoned generator does not clean up.
+
+    Compiled classes also lose the arguments of their annotations, on which validation libraries rely.
+    """
+    found = [f"{path}: {problem}" for path, node in compiled_nodes() if (problem := changed_construct(node))]
+
+    assert found == []
+
+
+def changed_construct(node: ast.AST) -> str:
+    """Describe `node` if it behaves differently once it is compiled. Otherwise return ""."""
+    if isinstance(node, ast.AsyncFunctionDef):
+        return f"the coroutine {node.name}"
+    if isinstance(node, ast.With) or (isinstance(node, ast.Try) and node.finalbody):
+        yields = any(isinstance(each, ast.Yield | ast.YieldFrom) for each in ast.walk(node))
+        return f"a yield within the clean-up block on line {node.lineno}" if yields else ""
+    if isinstance(node, ast.Import | ast.ImportFrom) and re.search("msgspec|pydantic", ast.unparse(node)):
+        return ast.unparse(node)
+    return ""
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "async def f(): pass",
+        "def f():\n try: yield\n finally: pass",
+        "def f():\n with lock: yield from items",
+        "from msgspec import Struct",
+    ],
+)
+def test_changed_constructs_are_recognised(source: str) -> None:
+    assert any(map(changed_construct, ast.walk(ast.parse(source))))
+
+
+@pytest.mark.parametrize("container", [dict, list, tuple])
+def test_from_json_refuses_a_class_whose_item_types_are_lost(container: type) -> None:
+    with pytest.raises(TypeError, match=f"bare `{container.__name__}`"):
+        from_json(make_dataclass("Saved", [("items", container)]), {"items": container()})

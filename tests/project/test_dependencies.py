@@ -1,0 +1,78 @@
+"""The lower bounds in pyproject.toml exclude versions that are known to be bad, and allow the pins."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+
+ROOT = Path(__file__).resolve().parents[2]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+SHIPPED = [
+    Requirement(each)
+    for group in (
+        PYPROJECT["build-system"]["requires"],
+        PYPROJECT["project"]["dependencies"],
+        *PYPROJECT["project"]["optional-dependencies"].values(),
+    )
+    for each in group
+]
+TOOLS = [
+    Requirement(each)
+    for group in PYPROJECT["dependency-groups"].values()
+    for each in group
+    if isinstance(each, str)
+]
+UNTESTED = "older versions have not been tested"
+# Package -> its lowest acceptable version, and the reason. Run `make oldest audit` after a change.
+LOWEST = {
+    "acme": ("4.2", "older versions report an unreachable CA as a ValueError"),
+    "aiohttp": ("3.14.3", "3.13 lacks web.RequestKey, and older versions have security advisories"),
+    "argon2-cffi": ("23", UNTESTED),
+    "bcrypt": ("4.1", UNTESTED),
+    "brotli": ("1.2", UNTESTED),
+    "click": ("8.4", "older versions lack the generic ParamType"),
+    "cryptography": ("50", "older versions have security advisories"),
+    "dnspython": ("2.9", "Accord relies on it to verify the signature of a DNS update's response"),
+    "google-crc32c": ("1.6", UNTESTED),
+    "google-re2": ("1.1.20240702", UNTESTED),
+    "hatchling": ("1.27", "1.25 cannot read the list in license-files"),
+    "httptools": ("0.6.4", UNTESTED),
+    "isal": ("1.7", UNTESTED),
+    "kazoo": ("2.10", UNTESTED),
+    "orjson": ("3.11.6", "older versions have a security advisory"),
+    "prometheus-client": ("0.21", UNTESTED),
+    "pydantic": ("2.11", "2.10 cannot generate the config's JSON schema"),
+    "pyjwt": ("2.13", "older versions have security advisories"),
+    "redis": ("5.1", UNTESTED),
+    "rich": ("13.9.4", UNTESTED),
+    "typing-extensions": ("4.14", UNTESTED),
+    "uvloop": ("0.21", UNTESTED),
+    "zstandard": ("0.23", UNTESTED),
+}
+
+
+@pytest.mark.parametrize("requirement", SHIPPED, ids=lambda each: each.name)
+def test_lower_bound_excludes_known_bad_versions(requirement: Requirement) -> None:
+    lowest, reason = LOWEST[requirement.name]
+    [bound] = [each.version for each in requirement.specifier if each.operator == ">="]
+
+    assert Version(bound) >= Version(lowest), f"{requirement.name} must be at least {lowest}: {reason}"
+
+
+def test_every_requirement_is_pinned_within_its_bounds() -> None:
+    pins = [
+        (canonicalize_name(name), version, path.name)
+        for path in (ROOT / "requirements").glob("*.txt")
+        for name, version in re.findall(r"^([\w.-]+)==(\S+)", path.read_text(), re.MULTILINE)
+    ]
+    for requirement in (*SHIPPED, *TOOLS):
+        found = [(version, file) for name, version, file in pins if name == requirement.name]
+
+        assert found, f"{requirement.name} is not pinned; run `make lock`"
+        assert [pin for pin in found if not requirement.specifier.contains(pin[0])] == [], requirement

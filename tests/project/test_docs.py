@@ -1,0 +1,197 @@
+"""The documentation is accurate: links resolve and examples are valid."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import jsonschema_rs
+import pytest
+import trustme
+
+from lb.cli.root import lb
+from lb.config.display.key_docs import json_schema
+from lb.config.load import load
+from reference import decisions
+
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
+ROOT = Path(__file__).resolve().parents[2]
+SCHEMA = jsonschema_rs.validator_for(json_schema())
+DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples")
+PAGES = sorted([*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))])
+PAGES = [page for page in PAGES if ".venv" not in page.relative_to(ROOT).parts]  # Examples create these.
+README_LINES_MAX = 130
+LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
+TARGET = re.compile(r"`make ([a-z0-9-]+)")
+FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+SITE = '[listener.other]\naddress = ":80"\n[route.other]\npath = "=/other"\nrespond = { status = 404 }\n'
+FAULT = re.compile(r"^\| (\d+) \|", re.MULTILINE)
+FRAGMENT = re.compile(r"[a-z0-9-]+\.(security|breaking|feature|fix|speed)\.md")
+
+
+def named(page: Path) -> str:
+    return page.relative_to(ROOT).as_posix()
+
+
+@pytest.mark.parametrize("page", PAGES, ids=named)
+def test_links_resolve(page: Path) -> None:
+    links = [link for link in LINK.findall(page.read_text()) if "://" not in link]
+
+    lost = [link for link in links if not (page.parent / link).exists()]
+
+    assert not lost
+
+
+@pytest.mark.parametrize("page", PAGES, ids=named)
+def test_documented_make_targets_exist(page: Path) -> None:
+    known = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+
+    assert set(TARGET.findall(page.read_text())) <= known
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=named)
+def test_example_configs_are_valid_as_written(
+    page: Path, named_there: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "lb.config.sections.listeners.missing_http3_reason", lambda: ""
+    )  # The binding is optional.
+    for kind, text in FENCED.findall(page.read_text()):
+        if kind == "toml":
+            example = named_there / "lb.toml"
+            example.write_text(text if "[listener." in text or "[site." in text else text + SITE)
+            load(str(example), {"DEPLOY_TOKEN": "d" * 32})
+            SCHEMA.validate(tomllib.loads(text))
+
+
+@pytest.fixture(scope="module")
+def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with the certificates, keys and tokens that the examples refer to."""
+    directory = tmp_path_factory.mktemp("examples")
+    ca = trustme.CA()
+    for name in ("a", "example", "lb", "wild"):
+        cert = ca.issue_cert(f"{name}.example.com")
+        cert.cert_chain_pems[0].write_to_path(directory / f"{name}.pem")
+        cert.private_key_pem.write_to_path(directory / f"{name}.key")
+    for name in ("backends", "clients", "internal"):
+        ca.cert_pem.write_to_path(directory / f"{name}-ca.pem")
+    for name in ("agent", "ci", "ops", "shop"):
+        (directory / f"{name}.token").write_text(name * 8)
+    (directory / "dns.token").write_text("c2VjcmV0" * 4)
+    (directory / "redis.password").write_text("password")
+    (directory / "rabbitmq.headers").write_text("Authorization: Basic YTpi")
+    (directory / "staging.htpasswd").touch()
+    (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
+    return directory
+
+
+def commands_in(text: str) -> Iterator[list[str]]:
+    """Yield the words of each `lb ...` that a page quotes."""
+    for quoted in re.findall(r"`([^`\n]+)`", text) + text.splitlines():
+        for part in re.split(r"&&|;|#", quoted):
+            words = part.strip().removeprefix("$ ").split()
+            if words[:1] == ["lb"] and len(words) > 1 and "…" not in part and "|" not in part:
+                yield words[1:]
+
+
+def unknown_in(words: list[str]) -> set[str]:
+    """Return the parts of a command line that `lb` does not know: the command or its options."""
+    command: click.Command = lb
+    rest = list(words)
+    while isinstance(command, click.Group) and rest:
+        found = command.get_command(click.Context(command), rest[0])
+        if found is None:
+            return {rest[0]}
+        command = found
+        rest.pop(0)
+    known = {name for each in command.params for name in (*each.opts, *each.secondary_opts)}
+    return {word for word in rest if re.fullmatch(r"--?[a-z][a-z-]*", word)} - known - {"--help"}
+
+
+@pytest.mark.parametrize("page", [*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"], ids=named)
+def test_documented_commands_exist(page: Path) -> None:
+    lines = list(commands_in(page.read_text()))
+
+    assert {" ".join(words): unknown for words in lines if (unknown := unknown_in(words))} == {}
+
+
+@pytest.mark.parametrize(
+    "script", ["compare", "files", "time_to_first_response", "cluster_vs_etcd", "scale", "tcp"]
+)
+def test_documented_benchmark_options_exist(script: str) -> None:
+    page = (ROOT / "bench/README.md").read_text()
+    lines = re.findall(rf"^\.venv/bin/python bench/{script}\.py ([^#\n]*)", page, re.MULTILINE)
+    words = [sys.executable, str(ROOT / f"bench/{script}.py"), "--help"]
+    known = subprocess.run(words, capture_output=True, text=True, check=True).stdout
+
+    assert lines
+    assert set(re.findall(r"--[a-z-]+", " ".join(lines))) <= set(re.findall(r"--[a-z-]+", known))
+
+
+def test_the_readme_is_short_and_says_how_to_start() -> None:
+    text = (ROOT / "README.md").read_text()
+
+    assert text.count("\n") <= README_LINES_MAX
+    assert "make run" in text
+    assert "make test" in text
+
+
+def test_nothing_installs_accord_by_name_from_an_index() -> None:
+    """Accord is not published, so a name or a placeholder would install an unrelated package."""
+    by_name = re.compile(r"(install|uvx|--from) +['\"]?(accord[-_]lb|FILE)\b")
+    sources = [path for name in ("lb", "plugins") for path in (ROOT / name).rglob("*.py")]
+
+    assert [named(path) for path in PAGES + sources if by_name.search(path.read_text())] == []
+
+
+def test_fragments_are_named_for_their_section() -> None:
+    names = [path.name for path in (ROOT / "changelog.d").iterdir() if path.name != "README.md"]
+
+    assert [name for name in names if not FRAGMENT.fullmatch(name)] == []
+
+
+def test_decision_numbers_are_unique() -> None:
+    numbers = [path.name[:4] for path in (ROOT / "docs/decisions").glob("[0-9]*.md")]
+
+    assert sorted(numbers) == sorted(set(numbers))
+
+
+def test_every_fault_has_tests_that_exist() -> None:
+    faults = {
+        int(number) for number in FAULT.findall((ROOT / "docs/explanation/failure-modes.md").read_text())
+    }
+    lines = (ROOT / "tests/faults.txt").read_text().splitlines()[1:]
+    tests = [line.split(" ", 1) for line in lines]
+
+    assert faults == set(range(1, len(faults) + 1))
+    assert {int(number) for number, _ in tests if number != "-"} == faults
+    lost = [
+        test
+        for _, test in tests
+        if not re.search(
+            rf"^(async )?def {test.partition('::')[2]}\(",
+            (ROOT / test.partition("::")[0]).read_text(),
+            re.MULTILINE,
+        )
+    ]
+    assert lost == []
+
+
+def test_the_decision_index_is_current() -> None:
+    assert decisions.PAGE.read_text() == decisions.page(), "run `make docs`"
+
+
+def test_the_index_lists_every_page() -> None:
+    """The site's navigation is built from the index, so an unlisted page would be unreachable."""
+    docs = ROOT / "docs"
+    pages = {page for page in docs.rglob("*.md") if not page.name[0].isdigit()}
+    listed = {docs / link for link in LINK.findall((docs / "README.md").read_text())}
+
+    assert pages - listed == {docs / "README.md"}

@@ -1,0 +1,210 @@
+"""The GitHub workflows, and the make targets that sign and publish a release."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml  # type: ignore[import-untyped]
+
+from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, ask, free_ports, until
+
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
+WORKFLOWS = sorted((ROOT / ".github/workflows").glob("*.yml"))
+ACTIONLINT = shutil.which("actionlint") or shutil.which(ROOT / "out/actionlint/bin/actionlint")
+VERSION = "9.8.0rc1"
+# Writes a placeholder for each compiled file, and real but tiny images.
+BUILD = """
+import gzip, bundle, release
+for pattern in release.missing_files(release.OUT):
+    (release.OUT / pattern.replace("*", "accord")).touch()
+for name, architecture in release.ARCHITECTURES.items():
+    bundle.write_image(gzip.compress(name.encode()), release.OUT / f"accord-image-{name}.tar", architecture)
+"""
+
+
+@pytest.mark.parametrize("path", WORKFLOWS, ids=lambda path: path.name)
+def test_workflow_only_calls_make_targets_and_pinned_actions(path: Path) -> None:
+    workflow = yaml.safe_load(path.read_text())
+    targets = set(re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE))
+
+    assert workflow["permissions"] == {"contents": "read"}
+    for job in workflow["jobs"].values():
+        for step in job["steps"]:
+            if "uses" in step:
+                assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40}", step["uses"])
+            elif "strategy" not in job:
+                assert step["run"].removeprefix("make ") in targets
+
+
+def test_ci_workflow_runs_the_same_targets_as_the_ci_script() -> None:
+    job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["check"]
+    expected = " ".join(re.findall(r"^make (.+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)).split()
+
+    assert [step["run"] for step in job["steps"] if "run" in step] == ["make ${{ matrix.targets }}"]
+    assert set(" ".join(job["strategy"]["matrix"]["targets"]).split()) == set(expected)
+
+
+@pytest.mark.long("needs actionlint or a container registry")
+@pytest.mark.skipif(ACTIONLINT is None, reason="`make soak` installs actionlint if micromamba is installed")
+def test_workflows_pass_actionlint() -> None:
+    subprocess.run([str(ACTIONLINT), *WORKFLOWS], cwd=ROOT, check=True, timeout=WAIT_TIMEOUT_S)
+
+
+def shell(command: str, directory: Path, **environ: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        ["bash", "-ec", command],
+        cwd=directory,
+        env={**os.environ, "MAKEFLAGS": "", "PYTHON": sys.executable, **environ},
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
+    )
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """Return a minimal checkout in which a release of `VERSION` has been built."""
+    shutil.copytree(ROOT / "packaging", tmp_path / "packaging")
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    for name, text in {
+        "lb/__init__.py": f'__version__ = "{VERSION}"\n',
+        "CHANGELOG.md": "# Changelog\n\n## 9.8.0\n\n### Fixes\n\nNew notes.\n\n## 9.7.0\n\nOld notes.\n",
+        f"out/release/accord_lb-{VERSION}.tar.gz": "source",
+        "out/release/accord.whl": "wheel",
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    commit = "git -c user.name=a -c user.email=a@example.com commit --allow-empty --message one"
+    script = (
+        f'git init; {commit}; cd packaging; $PYTHON -c "$BUILD"; cd ../out/release; sha256sum a* >SHA256SUMS'
+    )
+    shell(script, tmp_path, BUILD=BUILD).check_returncode()
+    return tmp_path
+
+
+@pytest.mark.parametrize("key", ["$PWD/key", "$(cat key)"], ids=["path", "content"])
+def test_documented_command_verifies_a_signed_release(checkout: Path, key: str) -> None:
+    page = (ROOT / "docs/tutorials/installation.md").read_text()
+    [verify] = re.findall(r"^ssh-keygen -Y verify [^`]+", page, re.MULTILINE)
+    release = checkout / "out/release"
+
+    signed = shell(f'ssh-keygen -q -t ed25519 -N "" -f key; RELEASE_KEY="{key}" make sign', checkout)
+
+    assert signed.returncode == 0, signed.stderr
+    assert "PRIVATE KEY" not in signed.stdout + signed.stderr
+    (release / f"accord_lb-{VERSION}.tar.gz").unlink()  # Users download only the files that they need.
+    assert shell(verify, release).returncode == 0
+    (release / "accord.whl").write_text("modified")
+    assert shell(verify, release).returncode != 0
+    assert shell(f"sha256sum accord.whl >SHA256SUMS\n{verify}", release).returncode != 0
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("RELEASE_KEY= make sign", "RELEASE_KEY is not set"),
+        ("TAG=v1.0.0 make sign", f"the tag is v1.0.0, but the version is {VERSION}"),
+        ("echo modified >out/release/accord.whl; make sign", "accord.whl: FAILED"),
+        ("rm out/release/*+deb13_arm64.deb; make sign", "the release has no *+deb13_arm64.deb"),
+        ("rm out/release/SHA256SUMS; make sign", "run `make release` first"),
+    ],
+)
+def test_wrong_release_is_not_signed(checkout: Path, command: str, message: str) -> None:
+    result = shell(command, checkout)
+
+    assert result.returncode != 0
+    assert message in result.stderr
+
+
+@pytest.mark.parametrize("name", ["3.9", "/no/such/python"])
+def test_release_rejects_an_unknown_interpreter_and_keeps_the_previous_files(
+    checkout: Path, name: str
+) -> None:
+    before = sorted((checkout / "out/release").iterdir())
+
+    result = shell(f"{sys.executable} packaging/release.py", checkout, RELEASE_PYTHONS=name)
+
+    assert result.returncode == 1
+    assert f"RELEASE_PYTHONS contains {name}, which is not an interpreter" in result.stderr
+    assert sorted((checkout / "out/release").iterdir()) == before != []
+
+
+@pytest.mark.parametrize(
+    ("source", "is_reported"),
+    [
+        ("import os\nos.getpid()", False),
+        ("import os\nos.NO_SUCH_FLAG", True),
+        ("from os import NO_SUCH_FLAG", True),
+        ('import os\nif hasattr(os, "NO_SUCH_FLAG"): os.NO_SUCH_FLAG', False),
+        ("def read(socket): socket.recv(1)", False),
+    ],
+)
+def test_names_that_the_interpreter_lacks_are_reported(
+    tmp_path: Path, source: str, is_reported: bool
+) -> None:
+    (tmp_path / "module.py").write_text(source)
+
+    result = shell(f"{sys.executable} packaging/check_interpreter.py {tmp_path}", ROOT)
+
+    assert result.returncode == is_reported
+    assert ("this Python has no os.NO_SUCH_FLAG" in result.stderr) == is_reported
+
+
+def test_publish_passes_the_files_and_the_notes_to_gh(checkout: Path) -> None:
+    """A script stands in for `gh`, which would need GitHub."""
+    (checkout / "gh").write_text('#!/bin/sh\necho "$@" >arguments; cp "$8" notes\n')
+    (checkout / "gh").chmod(0o755)
+
+    result = shell('PATH="$PWD:$PATH" make publish', checkout)
+
+    assert result.returncode == 0, result.stderr
+    arguments = (checkout / "arguments").read_text().split()
+    assert arguments[:3] == ["release", "create", f"v{VERSION}"]
+    assert {"--prerelease", *map(str, (checkout / "out/release").iterdir())} <= set(arguments)
+    assert (checkout / "notes").read_text().strip() == "### Fixes\n\nNew notes."
+
+
+@pytest.fixture
+def registry(tmp_path: Path) -> Iterator[str]:
+    """Run a container registry that requires the login `user` and `x`, and return its address."""
+    [port] = free_ports(1)
+    (tmp_path / "htpasswd").write_text("user:$2b$04$SN0izNPKYBm.w1ANKU/gtOCxF.wHhjOIKNLdcdspW8IdyLAGJ7LDm\n")
+    config = {
+        "version": 0.1,
+        "storage": {"inmemory": {}},
+        "http": {"addr": f"127.0.0.1:{port}"},
+        "auth": {"htpasswd": {"realm": "test", "path": str(tmp_path / "htpasswd")}},
+    }
+    (tmp_path / "registry.yml").write_text(yaml.safe_dump(config))
+    with subprocess.Popen(["docker-registry", "serve", tmp_path / "registry.yml"]) as process:
+        try:
+            until(lambda: ask(port, "/v2/").status == 401, "the registry")
+            yield f"127.0.0.1:{port}"
+        finally:
+            process.terminate()
+
+
+@pytest.mark.long("needs actionlint or a container registry")
+def test_published_image_has_both_architectures(checkout: Path, registry: str) -> None:
+    settings = checkout / ".config/containers/registries.conf"
+    settings.parent.mkdir(parents=True)
+    settings.write_text(f'[[registry]]\nlocation = "{registry}"\ninsecure = true\n')
+    login = {"HOME": str(checkout), "REGISTRY_USER": "user", "REGISTRY_PASSWORD": "x"}
+
+    result = shell(f"make publish-image IMAGE={registry}/Owner/Accord", checkout, **login)
+
+    assert result.returncode == 0, result.stderr
+    for architecture in ("amd64", "arm64"):
+        image = f"docker://{registry}/owner/accord:{VERSION}"
+        inspect = f"skopeo --override-arch {architecture} inspect --config --creds user:x {image}"
+        assert json.loads(shell(inspect, checkout, **login).stdout)["architecture"] == architecture

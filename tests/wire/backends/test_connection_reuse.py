@@ -1,0 +1,255 @@
+"""Backend connection reuse never gives a client another client's response or login."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from dataclasses import replace
+
+import pytest
+
+from harness.wire.proxy import (
+    DEADLINE_S,
+    GET,
+    Connection,
+    Origin,
+    Proxy,
+    read_response,
+    response,
+    response_script,
+    until,
+)
+from lb.model import Drain, Endpoint, State, Upstream, UpstreamLimits
+from lb.proxy import exchange, live_config
+from lb.proxy.backends import http1, idle_estimator
+
+pytestmark = pytest.mark.core
+
+HEAD = GET.replace(b"GET", b"HEAD")
+DELETE = GET.replace(b"GET", b"DELETE")
+UPLOAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n\r\n" + bytes(100_000)
+GET_WITH_CONTENT = b"GET / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nab"
+FOLDED = GET_WITH_CONTENT.replace(b"GET", b"get")  # Some servers treat this as GET.
+
+
+def number_of(sock: socket.socket, request: bytes = GET) -> bytes:
+    """Send a request and return the backend connection's number, or b"" for HEAD."""
+    sock.sendall(request)
+    if request == HEAD:
+        reply = b""
+        while not reply.endswith(b"\r\n\r\n"):
+            reply += sock.recv(65536)
+        return b""
+    return read_response(sock)[1]
+
+
+def saying_its_number(connection: Connection, number: int) -> None:
+    while (request := connection.request()) is not None:
+        whole = response(b"%d" % number)
+        if request.startswith(b"HEAD "):
+            whole = whole[:-1]
+        if request.startswith(b"DELETE "):
+            whole = b"HTTP/1.1 204 No Content\r\n\r\n"
+        connection.send(whole)
+
+
+# --- Stray bytes after a response -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first", [HEAD, GET_WITH_CONTENT, FOLDED])
+def test_connection_that_may_get_stray_bytes_is_not_reused(first: bytes) -> None:
+    """waitress sends a body after HEAD, and other servers parse a GET body as a request."""
+    with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        assert number_of(sock) == number_of(sock) == b"1"
+        number_of(sock, first)
+        assert number_of(sock) == b"2"
+
+
+@pytest.mark.parametrize("first", [DELETE, UPLOAD])
+def test_reuse_is_delayed_after_a_204_or_a_large_upload(
+    first: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """uWSGI may send a body with a 204; gunicorn closes after an upload it did not read."""
+    with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        monkeypatch.setattr(http1, "REUSE_DELAY_S", 60.0)
+        monkeypatch.setattr(exchange, "REUSE_DELAY_S", 60.0)
+        sock.sendall(first)
+        assert read_response(sock)[0].startswith(b"HTTP/1.1 20")
+        assert number_of(sock) == number_of(sock) == b"2"
+        assert proxy.idle == 2
+
+
+def test_no_reuse_after_a_large_upload_if_the_backend_was_seen_closing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After an unread upload, a busy gunicorn may close later than the reuse delay."""
+    with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        monkeypatch.setattr(exchange, "REUSE_DELAY_S", 0.0)
+        assert number_of(sock, UPLOAD) == number_of(sock) == b"1"
+        proxy.backends[0].pool.avoid_race_until = float("inf")
+        uploaded = number_of(sock, UPLOAD)
+        assert number_of(sock) != uploaded
+
+
+def answering_once(connection: Connection, number: int) -> None:
+    """Close unannounced after one response, like a busy uWSGI: when the next request arrives."""
+    if connection.request() is not None:
+        connection.send(response())
+        connection.sock.recv(1, socket.MSG_PEEK)
+
+
+def test_backend_that_closes_after_each_response_fails_only_one_post(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idle_estimator, "REUSE_DELAY_S", 60.0)
+    statuses = []
+    with Origin(answering_once) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        for _ in range(10):
+            sock.sendall(GET_WITH_CONTENT.replace(b"GET", b"POST"))
+            statuses.append(read_response(sock)[0][9:12])
+    assert statuses == [b"200", b"502", *[b"200"] * 8]
+
+
+def test_large_upload_read_with_its_headers_avoids_a_closing_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The body is not retained for a retry, so it needs a connection that will stay open."""
+    monkeypatch.setattr(idle_estimator, "REUSE_DELAY_S", 60.0)
+    with Origin(answering_once) as origin, Proxy([origin]) as proxy:
+        proxy._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024 * 1024)
+        with proxy.connect() as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1024 * 1024)
+            # The second request detects the closing. Each leaves an idle connection.
+            for _ in range(3):
+                assert number_of(sock) == b"ok"
+            # Sending from the loop makes the proxy read everything in one call.
+            proxy.call(lambda: sock.sendall(UPLOAD.replace(b"POST", b"PUT")))
+            assert read_response(sock)[1] == b"ok"
+
+
+def test_408_on_a_reused_connection_is_retried_if_idempotent() -> None:
+    """Some backends send 408 when closing an idle connection, which can cross a new request."""
+
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.send(response(b"%d" % number))
+        connection.request()
+        connection.send(response(b"late", b"Connection: close", status=b"408 Request Timeout"))
+
+    with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        assert number_of(sock) == b"1"
+        assert number_of(sock) == b"2"
+        sock.sendall(GET.replace(b"GET", b"POST"))
+        assert read_response(sock)[0].startswith(b"HTTP/1.1 408 ")  # The client may retry it.
+
+
+# --- Connection-based authentication --------------------------------------------------------------
+
+
+def logging_in(connection: Connection, number: int) -> None:
+    """Act like IIS: after a challenge and response, the connection belongs to that user."""
+    challenged, user = False, b""
+    while (request := connection.request()) is not None:
+        token = request.partition(b"Authorization: ")[2].partition(b"\r\n")[0].partition(b" ")[2]
+        if token == b"hello":
+            challenged = True
+        elif token and challenged:
+            user = token
+        status = b"200 OK" if user else b"401 No"
+        connection.send(response(user, b"WWW-Authenticate: Negotiate 1234", status=status))
+
+
+def asking(scheme: bytes, token: bytes) -> bytes:
+    return GET.replace(b"\r\n\r\n", b"\r\nAuthorization: %b %b\r\n\r\n" % (scheme, token))
+
+
+@pytest.mark.parametrize("scheme", [b"NTLM", b"Negotiate", b"negotiate", b"Kerberos"])
+def test_authenticated_connection_is_pinned_to_its_client(scheme: bytes) -> None:
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1))
+    with (
+        Origin(logging_in) as one,
+        Origin(logging_in) as other,
+        Proxy([one, other], upstream=upstream) as proxy,
+    ):
+        with proxy.connect() as alice, proxy.connect() as bob, proxy.connect() as stranger:
+            for step in (b"hello", b"alice"):
+                number_of(alice, asking(scheme, step))
+                number_of(bob, asking(scheme, step.replace(b"alice", b"bob")))
+            for _ in range(3):
+                assert number_of(stranger) == b""
+                assert number_of(alice) == b"alice"
+                assert number_of(bob) == b"bob"
+            assert proxy.idle >= 2
+        until(lambda: proxy.clients == 0, "the clients gone")
+        until(lambda: all(not each._pinned for each in proxy.pools), "their logins gone")
+
+
+@pytest.mark.parametrize("method", [b"HEAD", b"GET"])
+def test_all_steps_of_an_ntlm_login_use_one_connection(method: bytes) -> None:
+    """Microsoft Office authenticates with HEAD requests first."""
+    with Origin(logging_in) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        for step in (b"hello", b"alice"):
+            sock.sendall(asking(b"NTLM", step).replace(b"GET", method))
+            until(lambda: proxy.running == 0, "the answer")
+        assert len(origin.connections) == 1
+
+
+@pytest.mark.parametrize("ticks", [0, 2])
+def test_pinned_connection_is_dropped_when_its_backend_drains(ticks: int) -> None:
+    """The client starts again on another backend."""
+    with (
+        Origin(logging_in) as one,
+        Origin(response_script(response(b"other"))) as other,
+        Proxy([one], upstream=Upstream("app", drain=Drain(0.0, 0.0))) as proxy,
+        proxy.connect() as sock,
+    ):
+        for step in (b"hello", b"alice"):
+            number_of(sock, asking(b"NTLM", step))
+        leaving = Endpoint(one.address, one.address, state=State.DRAINING)
+        proxy.install(endpoints=[leaving, Endpoint(other.address, other.address)])
+        proxy.await_ticks(ticks)
+        assert number_of(sock) == b"other"
+        until(lambda: proxy.idle == 1, "the old connection closed")
+
+
+def test_pinned_request_over_the_limit_frees_no_slot_for_others() -> None:
+    go = threading.Event()
+
+    def script(connection: Connection, number: int) -> None:
+        while (request := connection.request()) is not None:
+            if b"/slow" in request:
+                go.wait(DEADLINE_S)
+            connection.send(response())
+
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
+    with (
+        Origin(script) as origin,
+        Proxy([origin], upstream=upstream) as proxy,
+        proxy.connect() as alice,
+        proxy.connect() as bob,
+        proxy.connect() as stranger,
+    ):
+        number_of(alice, asking(b"NTLM", b"hello"))
+        bob.sendall(GET.replace(b"/ ", b"/slow "))
+        until(lambda: len(origin.requests) == 2, "a busy backend")
+        number_of(alice)
+        stranger.sendall(GET)
+        until(lambda: proxy.server.config.upstreams["app"]._queue, "somebody waits")
+        go.set()
+        assert read_response(bob)[1] == read_response(stranger)[1] == b"ok"
+
+
+def test_removed_upstream_among_many_clears_its_connection_metric(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live_config, "UPSTREAMS_PER_TICK", 0)
+    others = tuple(Upstream(f"other{number}") for number in range(8))
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
+        plans = proxy._plans
+        proxy.install(replace(plans, upstreams=(*plans.upstreams, *others)))
+        with proxy.connect() as sock:
+            number_of(sock)
+
+        def shown() -> float:
+            return proxy.reading.refresh().total("lb_backend_connections", upstream="app")
+
+        until(lambda: shown() == 1, "the idle connection")
+        listener = replace(proxy.listener, upstream=others[0].name)
+        proxy.install(replace(plans, upstreams=others, listeners=(listener,)))
+        until(lambda: shown() == 0, "its end")

@@ -1,0 +1,1 @@
+"""Request and response bodies, static files and error pages."""

@@ -1,0 +1,1 @@
+"""Limits, timeouts and load shedding."""

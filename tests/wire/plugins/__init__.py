@@ -1,0 +1,1 @@
+"""Plugin hooks in a running proxy."""

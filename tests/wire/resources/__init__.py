@@ -1,0 +1,1 @@
+"""What a request records, what it costs and what it leaves behind."""

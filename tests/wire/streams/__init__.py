@@ -1,0 +1,1 @@
+"""TCP relays, tunnels and other long-lived connections."""

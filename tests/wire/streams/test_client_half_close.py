@@ -1,0 +1,119 @@
+"""Clients that half-close: most have disconnected, but some still wait for a response."""
+
+from __future__ import annotations
+
+import socket
+import threading
+
+import pytest
+
+from harness.wire.proxy import GET, Connection, Origin, Proxy, read_all, response, until
+from lb.model import Retries, Upstream, UpstreamLimits
+
+
+@pytest.mark.parametrize("begun", [b"", response(b"half and half")[:-5]])
+def test_half_close_is_forwarded_and_the_backend_can_still_respond(begun: bytes) -> None:
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.send(begun)
+        assert connection.sock.recv(1) == b""
+        connection.send(response(b"half and half")[len(begun) :])
+
+    with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        sock.shutdown(socket.SHUT_WR)
+        assert read_all(sock).endswith(b"half and half")
+        assert len(origin.requests) == 1
+
+
+def test_requests_pipelined_before_a_half_close_get_responses() -> None:
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        assert connection.sock.recv(1) == b""
+        connection.send(response(b"%d" % number))
+
+    with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        until(lambda: origin.requests, "the first request")
+        sock.sendall(GET)
+        sock.shutdown(socket.SHUT_WR)
+        assert read_all(sock).count(b"HTTP/1.1 200") == 2
+
+
+def test_backend_closing_after_a_half_close_is_not_a_failure() -> None:
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.sock.recv(1)
+
+    with Origin(script) as origin, Proxy([origin]) as proxy:
+        for _ in range(2):
+            with proxy.connect() as sock:
+                sock.sendall(GET)
+                until(lambda: proxy.running == 1, "the request")
+            until(lambda: proxy.running == 0, "its end")
+        assert not proxy.backends[0].failures
+        assert len(origin.requests) == 2  # Nothing was retried.
+
+
+@pytest.mark.parametrize(
+    ("request_", "waited", "counted"),
+    [(GET, 0.0, 1), (GET, 3600.0, 0), (GET.replace(b" / ", b" /v1/health/a?index=7 "), 0.0, 0)],
+)
+def test_request_abandoned_after_a_long_wait_is_a_backend_error(
+    monkeypatch: pytest.MonkeyPatch, request_: bytes, waited: float, counted: int
+) -> None:
+    monkeypatch.setattr("lb.proxy.exchange.ABANDONED_S", waited)
+
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.sock.recv(1)
+
+    with Origin(script) as origin, Proxy([origin]) as proxy:
+        with proxy.connect() as sock:
+            sock.sendall(request_)
+            until(lambda: origin.requests, "the request")
+        until(lambda: proxy.running == 0, "its end")
+        errors = proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")
+        assert errors.get(("abandoned",), 0) == counted
+
+
+def test_half_closed_client_gets_a_retryable_response_as_is() -> None:
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.sock.recv(1)  # Wait for the forwarded half-close.
+        connection.send(response(b"busy", status=b"503 Busy"))
+
+    upstream = Upstream("app", retries=Retries(statuses=(503,)))
+    with (
+        Origin(script) as one,
+        Origin(script) as other,
+        Proxy([one, other], upstream=upstream) as proxy,
+        proxy.connect() as sock,
+    ):
+        sock.sendall(GET)
+        sock.shutdown(socket.SHUT_WR)
+        assert read_all(sock).endswith(b"busy")
+
+
+@pytest.mark.parametrize("ahead", [b"", GET])
+def test_queued_request_is_dropped_when_its_client_closes(ahead: bytes) -> None:
+    resume = threading.Event()
+
+    def script(connection: Connection, number: int) -> None:
+        while connection.request():
+            resume.wait(30)
+            connection.send(response())
+
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
+    with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
+        with proxy.connect() as first:
+            first.sendall(GET)
+            until(lambda: origin.requests, "the first request")
+            with proxy.connect() as second:
+                second.sendall(GET + ahead)
+                until(lambda: proxy.clients == 2, "the second client")
+            until(lambda: proxy.clients == 1, "its end")
+            resume.set()
+            first.recv(65536)
+        until(lambda: proxy.running == 0, "the end")
+        assert len(origin.requests) == 1
