@@ -15,7 +15,7 @@ from importlib.machinery import SourceFileLoader
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path
 
-CONTROLLER_PACKAGES = ("storage", "discovery", "health", "cluster", "admin", "control")
+CONTROLLER_PACKAGES = ("storage", "discovery", "health", "cluster", "admin", "certificates", "control")
 # (package, file pattern) pairs. A package that is missing or unused does no harm.
 IMPORTED_LAST = (
     ("aiohttp", "*.py"),
