@@ -12,25 +12,37 @@ import builtins
 import re
 import subprocess
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
 from lb.supervisor.fork_server import PRELOAD_MODULES
 from lb.support.gc_control import gc_paused
+from tests.project.source_tree import (
+    ROOT,
+    Source,
+    all_nodes,
+    closure,
+    cycles,
+    everything,
+    functions,
+    imports_of,
+    modules,
+    nodes,
+    prose_lines,
+    sources,
+)
 
 pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 
-ROOT = Path(__file__).resolve().parents[2]
 
 FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review of that.
 FUNCTION_LINES_MAX = 60
+PACKAGE_MODULES_MAX = 35
 BOOLS_MAX = 3
 CYCLE_FILES_MAX = 2  # For example, a connection and its pool.
 NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
@@ -106,93 +118,6 @@ IMPURE_CALLS = {"open", "print", "hash", "datetime.now"}  # hash() is salted per
 # --- Reading the tree -------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
-class Import:
-    """An internal or external import, as a dotted name."""
-
-    name: str
-    line: int
-    typing_only: bool
-
-
-@dataclass(frozen=True)
-class Source:
-    """One Python file, parsed."""
-
-    path: str  # Relative to the root, with forward slashes.
-    text: str
-    tree: ast.Module
-
-    @property
-    def module(self) -> str:
-        """Return the dotted module name. A package is named after its directory."""
-        return self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-
-    def where(self, line: int) -> str:
-        """Return a location that editors can jump to."""
-        return f"{self.path}:{line}"
-
-
-@cache
-def sources(workdir: str) -> tuple[Source, ...]:
-    """Return all Python files under a project directory."""
-    found = []
-    for path in sorted((ROOT / workdir).rglob("*.py")):
-        text = path.read_text()
-        found.append(Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text)))
-    return tuple(found)
-
-
-def everything() -> tuple[Source, ...]:
-    """Return all of the project's Python files."""
-    return sources("lb") + sources("tests") + sources("bench") + sources("plugins")
-
-
-@cache
-def modules() -> dict[str, Source]:
-    """Return the package's files by module name."""
-    return {source.module: source for source in sources("lb")}
-
-
-def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Return the nodes inside a node, skipping expressions, which are many and define nothing."""
-    return (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
-
-
-@cache
-def imports_of(source: Source) -> tuple[Import, ...]:
-    """Return all of a file's imports, and whether each is only for type checking."""
-
-    def walk(node: ast.AST, typing_only: bool) -> Iterator[Import]:
-        for child in statements(node):
-            if isinstance(child, ast.Import):
-                for alias in child.names:
-                    yield Import(alias.name, child.lineno, typing_only)
-            elif isinstance(child, ast.ImportFrom) and child.module:
-                for alias in child.names:
-                    whole = f"{child.module}.{alias.name}"
-                    name = whole if whole in modules() else child.module
-                    yield Import(name, child.lineno, typing_only)
-            elif isinstance(child, ast.If) and "TYPE_CHECKING" in ast.unparse(child.test):
-                for part in child.body:
-                    yield from walk(ast.Module([part], []), True)
-                for part in child.orelse:
-                    yield from walk(ast.Module([part], []), typing_only)
-            else:
-                yield from walk(child, typing_only)
-
-    return tuple(walk(source.tree, False))
-
-
-Node = TypeVar("Node", bound=ast.AST)
-
-
-@cache
-def all_nodes(source: Source) -> tuple[ast.AST, ...]:
-    """Return all syntax nodes of a file, which many tests search."""
-    return tuple(ast.walk(source.tree))
-
-
 @pytest.fixture(scope="module", autouse=True)
 def _trees() -> Iterator[None]:
     """Exclude the syntax nodes from garbage collection, where they would cost a second per pass."""
@@ -200,27 +125,6 @@ def _trees() -> Iterator[None]:
         yield
         for remembered in (sources, modules, imports_of, all_nodes, prose_lines):
             remembered.cache_clear()
-
-
-def nodes(source: Source, kind: type[Node]) -> Iterator[Node]:
-    """Return a file's syntax nodes of one kind."""
-    return (node for node in all_nodes(source) if isinstance(node, kind))
-
-
-def functions(source: Source) -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
-    """Return a file's functions with their qualified names, such as Class.method."""
-
-    def walk(node: ast.AST, prefix: str) -> Iterator[tuple[str, ast.FunctionDef]]:
-        for child in statements(node):
-            if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
-                yield prefix + child.name, child  # type: ignore[misc]  # Either kind will do.
-                yield from walk(child, f"{prefix}{child.name}.")
-            elif isinstance(child, ast.ClassDef):
-                yield from walk(child, f"{prefix}{child.name}.")
-            else:
-                yield from walk(child, prefix)
-
-    yield from walk(source.tree, "")
 
 
 def agree(found: dict[str, str], excepted: dict[str, str]) -> None:
@@ -272,6 +176,29 @@ def test_modules_import_only_from_lower_layers() -> None:
     assert not wrong, "\n".join(wrong)
 
 
+@pytest.mark.parametrize("package", ["admin", "certificates", "cli", "cluster", "config"])
+def test_subpackages_import_only_from_lower_layers(package: str) -> None:
+    order, prefix = layers(f"layers-{package}"), f"lb.{package}."
+    parts = {name: name.split(".")[2] for name in modules() if name.startswith(prefix)}
+    assert set(parts.values()) == set(order), "list every part of the package in docs/architecture.md"
+
+    wrong = [
+        f"{modules()[name].where(each.line)}: {mine} imports {each.name}"
+        for name, mine in parts.items()
+        for each in imports_of(modules()[name])
+        if (theirs := parts.get(each.name, mine)) != mine and order[theirs] <= order[mine]
+    ]
+
+    assert not wrong, "\n".join(wrong)
+
+
+def test_packages_are_small_and_say_what_belongs_there() -> None:
+    sizes = Counter(Path(source.path).parent for source in sources("lb"))
+
+    assert {path: count for path, count in sizes.items() if count > PACKAGE_MODULES_MAX} == {}
+    assert [path for path in sizes if not ast.get_docstring(modules()[".".join(path.parts)].tree)] == []
+
+
 def test_there_are_no_import_cycles() -> None:
     """Imports that are used only for type annotations may go both ways."""
     graph = {
@@ -284,21 +211,6 @@ def test_there_are_no_import_cycles() -> None:
         pytest.fail(" <- ".join(error.args[1]))
 
 
-def cycles(graph: dict[str, set[str]]) -> set[frozenset[str]]:
-    """Return each largest group of modules that all import each other, directly or indirectly."""
-
-    def reachable(start: str) -> set[str]:
-        found, left = set[str](), [start]
-        while left:
-            new = graph[left.pop()] - found
-            found |= new
-            left += new
-        return found
-
-    reach = {name: reachable(name) for name in graph}
-    return {frozenset(each for each in reach[name] if name in reach[each]) for name in graph} - {frozenset()}
-
-
 def test_type_only_import_cycles_span_at_most_two_files() -> None:
     """To break a larger cycle, declare a small protocol in the module that only needs the type."""
     graph = {
@@ -307,24 +219,6 @@ def test_type_only_import_cycles_span_at_most_two_files() -> None:
 
     large = sorted(sorted(cycle) for cycle in cycles(graph) if len(cycle) > CYCLE_FILES_MAX)
     assert not large, "\n".join(" ".join(cycle) for cycle in large)
-
-
-def closure(start: str) -> dict[str, str]:
-    """Return everything that `start` imports transitively, each with its importer."""
-    found, left = {start: "the start"}, [start]
-    while left:
-        source = modules()[left.pop()]
-        for imported in imports_of(source):
-            if imported.typing_only:
-                continue
-            parts = imported.name.split(".")
-            names = [".".join(parts[:end]) for end in range(1, len(parts) + 1)]
-            for name in names if parts[0] == "lb" else names[:1]:
-                if name not in found:
-                    found[name] = source.module
-                    if name in modules():
-                        left.append(name)
-    return found
 
 
 def test_workers_import_only_what_they_need() -> None:
@@ -384,6 +278,7 @@ def test_every_module_is_reachable_from_an_entry_point() -> None:
         if name.endswith(".__main__")
         or '__name__ == "__main__"' in source.text
         or any(f'import_module(f"{name.rpartition(".")[0]}.' in text for text in texts)
+        or any(f'"{name.removeprefix("lb.cli.")}:' in text for text in texts)  # A lazily loaded command.
     ]
     for plugin in sources("plugins"):
         mains += {imported.name for imported in imports_of(plugin)} & set(modules())
@@ -419,17 +314,6 @@ def test_pure_modules_do_not_touch_the_outside_world() -> None:
 
 
 # --- Size and shape ---------------------------------------------------------------------------
-
-
-@cache
-def prose_lines(source: Source) -> frozenset[int]:
-    """Return the numbers of the docstring and comment lines, which no length limit counts."""
-    lines = enumerate(source.text.splitlines(), 1)
-    found = {number for number, line in lines if line.lstrip().startswith("#")}
-    for node in nodes(source, ast.Expr):
-        if isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
-            found.update(range(node.lineno, (node.end_lineno or node.lineno) + 1))
-    return frozenset(found)
 
 
 @pytest.mark.slow
