@@ -93,7 +93,7 @@ EXCLUDED: Final = {
         "it is loaded only for HTTP/3, and ngtcp2 does the work",
     ),
     "lb/proxy/worker.py": "`python -m` cannot start a compiled module",
-    "lb/http/match_values.py": "mypyc cannot compile a subclass of list",
+    "lb/http/routes/match_values.py": "mypyc cannot compile a subclass of list",
 }
 # The modules that every member runs for a cluster write. They form a separate library that keeps
 # its asserts, because a member in an impossible state must stop.

@@ -332,7 +332,7 @@ class Route:
         hosts: Exact names or `*.suffix`, in lower case, or the result of `runtime_pattern`.
         path: `/v1` (a prefix of whole segments), `=/x` (exact), `~^/x$` (a regular expression), or
             None for any path.
-        headers: Pairs of a lower-case name and a pattern (see `lb.http.value_patterns`).
+        headers: Pairs of a lower-case name and a pattern (see `lb.http.routes.value_patterns`).
         cookies: Pairs of a cookie name and a pattern.
         query: Pairs of a decoded query parameter name and a pattern.
         split: Pairs of an upstream and its fraction, in config order. The fractions sum to 1.

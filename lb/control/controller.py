@@ -77,7 +77,7 @@ from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides, Forced
 from lb.health.probe import run_probe
 from lb.health.prober import Prober, ProbeTargetCollector
-from lb.http.runtime_hosts import NO_HOST_RULES, HostRules
+from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved

@@ -34,7 +34,7 @@ import orjson
 
 from lb.balance.outlier import Ejected, Ejection
 from lb.errors import InternalError
-from lb.http.runtime_hosts import NO_HOST_RULES, HostRules
+from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.backend_endpoints import (
     NONE_WITHHELD,
     SCALE_MAX,

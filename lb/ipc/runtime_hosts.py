@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from lb.http.runtime_hosts import is_runtime_pattern
+from lb.http.routes.runtime_hosts import is_runtime_pattern
 from lb.ipc.site_certificates import FilePair
 from lb.model import CertificateRef, RuntimeHostConfig, RuntimeSite
 from lb.support.host_shards import SHARDS, acme_directory_in

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from lb.http.host_patterns import wildcard_for
+from lb.http.routes.host_patterns import wildcard_for
 from lb.model import CertificateRef
 
 FilePair = tuple[str, str]  # The paths of a certificate and its key.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from lb import model
-from lb.http.static_paths import non_hidden_file_name
+from lb.http.files.static_paths import non_hidden_file_name
 from lb.ipc.runtime_hosts import build_runtime_host_config
 from lb.ipc.site_certificates import FilePair, reserve_site_hosts
 from lb.model import WorkerConfig

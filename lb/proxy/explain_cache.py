@@ -6,7 +6,7 @@ from time import monotonic
 
 from lb.errors import ClientError
 from lb.http.client_info import direct_client, forwarded_client
-from lb.http.routing import normalise_host
+from lb.http.routes.routing import normalise_host
 from lb.http1.parser import parse_request_head
 from lb.ipc.worker_messages import CacheQuery
 from lb.ipc.worker_reports import CacheLookup

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from lb.balance import POLICIES
 from lb.balance.outlier import Ejection
-from lb.http.cached_urls import CachedUrls
-from lb.http.maintenance import SitesInMaintenance
-from lb.http.routing import MatchKind, Router
-from lb.http.runtime_hosts import RuntimeHosts
+from lb.http.caching.cached_urls import CachedUrls
+from lb.http.routes.maintenance import SitesInMaintenance
+from lb.http.routes.routing import MatchKind, Router
+from lb.http.routes.runtime_hosts import RuntimeHosts
 from lb.http2.grpc import HEALTH_WATCH
 from lb.ipc.config_snapshot import SnapshotDelta
 from lb.ipc.deploy_plans import DeployPlan

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from lb.http.file_guards import FileGuardFactory
-from lb.http.routing import NON_AUTH_PLUGINS, Router
-from lb.http.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
+from lb.http.files.file_guards import FileGuardFactory
+from lb.http.routes.routing import NON_AUTH_PLUGINS, Router
+from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
 from lb.model import Listener, Respond, Route, Upstream, WorkerConfig
 from lb.proxy.sockets.certificate_index import CertificateIndex
 

@@ -10,13 +10,13 @@ from typing import Final
 
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo, direct_client, forwarded_client
-from lb.http.maintenance import MAINTENANCE_REPLY
 from lb.http.message import RequestFields, RequestHead, cookie_value, header_values
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.reply import Reply
-from lb.http.routing import Match, MatchKind, normalise_host, pick_split_upstream
+from lb.http.routes.maintenance import MAINTENANCE_REPLY
+from lb.http.routes.routing import Match, MatchKind, normalise_host, pick_split_upstream
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.http.target import split_absolute_target
-from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import mask_userinfo, request_line_for_log
 from lb.ipc.shared_counts import SharedCounts

@@ -34,7 +34,7 @@ from lb.support.typed_json import from_json
 
 WORKER = "lb.proxy.worker"  # Most children are workers, so this is imported before forking.
 PRELOAD_MODULES = (
-    "lb.http.routing",
+    "lb.http.routes.routing",
     "lb.ipc.config_snapshot",
     "lb.plugin.loader",
 )  # These import most of the controller's needs too.

@@ -16,7 +16,7 @@ from lb.balance import Balancer, make_balancer
 from lb.balance.least_requests import TURNS_SAVED_MAX
 from lb.balance.peak_ewma import DECAY_S
 from lb.balance.round_robin import smooth_schedule
-from lb.http.routing import pick_split_upstream
+from lb.http.routes.routing import pick_split_upstream
 from lb.model import Route
 
 # --- round_robin ------------------------------------------------------------------------------

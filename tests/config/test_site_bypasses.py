@@ -11,10 +11,10 @@ from lb import model
 from lb.config.load import ConfigErrors, load
 from lb.config.source.rollout import StoredRollout
 from lb.errors import ClientError
-from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import normalise_path
-from lb.http.routing import Router
-from lb.http.value_patterns import HeaderCookieQueryLookup
+from lb.http.routes.maintenance import SitesInMaintenance
+from lb.http.routes.routing import Router
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.ipc.worker_config import build_worker_config
 from lb.proxy.prepared_config import PreparedConfig
 from lb.registry import Actor, ChangeStamp, Split

@@ -16,8 +16,8 @@ from lb.config.source.rollout import StoredRollout
 from lb.config.source.sources import ConfigFiles
 from lb.config.validation.validate import validate_config
 from lb.errors import ClientError
-from lb.http.route_patterns import path_matches
-from lb.http.routing import Router
+from lb.http.routes.route_patterns import path_matches
+from lb.http.routes.routing import Router
 from lb.ipc.worker_config import build_worker_config
 
 Table = dict[str, Any]

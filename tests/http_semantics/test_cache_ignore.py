@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lb.http.cache_ignore import PARAMETERS_MAX, CookieAndQueryFilter
+from lb.http.caching.cache_ignore import PARAMETERS_MAX, CookieAndQueryFilter
 from lb.http.header_lists import COOKIES_MAX
 
 NAMES = CookieAndQueryFilter(["utm_*", "id"])

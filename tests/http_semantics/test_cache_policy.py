@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lb.http.cache_policy import (
+from lb.http.caching.cache_policy import (
     TAGS_MAX,
     CacheDefaults,
     Freshness,

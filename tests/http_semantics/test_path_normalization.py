@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from lb.errors import ClientError
 from lb.http.paths import normalise_path
-from lb.http.route_patterns import normalise_path_pattern
+from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.http1.parser import parse_request_head
 
 

@@ -21,10 +21,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from lb.errors import ClientError
-from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import READINGS_MAX, normalise_path, path_readings
-from lb.http.routing import Router
-from lb.http.value_patterns import HeaderCookieQueryLookup
+from lb.http.routes.maintenance import SitesInMaintenance
+from lb.http.routes.routing import Router
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import DENIED, Listener, PluginUse, Respond, Route
 
 Step = Callable[[str], str]

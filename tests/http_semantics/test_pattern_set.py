@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.http.pattern_set import PATTERNS_MAX, PatternSet
-from lb.http.routing import Router
-from lb.http.value_patterns import HeaderCookieQueryLookup
+from lb.http.routes.pattern_set import PATTERNS_MAX, PatternSet
+from lb.http.routes.routing import Router
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import Listener, Route
 
 SYNTAX = (

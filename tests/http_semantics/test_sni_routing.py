@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lb.http.sni_routing import build_sni_routers
+from lb.http.routes.sni_routing import build_sni_routers
 from lb.model import Listener, ListenerTls, Route
 
 HTTPS = Listener("web", (":443",), tls=ListenerTls(()))

@@ -8,9 +8,9 @@ from time import process_time
 
 import pytest
 
-from lb.http.cache_policy import parse_request_cache_traits
+from lb.http.caching.cache_policy import parse_request_cache_traits
 from lb.http.conditional import ConditionalHeaders, evaluate_conditions
-from lb.http.static_paths import accepted_precompressed_encodings, is_hidden, wants_fallback_page
+from lb.http.files.static_paths import accepted_precompressed_encodings, is_hidden, wants_fallback_page
 from lb.model import Files
 from lb.proxy.cache.cache import REQUEST_BYTES_MAX
 from lb.proxy.static.file_cache import FileCache, MissingFile

@@ -6,10 +6,10 @@ from itertools import combinations, product
 
 import pytest
 
-from lb.http.cache_policy import CacheDefaults, freshness_or_no_store_reason, strip_proxy_only_headers
+from lb.http.caching.cache_policy import CacheDefaults, freshness_or_no_store_reason, strip_proxy_only_headers
+from lb.http.caching.uncacheable_memo import REASONS_MAX, UncacheableMemo
 from lb.http.long_lived import is_event_stream
 from lb.http.message import build_response_head, header_values
-from lb.http.uncacheable_memo import REASONS_MAX, UncacheableMemo
 
 NOW = 1_798_102_800.0  # Thu, 24 Dec 2026 09:00:00 GMT
 HEADERS = (

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from harness.cost import cpu_seconds
 from lb.errors import ClientError
-from lb.http.route_patterns import find_route_conflicts
-from lb.http.routing import Router
-from lb.http.value_patterns import (
+from lb.http.routes.route_patterns import find_route_conflicts
+from lb.http.routes.routing import Router
+from lb.http.routes.value_patterns import (
     SEARCHES_MAX,
     HeaderCookieQueryLookup,
     ValuePattern,

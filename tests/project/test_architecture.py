@@ -247,7 +247,7 @@ def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
     both = closure("lb.proxy.worker").keys() & closure("lb.control.lifecycle").keys()
 
     assert not shared - both
-    assert {"lb.model", "lb.http.message", "lb.http.routing", "lb.plugin.api"} <= shared
+    assert {"lb.model", "lb.http.message", "lb.http.routes.routing", "lb.plugin.api"} <= shared
 
 
 def test_real_worker_imports_no_forbidden_module() -> None:

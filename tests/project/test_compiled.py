@@ -20,8 +20,8 @@ MODULES = BUILD_HOOK["data_path_modules"](TESTS.parent)
 CONSENSUS_MODULES = BUILD_HOOK["find_modules"](TESTS.parent, BUILD_HOOK["CONSENSUS_MODULES"])
 # These classes stay in their process, or are encoded field by field.
 COMPILED_DATA_CLASSES = {
-    "lb/http/route_explanation.py": "MatchExplanation",
-    "lb/http/routing.py": "Match",
+    "lb/http/routes/route_explanation.py": "MatchExplanation",
+    "lb/http/routes/routing.py": "Match",
     "lb/net/shedding.py": "QueueSample QueueState LoopSample LoopState",
     "lb/raft/config.py": "Config",
     "lb/raft/membership.py": "ConfChange",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from lb.http.cache_policy import Freshness
+from lb.http.caching.cache_policy import Freshness
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry
 from lb.proxy.cache.store import CacheKey, CacheStore
 

@@ -25,7 +25,7 @@ from lb.admin.framework.middleware import (
 from lb.admin.framework.operation_decorator import PURGE, Operation, Permission
 from lb.admin.writes import ROUTED_TIMEOUT_S, RegistryWriter, raise_if_refused
 from lb.config.values.http_types import HostPattern, PathPattern
-from lb.http.route_patterns import normalise_path_pattern
+from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.registry import Outcome, PurgeCache, RefusalError, Reply
 from lb.registry.purges import TAGS_MAX, check_purge, format_purge
 

@@ -43,7 +43,7 @@ from lb.cluster.log.status import ClusterStatus
 from lb.cluster.transport.rpc import Call
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import Percentage
-from lb.http.value_patterns import redact_pattern_if_secret
+from lb.http.routes.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import find_runtime_split, runtime_split_shares
 from lb.model import TCP, State
 from lb.registry import BackendEntry, Split, UpstreamEntry

@@ -20,14 +20,14 @@ from lb.balance.outlier import Ejected
 from lb.config.sections.schema import Config
 from lb.config.values.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
-from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
-from lb.http.route_explanation import MatchExplanation
-from lb.http.route_patterns import host_matches
-from lb.http.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
-from lb.http.runtime_hosts import HostRules, RuntimeHosts
-from lb.http.sni_routing import SniRouter, build_sni_routers
-from lb.http.value_patterns import HeaderCookieQueryLookup
+from lb.http.routes.maintenance import SitesInMaintenance
+from lb.http.routes.route_explanation import MatchExplanation
+from lb.http.routes.route_patterns import host_matches
+from lb.http.routes.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
+from lb.http.routes.runtime_hosts import HostRules, RuntimeHosts
+from lb.http.routes.sni_routing import SniRouter, build_sni_routers
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.ipc.worker_messages import CacheQuery, SimulatedRequest

@@ -7,11 +7,11 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from lb.http.file_guards import FileGuardFactory, RoutingInputs
-from lb.http.route_patterns import path_matches
-from lb.http.static_mounts import Mount
-from lb.http.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fallback_page
-from lb.http.value_patterns import ValueLookup
+from lb.http.files.file_guards import FileGuardFactory, RoutingInputs
+from lb.http.files.static_mounts import Mount
+from lb.http.files.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fallback_page
+from lb.http.routes.route_patterns import path_matches
+from lb.http.routes.value_patterns import ValueLookup
 from lb.model import Route, WorkerConfig
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
 

@@ -28,7 +28,7 @@ from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStor
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.values.value_types import Duration, ValueType
 from lb.errors import AccordError
-from lb.http.route_patterns import host_matches
+from lb.http.routes.route_patterns import host_matches
 from lb.registry import RefusalError
 from lb.support.host_port import split_host_port
 

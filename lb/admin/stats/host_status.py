@@ -10,7 +10,7 @@ from typing import Final
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.http.runtime_hosts import HostRules
+from lb.http.routes.runtime_hosts import HostRules
 from lb.registry import Host, HostState, HostTable
 from lb.registry.hosts import INACTIVE
 from lb.support.wall_clock import wall_time

@@ -15,7 +15,7 @@ from lb.certificates.hosts.host_files import HostFiles
 from lb.certificates.order.order_process import RunRequest
 from lb.cluster.member import ClusterMember
 from lb.config.sections.acme import Acme
-from lb.http.runtime_hosts import HostRules
+from lb.http.routes.runtime_hosts import HostRules
 
 ISSUER_DIGITS: Final = 8
 

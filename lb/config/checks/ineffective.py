@@ -27,7 +27,7 @@ from lb.config.values.section import Section, cached_per_section, fixed_default
 from lb.config.values.value_types import Size, quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
-from lb.http.route_patterns import normalise_path_pattern, path_matches
+from lb.http.routes.route_patterns import normalise_path_pattern, path_matches
 from lb.model import TCP
 from lb.telemetry.access_log_format import FIELDS, HEADER_FIELDS, TEMPLATE_FIELDS, Redaction, parse_template
 from lb.telemetry.json_template import DEFAULT_FIELDS

@@ -11,8 +11,8 @@ from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.config.values.section import cached_per_section
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
-from lb.http.route_patterns import header_cookie_query_patterns, normalise_path_pattern
-from lb.http.routing import Match, Router
+from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern
+from lb.http.routes.routing import Match, Router
 
 # Access control plugins by what they check. Plugins of one class count as equivalent.
 AUTH_PLUGINS: Final = {

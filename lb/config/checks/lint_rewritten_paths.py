@@ -9,8 +9,8 @@ from typing import Final
 from lb import model
 from lb.config.checks.route_overlap import access_control, as_model, common_start
 from lb.config.sections.routes import Route
-from lb.http.route_patterns import normalise_path_pattern
-from lb.http.routing import Router
+from lb.http.routes.route_patterns import normalise_path_pattern
+from lb.http.routes.routing import Router
 from lb.model import DENIED
 
 PROBES_MAX: Final = 20_000  # Pairs of a rewrite and a protected path, so that large sites load quickly.

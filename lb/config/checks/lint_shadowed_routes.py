@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from lb.config.sections.schema import Route
-from lb.http.route_patterns import normalise_path_pattern
-from lb.http.value_patterns import ValuePattern
+from lb.http.routes.route_patterns import normalise_path_pattern
+from lb.http.routes.value_patterns import ValuePattern
 
 # `_LITERAL_PREFIX` matches a regex's literal prefix. `_NESTED` matches the escapes, classes and
 # groups in which "|" is not a top-level alternation.

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from lb.config.files.permission_hints import permission_hint
-from lb.http.static_paths import is_hidden, is_hidden_site_asset
+from lb.http.files.static_paths import is_hidden, is_hidden_site_asset
 from lb.support.safe_open import OUTPUTS, describe_read_error
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from lb.config.values.addresses import is_host_name
 from lb.config.values.http_types import HostPattern
 from lb.config.values.section import Bool, OneOrMany, Section, setting
 from lb.config.values.value_types import quote_value, value_error
-from lb.http.runtime_hosts import ANY_NAME
+from lb.http.routes.runtime_hosts import ANY_NAME
 
 
 @dataclass(frozen=True, slots=True)

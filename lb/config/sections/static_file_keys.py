@@ -14,7 +14,7 @@ from lb.config.values.value_types import (
     suggestion_hint,
     value_error,
 )
-from lb.http.static_paths import non_hidden_file_name
+from lb.http.files.static_paths import non_hidden_file_name
 
 if TYPE_CHECKING:
     from lb.config.sections.routes import Route

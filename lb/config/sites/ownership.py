@@ -10,7 +10,7 @@ from lb.config.sections.schema import Config, Route
 from lb.config.sections.sites_schema import ANY_HOST
 from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.values.value_types import quote_value
-from lb.http.host_patterns import patterns_that_cover
+from lb.http.routes.host_patterns import patterns_that_cover
 
 
 def claim_hosts(expansion: Expansion, site: PlacedSite, owners: dict[tuple[str, str], str]) -> bool:

@@ -15,7 +15,7 @@ from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.sites.plugins import entries_named
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_types import did_you_mean, quote_value
-from lb.http.route_patterns import path_matches
+from lb.http.routes.route_patterns import path_matches
 from lb.model import MAINTENANCE
 
 # A client gets these without passing the site's access control, so their pages are public anyway.

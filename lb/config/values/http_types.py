@@ -27,7 +27,7 @@ from lb.config.values.value_types import (
     whole_float_to_int,
 )
 from lb.errors import ClientError
-from lb.http.route_patterns import normalise_path_pattern
+from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import NO_RESPONSE
 from lb.net.ip import unmap_ipv4_network
 

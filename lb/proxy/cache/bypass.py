@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lb.http.cache_policy import invalidated_targets, strip_proxy_only_headers
-from lb.http.cached_urls import CachedPaths, invalidation_keys
+from lb.http.caching.cache_policy import invalidated_targets, strip_proxy_only_headers
+from lb.http.caching.cached_urls import CachedPaths, invalidation_keys
 from lb.http.message import ResponseHead
 from lb.http1.framing import BodyReader, BytesLike
 from lb.ipc.invalidations import Invalidations

@@ -13,8 +13,8 @@ from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_ignore import CookieAndQueryFilter
-from lb.http.cache_policy import (
+from lb.http.caching.cache_ignore import CookieAndQueryFilter
+from lb.http.caching.cache_policy import (
     CacheDefaults,
     IdentityKey,
     RequestCacheTraits,
@@ -23,14 +23,14 @@ from lb.http.cache_policy import (
     strip_conditionals,
     variant_key,
 )
-from lb.http.cached_urls import CachedUrls
+from lb.http.caching.cached_urls import CachedUrls
+from lb.http.caching.uncacheable_memo import UncacheableMemo
 from lb.http.conditional import strip_range_headers
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead
 from lb.http.paths import normalise_path
-from lb.http.routing import normalise_host
-from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
-from lb.http.uncacheable_memo import UncacheableMemo
+from lb.http.routes.routing import normalise_host
+from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.ipc.invalidations import Invalidations, create_invalidation_memory

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_policy import IdentityKey
+from lb.http.caching.cache_policy import IdentityKey
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.bodies.filters import FilterExchange

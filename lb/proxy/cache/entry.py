@@ -13,7 +13,7 @@ import marshal
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_policy import Freshness, IdentityKey, revalidation_headers, variant_key
+from lb.http.caching.cache_policy import Freshness, IdentityKey, revalidation_headers, variant_key
 from lb.http.conditional import (
     OK,
     ConditionalHeaders,

@@ -8,7 +8,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.retry import Failure
-from lb.http.cache_policy import (
+from lb.http.caching.cache_policy import (
     CACHEABLE_STATUSES,
     Freshness,
     IdentityKey,

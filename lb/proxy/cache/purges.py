@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from lb.http.paths import normalise_aggressively, percent_decode
-from lb.http.route_patterns import host_matches, path_matches
+from lb.http.routes.route_patterns import host_matches, path_matches
 
 
 class PurgeScope(NamedTuple):

@@ -20,7 +20,7 @@ from collections import OrderedDict
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_policy import IdentityKey, variant_key
+from lb.http.caching.cache_policy import IdentityKey, variant_key
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader, decode_entry
 from lb.proxy.cache.ring import MEMORY_BYTES_MIN, RecordRing, release_pages
 from lb.support.linux import create_growable_memfd

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lb.http.host_patterns import wildcard_for
+from lb.http.routes.host_patterns import wildcard_for
 from lb.model import CertificateRef
 
 

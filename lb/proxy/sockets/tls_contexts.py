@@ -22,8 +22,8 @@ from time import monotonic, time  # noqa: TID251  # certificate validity is in w
 from typing import Any, Final, NamedTuple
 
 from lb.http.client_info import ClientCertificate
-from lb.http.host_patterns import wildcard_for
 from lb.http.reply import Reply
+from lb.http.routes.host_patterns import wildcard_for
 from lb.model import TCP, Listener, ListenerTls
 from lb.net.tls import (
     ALPN,

@@ -12,16 +12,16 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Final
 
-from lb.http.accel_redirect import merge_response_heads, parse_accel_redirect_path
 from lb.http.conditional import OK, StatusAndRange, request_conditions
-from lb.http.file_guards import FileAccessChecker, RoutingInputs
+from lb.http.files.accel_redirect import merge_response_heads, parse_accel_redirect_path
+from lb.http.files.file_guards import FileAccessChecker, RoutingInputs
+from lb.http.files.static_mounts import Mount
+from lb.http.files.static_paths import HTML_SUFFIX
 from lb.http.message import ResponseHead
 from lb.http.reply import Reply
-from lb.http.route_patterns import host_matches, path_matches
-from lb.http.routing import normalise_host, routed_host
-from lb.http.static_mounts import Mount
-from lb.http.static_paths import HTML_SUFFIX
-from lb.http.value_patterns import HeaderCookieQueryLookup
+from lb.http.routes.route_patterns import host_matches, path_matches
+from lb.http.routes.routing import normalise_host, routed_host
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Route
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter

@@ -28,9 +28,7 @@ from lb.http.conditional import (
     evaluate_conditions,
     partial_or_conditional_head,
 )
-from lb.http.local_reply import REASONS
-from lb.http.message import ResponseHead, build_response_head
-from lb.http.static_paths import (
+from lb.http.files.static_paths import (
     CODINGS,
     HTML_SUFFIX,
     INDEX,
@@ -39,6 +37,8 @@ from lb.http.static_paths import (
     is_hidden_site_asset,
     mime_type,
 )
+from lb.http.local_reply import REASONS
+from lb.http.message import ResponseHead, build_response_head
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
 from lb.proxy.static.precompressed import COMPARED_BYTES_MAX, decompresses_to_original

@@ -11,13 +11,13 @@ from time import monotonic
 from typing import Final
 
 from lb.http.conditional import OK, UNCONDITIONAL, request_conditions
-from lb.http.file_guards import FileAccessChecker, RoutingInputs
+from lb.http.files.file_guards import FileAccessChecker, RoutingInputs
+from lb.http.files.static_mounts import Mount
+from lb.http.files.static_paths import add_trailing_slash, wants_fallback_page, well_known_type
 from lb.http.message import header_values
 from lb.http.reply import Reply
-from lb.http.routing import normalise_host
-from lb.http.static_mounts import Mount
-from lb.http.static_paths import add_trailing_slash, wants_fallback_page, well_known_type
-from lb.http.value_patterns import HeaderCookieQueryLookup
+from lb.http.routes.routing import normalise_host
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import (
     ENTRIES_MAX,

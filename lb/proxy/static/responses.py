@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from lb.http.conditional import NOT_MODIFIED, PARTIAL_CONTENT, StatusAndRange, partial_or_conditional_head
+from lb.http.files.static_paths import accepted_precompressed_encodings
 from lb.http.message import ResponseHead, header_values
 from lb.http.reply import Reply
-from lb.http.static_paths import accepted_precompressed_encodings
 from lb.http1.framing import ContentLengthReader
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import CachedFile, FileCache, Representation

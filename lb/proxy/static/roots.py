@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from lb.http.file_guards import FileGuardFactory
-from lb.http.static_mounts import Mount
+from lb.http.files.file_guards import FileGuardFactory
+from lb.http.files.static_mounts import Mount
 from lb.model import Files, Route, WorkerConfig
 from lb.proxy.route_context import StaticHook
 from lb.proxy.static.accel_redirect import AccelRedirectTargets, InternalRoute

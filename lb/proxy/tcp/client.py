@@ -15,7 +15,7 @@ from time import monotonic
 from typing import Final
 
 from lb.http.reply import Reply
-from lb.http.routing import pick_split_upstream
+from lb.http.routes.routing import pick_split_upstream
 from lb.model import TCP, Listener, Route
 from lb.net import postgres
 from lb.net.client_hello import (

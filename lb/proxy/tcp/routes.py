@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from lb.http.runtime_hosts import RuntimeHosts
-from lb.http.sni_routing import SniRouter, build_sni_routers
+from lb.http.routes.runtime_hosts import RuntimeHosts
+from lb.http.routes.sni_routing import SniRouter, build_sni_routers
 from lb.model import Listener, WorkerConfig
 from lb.net.cidr import Networks
 from lb.telemetry.local_counters import CounterSlotsByLabel

@@ -21,7 +21,7 @@ import pytest
 from harness.wire.cache import ROUTE, age_cache, await_background, purge
 from harness.wire.proxy import Connection, Proxy, read_response, response
 from http2.harness import connect
-from lb.http import cache_policy
+from lb.http.caching import cache_policy
 from lb.http.message import header_values
 from lb.http1 import fast_parser, parser
 from lb.model import RouteCache

@@ -21,7 +21,7 @@ from http2.harness import connect
 from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, explain_request
 from lb.errors import ClientError
 from lb.http.paths import normalise_aggressively, normalise_path
-from lb.http.routing import Router
+from lb.http.routes.routing import Router
 from lb.model import Listener, PluginUse, Respond, Route, Upstream, WorkerConfig
 from lb.plugin import Plugin, Reply, Request, reply
 from lb.testing import Outcome, call_async, make

@@ -18,15 +18,19 @@ import pytest
 
 from harness.cost import cpu_seconds
 from lb.errors import AccordError, BackendError, ClientError
-from lb.http.cache_policy import parse_cache_tags
+from lb.http.caching.cache_policy import parse_cache_tags
 from lb.http.client_info import HOPS_MAX, direct_client, forwarded_client
 from lb.http.conditional import ConditionalHeaders, evaluate_conditions
+from lb.http.files.static_paths import (
+    accepted_precompressed_encodings,
+    non_hidden_file_name,
+    wants_fallback_page,
+)
 from lb.http.header_lists import COOKIES_MAX, LIST_ITEMS_MAX, remove_cookies, split_list_header
 from lb.http.headers import Headers
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead, cookie_value
 from lb.http.paths import normalise_aggressively, normalise_path, path_readings, percent_decode
-from lb.http.static_paths import accepted_precompressed_encodings, non_hidden_file_name, wants_fallback_page
 from lb.http1 import parser as heads
 from lb.http1.framing import TRAILER_FIELDS_MAX, ChunkedDecoder, FramingError
 from lb.http1.parser import CONNECTION_OPTIONS_MAX, parse_request_head

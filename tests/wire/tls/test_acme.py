@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from harness.wire.proxy import Origin, Proxy, response, response_script
-from lb.http.maintenance import SitesInMaintenance
+from lb.http.routes.maintenance import SitesInMaintenance
 from lb.model import Route
 
 TOKEN = 43 * b"a"

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from lb.http.cache_ignore import CookieAndQueryFilter
-from lb.http.cache_policy import invalidation_key, lenient_path
-from lb.http.host_patterns import patterns_that_cover
-from lb.http.host_readings import HOST_LENGTH_MAX
-from lb.http.route_patterns import path_matches
-from lb.http.routing import normalise_host
-from lb.http.runtime_hosts import is_runtime_pattern
+from lb.http.caching.cache_ignore import CookieAndQueryFilter
+from lb.http.caching.cache_policy import invalidation_key, lenient_path
+from lb.http.routes.host_patterns import patterns_that_cover
+from lb.http.routes.host_readings import HOST_LENGTH_MAX
+from lb.http.routes.route_patterns import path_matches
+from lb.http.routes.routing import normalise_host
+from lb.http.routes.runtime_hosts import is_runtime_pattern
 from lb.model import Route
 
 _ANY_HOST: Final = ""

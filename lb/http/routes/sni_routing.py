@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from lb.http.host_readings import HOST_LENGTH_MAX
-from lb.http.routing import implicit_upstream
-from lb.http.runtime_hosts import RuntimeHosts
+from lb.http.routes.host_readings import HOST_LENGTH_MAX
+from lb.http.routes.routing import implicit_upstream
+from lb.http.routes.runtime_hosts import RuntimeHosts
 from lb.model import TCP, Listener, Route
 
 

@@ -31,8 +31,6 @@ from typing import Final
 from zlib import crc32
 
 from lb.errors import ClientError
-from lb.http.host_readings import HOST_LENGTH_MAX, other_host_readings
-from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import (
     decode_path,
     decode_punctuation,
@@ -45,10 +43,12 @@ from lb.http.paths import (
     strip_path_params,
     unmerged_readings,
 )
-from lb.http.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
-from lb.http.route_explanation import MatchExplanation, explain_route
-from lb.http.route_order import outranks, rank_conditions, route_precedence
-from lb.http.route_patterns import (
+from lb.http.routes.host_readings import HOST_LENGTH_MAX, other_host_readings
+from lb.http.routes.maintenance import SitesInMaintenance
+from lb.http.routes.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
+from lb.http.routes.route_explanation import MatchExplanation, explain_route
+from lb.http.routes.route_order import outranks, rank_conditions, route_precedence
+from lb.http.routes.route_patterns import (
     applies_to_listener,
     decode_pattern,
     has_second_spelling,
@@ -57,11 +57,8 @@ from lb.http.route_patterns import (
     normalise_path_pattern,
     parent_paths,
 )
-from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
-from lb.http.value_patterns import (
-    HeaderCookieQueryLookup,
-    ValueLookup,
-)
+from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.model import DENIED, TCP, Listener, Route
 
 AMBIGUOUS_PATH: Final = (

@@ -6,9 +6,9 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from lb.http.host_readings import HOST_LENGTH_MAX
 from lb.http.paths import decode_path, normalise_path
-from lb.http.value_patterns import ValuePattern
+from lb.http.routes.host_readings import HOST_LENGTH_MAX
+from lb.http.routes.value_patterns import ValuePattern
 from lb.model import Route
 
 # Escaped punctuation, and the characters that some clients escape and others do not.

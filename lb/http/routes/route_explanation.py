@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lb.http.paths import decode_path
-from lb.http.route_patterns import (
+from lb.http.routes.route_patterns import (
     applies_to_listener,
     decode_pattern,
     host_matches,
@@ -13,7 +13,7 @@ from lb.http.route_patterns import (
     normalise_path_pattern,
     path_matches,
 )
-from lb.http.value_patterns import PatternKind, ValueLookup, ValuePattern, redact_pattern_if_secret
+from lb.http.routes.value_patterns import PatternKind, ValueLookup, ValuePattern, redact_pattern_if_secret
 from lb.model import DENIED, Route
 
 

@@ -17,7 +17,7 @@ from urllib.parse import quote
 from lb.errors import ClientError
 from lb.http.header_lists import split_list_header
 from lb.http.paths import normalise_path, percent_decode
-from lb.http.route_patterns import normalise_path_pattern
+from lb.http.routes.route_patterns import normalise_path_pattern
 
 INDEX: Final = "index.html"
 HTML_SUFFIX: Final = ".html"  # Many sites omit this extension from their URLs.

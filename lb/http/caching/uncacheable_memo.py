@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from lb.http.cache_policy import (
+from lb.http.caching.cache_policy import (
     LIFETIME_AND_SHARING_HEADERS,
     PRESENCE_HEADERS,
     is_tag_or_proxy_only_header,

@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from lb.http.route_patterns import (
-    decode_pattern,
-    header_cookie_query_patterns,
-    normalise_path_pattern,
-)
-from lb.http.value_patterns import (
-    PatternKind,
-)
+from lb.http.routes.route_patterns import decode_pattern, header_cookie_query_patterns, normalise_path_pattern
+from lb.http.routes.value_patterns import PatternKind
 from lb.model import DENIED, Route
 
 

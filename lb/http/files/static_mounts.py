@@ -12,7 +12,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from lb.http.static_paths import decode_file_name, is_hidden, mount_prefix, target_path
+from lb.http.files.static_paths import decode_file_name, is_hidden, mount_prefix, target_path
 from lb.model import Files, PluginUse
 
 ANY_NAME: Final = "/%01"  # A segment that only a pattern for a whole directory matches.

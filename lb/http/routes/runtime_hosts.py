@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from lb.http.host_patterns import patterns_that_cover, wildcard_for
-from lb.http.host_readings import HOST_LENGTH_MAX
+from lb.http.routes.host_patterns import patterns_that_cover, wildcard_for
+from lb.http.routes.host_readings import HOST_LENGTH_MAX
 from lb.model import RUNTIME_PREFIX, RuntimeHostConfig, RuntimeSite, runtime_pattern
 from lb.support.host_shards import shard_of
 

@@ -24,14 +24,14 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
-from lb.http.maintenance import SitesInMaintenance
+from lb.http.files.static_mounts import ANY_NAME, Mount
+from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix
 from lb.http.paths import normalise_path
-from lb.http.route_patterns import host_matches, path_matches
-from lb.http.routing import NON_AUTH_PLUGINS, Router, routed_host
-from lb.http.static_mounts import ANY_NAME, Mount
-from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix
+from lb.http.routes.maintenance import SitesInMaintenance
+from lb.http.routes.route_patterns import host_matches, path_matches
+from lb.http.routes.routing import NON_AUTH_PLUGINS, Router, routed_host
+from lb.http.routes.value_patterns import ValueLookup
 from lb.http.target import split_absolute_target
-from lb.http.value_patterns import ValueLookup
 from lb.model import MAINTENANCE, Files, Listener, PluginUse, Route, WorkerConfig
 
 _LITERAL: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).

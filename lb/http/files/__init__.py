@@ -1,0 +1,1 @@
+"""Which static file a URL names, and which routes protect it."""
