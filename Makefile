@@ -213,7 +213,7 @@ bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (
 	@mkdir -p $(dir $(RESULT))
 	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
 	$(BIN)/python bench/stress.py --lb $(COMPILED)/venv/bin/lb $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
-	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
+	$(BIN)/python bench/many_certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
 	$(BIN)/python bench/hosts.py --lb $(COMPILED)/venv/bin/lb $(HOSTS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	if [ "$(ACCORD_HTTP3)" != 0 ] && command -v $(HTTP3_CADDY) >/dev/null; then \

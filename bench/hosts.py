@@ -33,9 +33,9 @@ from at_rest import pss_mib
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from many_certificates import cpu_seconds, descendants
 from proxy_configs import BenchError, checkout_lb, free_port, program, run_script
 
-from certificates import cpu_seconds, descendants
 from harness.acme_servers import Pebble
 from harness.dns_server import DnsServer
 from lb.certificates.hosts.host_files import file_content

@@ -20,8 +20,8 @@ from typing import Any, Final, Literal
 
 from lb.http.header_lists import split_cookies
 from lb.http.headers import is_valid_header
+from lb.http.name_folding import FoldedFields
 from lb.http.paths import percent_decode_lines
-from lb.http.routes.name_folding import FoldedFields
 from lb.net.tls import client_context
 from lb.plugin import Duration, File, HeaderName, Plugin, Reply, Request, Secret, option, reply
 from lb.plugin.external import (

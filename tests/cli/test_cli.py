@@ -116,7 +116,7 @@ def test_usage_errors_are_exit_status_2(words: list[str], message: str) -> None:
 
 def test_status_command_imports_few_modules() -> None:
     """Imports dominate startup time, so few imports keep it within the 150 ms budget."""
-    text = "import sys; from lb.cli import lifecycle; print(*sys.modules)"
+    text = "import sys; from lb.cli.instance import lifecycle; print(*sys.modules)"
 
     loaded = subprocess.run(
         [sys.executable, "-c", text], cwd=ROOT, capture_output=True, text=True, check=True
@@ -129,7 +129,7 @@ def test_status_command_imports_few_modules() -> None:
 
 def test_supervisor_imports_few_modules() -> None:
     """Every process of an instance is forked from the supervisor."""
-    text = "import sys; from lb.cli import run; print(*sys.modules)"
+    text = "import sys; from lb.cli.instance import run; print(*sys.modules)"
 
     loaded = subprocess.run(
         [sys.executable, "-c", text], cwd=ROOT, capture_output=True, text=True, check=True

@@ -21,8 +21,8 @@ from lb.errors import ClientError
 from lb.http.conditional import parse_http_date
 from lb.http.header_policy import is_url_override_header, is_user_identity_header, punctuation_to_dashes
 from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
+from lb.http.name_folding import fold_names
 from lb.http.paths import normalise_path, percent_decode
-from lb.http.routes.name_folding import fold_names
 from lb.http.routes.routing import normalise_host
 from lb.support.credentials import is_credential_header
 

@@ -18,9 +18,9 @@ from typing import Any, Final
 
 from lb.http.header_policy import HOP_BY_HOP
 from lb.http.message import header_values
+from lb.http.name_folding import FoldedFields
 from lb.http.paths import percent_decode_lines
 from lb.http.routes.match_values import Values
-from lb.http.routes.name_folding import FoldedFields
 
 # Returns all values of a lower-case header name, of `cookie:NAME` or of `query:NAME`.
 ValueLookup = Callable[[str], Sequence[str]]

@@ -1,7 +1,7 @@
 """
 How long a certificate renewal or a reload blocks a worker, and the idle CPU, with many sites.
 
-    python bench/certificates.py [--lb COMMAND] [--sites 20,2000,10000]
+    python bench/many_certificates.py [--lb COMMAND] [--sites 20,2000,10000]
 
 Each site has a certificate and 2.5 routes. A client sends one request after another to the only
 worker while the config changes. The stall is the most CPU time that the worker spent during one
