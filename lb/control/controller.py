@@ -44,7 +44,7 @@ from lb.certificates.hosts.host_dns import lookup_uncached
 from lb.certificates.hosts.host_files import HostFiles
 from lb.certificates.hosts.host_orders import HostOrders
 from lb.certificates.hosts.host_policy import CurrentPolicy, HostDeps
-from lb.certificates.renewal import GetCertificate
+from lb.certificates.peer_copies import GetCertificate
 from lb.certificates.store import CertificateStore
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
@@ -233,7 +233,7 @@ class Controller:
         gc.freeze()
         malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
         deploys = DeployRunner(self, self._cluster)
-        acme_tasks = (self._acme.run, self._acme.poll_renewal_info, *self._host_orders.tasks)
+        acme_tasks = (self._acme.run, self._acme.advice.run, *self._host_orders.tasks)
         for task in (self.rollouts.run, deploys.run, self.cluster.host_restorer.run, *acme_tasks):
             self._restarting.start(task)
         self._restarting.start(self._isolation.run)
@@ -265,7 +265,7 @@ class Controller:
             *backend_rpc_handlers(self),
             self._rules.agreement.rpc_handler(),
             WaitForRollout.handled_by(self.rollouts.wait_applied),
-            GetCertificate.handled_by(self._acme.share_certificate_with_peer),
+            GetCertificate.handled_by(self._acme.copies.share_certificate),
             *self._host_orders.copies.rpc_handlers(),
             GetDeployReports.handled_by(functools.partial(local_deploy_reports, self)),
             FindListeners.handled_by(functools.partial(local_listeners, self)),

@@ -17,15 +17,11 @@ from requests import Response
 from harness.daemons.daemon import WAIT_TIMEOUT_S
 from harness.waiting import async_until
 from lb.certificates.account import AcmeAccount, acme_account_for
+from lb.certificates.managed import ManagedCertificates, OrderFailure
 from lb.certificates.order.order import format_error
 from lb.certificates.order.order_process import CaRefusedError, TransientError
-from lb.certificates.renewal import (
-    AcmeManager,
-    GetCertificate,
-    OrderFailure,
-    SharedCertificate,
-    hostnames_by_urgency,
-)
+from lb.certificates.peer_copies import GetCertificate, SharedCertificate
+from lb.certificates.renewal import AcmeManager, hostnames_by_urgency
 from lb.certificates.schedule import needs_renewal
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
@@ -129,11 +125,11 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
         await asyncio.wait([running])
         await one.orders.close()
     assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]
-    assert (await one.share_certificate_with_peer(GetCertificate("a.example"))).refusal is None
+    assert (await one.copies.share_certificate(GetCertificate("a.example"))).refusal is None
 
     refused = OrderFailure(directory, 1, wall_time(), "no", refused=True)
     one.restore(orjson.dumps({"a.example": refused}))
-    shared = await one.share_certificate_with_peer(GetCertificate("a.example"))
+    shared = await one.copies.share_certificate(GetCertificate("a.example"))
     assert shared.refusal == refused
 
 
@@ -173,7 +169,7 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
         asked.append(name)
 
     monkeypatch.setattr(AcmeManager, "_place_order", order)
-    monkeypatch.setattr(AcmeManager, "_cert_paths", lambda _: {name: ("a.pem", "a.key")})
+    monkeypatch.setattr(ManagedCertificates, "paths", lambda _: {name: ("a.pem", "a.key")})
     pair = replace(lasts(left), pem=b"# https://x/dir\n")
     certificates: Any = SimpleNamespace(served_cert=lambda _: pair, has_file_error=lambda _: False)
     member: Any = SimpleNamespace(name="a", propose=propose, call_all_members=no_reply)
@@ -187,7 +183,7 @@ async def test_reload_retries_repeatedly_failed_names_within_an_hour() -> None:
     certificates: Any = SimpleNamespace(has_file_error=lambda _: True)
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d", profile=None), acme_dns=None)
     one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
-    one._files_config, one._files_cache = config, {"a.example": ("a.pem", "a.key")}
+    one._managed._files_config, one._managed._files_cache = config, {"a.example": ("a.pem", "a.key")}
     one.restore(orjson.dumps({"a.example": OrderFailure("d", 9, NOW - 3601, "no", True)}))
     assert one._in_backoff("a.example")
     one.shorten_backoffs()
@@ -216,7 +212,7 @@ class Member:
         self.manager._record_failure("a.example", self.config.acme.directory, CaRefusedError("no"))
 
     async def call_all_members(self, request: GetCertificate, seconds: float) -> Replies[SharedCertificate]:
-        replies = [await each.manager.share_certificate_with_peer(request) for each in self.peers]
+        replies = [await each.manager.copies.share_certificate(request) for each in self.peers]
         return Replies({str(number): reply for number, reply in enumerate(replies)}, {})
 
     async def defers_order(self) -> bool:
@@ -306,13 +302,13 @@ async def test_transient_errors_neither_lengthen_nor_reset_the_backoff() -> None
     name, certificates = "a.example", cast(Any, SimpleNamespace(has_file_error=lambda _: True))
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
     one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
-    one._files_config, one._files_cache = config, {name: ("a.pem", "a.key")}
+    one._managed._files_config, one._managed._files_cache = config, {name: ("a.pem", "a.key")}
 
     def pause_after(error: Exception) -> float:
         one._record_failure(name, "d", error)
-        return one._failures[name].backoff_s()
+        return one._managed.failures[name].backoff_s()
 
     assert pause_after(CaRefusedError("no")) == 60
     assert [pause_after(TransientError("503")) for _ in range(6)] == [5, 15, 30, 60, 60, 60]
-    assert not one._failures[name].refused, "other members need not wait"
+    assert not one._managed.failures[name].refused, "other members need not wait"
     assert pause_after(CaRefusedError("no")) == 300

@@ -158,7 +158,7 @@ async def test_limit_on_renewal_information_is_honoured(
     await one.run_until(one.is_settled)
     ca.advice, queries = limited(), []
     for one.clock_offset_s in (0, 7000, 7300):
-        await one.manager._refresh_renewal_info()
+        await one.manager.advice.refresh()
         queries.append(sum(path.startswith("/ari/") for path in ca.server.asked))
     assert queries == [1, 1, 2]
 
@@ -196,7 +196,7 @@ async def test_limit_does_not_lengthen_the_backoff() -> None:
         error = RateLimitedError("no", 36, ACCOUNT)
         member.manager._record_failure("a.example", member.config.acme.directory, error)
     member.record_refusal()
-    assert member.manager._failures["a.example"].backoff_s() == 60
+    assert member.manager._managed.failures["a.example"].backoff_s() == 60
 
 
 def test_held_names_come_last_and_take_turns() -> None:

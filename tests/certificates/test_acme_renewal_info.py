@@ -24,10 +24,12 @@ from certificates.test_acme_invalid_responses import NAME, FaultyCa, Said, answe
 from certificates.test_acme_retries import problem
 from harness.waiting import async_until
 from lb.certificates import renewal
+from lb.certificates.managed import NAMES_PER_POLL
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order.order import RetryingAcmeHttpClient, ari_identifier, run_order
 from lb.certificates.order.order_process import check_result
-from lb.certificates.renewal import AcmeManager, SharedCertificate, is_newer_certificate
+from lb.certificates.peer_copies import SharedCertificate, is_newer_certificate
+from lb.certificates.renewal import AcmeManager
 from lb.certificates.schedule import RenewalInfo
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
@@ -237,7 +239,7 @@ class Standalone:
 
     def is_settled(self) -> bool:
         """Return whether a certificate is served that needs no early renewal."""
-        pair = self.manager._served_cert(NAME)
+        pair = self.manager._managed.served(NAME)
         return pair is not None and not self.manager._is_due_early(NAME, pair)
 
 
@@ -260,8 +262,8 @@ async def test_idle_pause_grows_with_the_hostnames_but_ends_at_a_change(
 ) -> None:
     one = Standalone(ca, tmp_path, monkeypatch)
     await one.load()
-    monkeypatch.setattr(one.manager, "_cert_paths", lambda: range(renewal.NAMES_PER_POLL * 10**9))
-    pause = asyncio.create_task(one.manager._pause_while_idle(0.001))
+    monkeypatch.setattr(one.manager._managed, "paths", lambda: range(NAMES_PER_POLL * 10**9))
+    pause = asyncio.create_task(one.manager._managed.pause_while_idle(0.001))
     done, _ = await asyncio.wait([pause], timeout=0.05)
     assert not done
 
@@ -275,13 +277,13 @@ async def test_past_window_causes_one_renewal_rather_than_a_series(
     one = Standalone(ca, tmp_path, monkeypatch)
     await one.load()
     await one.run_until(one.is_settled)
-    await one.manager._refresh_renewal_info()
+    await one.manager.advice.refresh()
     assert not one.is_settled()
 
-    await one.run_until(lambda: one.manager._renewed_at)
+    await one.run_until(lambda: one.manager._managed.renewed_at)
     assert [each.get("replaces") for each in ca.orders] == [None, IDENTIFIER]
-    await one.manager._refresh_renewal_info()
-    assert one.manager._renewal_info[NAME].is_due(wall_time())
+    await one.manager.advice.refresh()
+    assert one.manager.advice._renewal_info[NAME].is_due(wall_time())
     assert one.is_settled()
 
 
@@ -293,7 +295,7 @@ async def test_advice_is_fetched_again_after_retry_after_and_survives_an_error(
     await one.run_until(one.is_settled)
     queries = []
     for one.clock_offset_s in (0, 7000, 7300, 7400):
-        await one.manager._refresh_renewal_info()
+        await one.manager.advice.refresh()
         queries.append(ca.server.asked.count(f"/ari/{IDENTIFIER}"))
         ca.advice = answer(problem("serverInternal"), 500)
     assert queries == [1, 1, 2, 2]

@@ -23,7 +23,8 @@ from lb.certificates.account import AcmeAccount
 from lb.certificates.holds import Hold
 from lb.certificates.hosts.host_files import CertificateFile, parse_file
 from lb.certificates.hosts.host_policy import HostDeps
-from lb.certificates.renewal import LOCK_WAIT_S, PEER_TIMEOUT_S, WRITE_ERRORS
+from lb.certificates.peer_copies import PEER_TIMEOUT_S
+from lb.certificates.renewal import LOCK_WAIT_S, WRITE_ERRORS
 from lb.cluster.transport.rpc import Call, Done, RpcHandler
 from lb.errors import error_reason
 from lb.registry import HostTable, RefusalError

@@ -17,7 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from lb.certificates.renewal import KEY_MARKER, RESERVED_BYTES
+from lb.certificates.managed import KEY_MARKER
+from lb.certificates.renewal import RESERVED_BYTES
 from lb.registry import HostCertificate
 from lb.storage.atomic_file import AtomicFileIo
 from lb.storage.data_dir import DIRECTORY_MODE

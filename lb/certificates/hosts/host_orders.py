@@ -19,6 +19,7 @@ from math import inf
 from typing import Final
 
 from lb.certificates.account import AcmeAccount
+from lb.certificates.advice import ARI_BATCH_MAX
 from lb.certificates.ca_requests import fetch_advice, order_request
 from lb.certificates.holds import ACCOUNT, RENEWAL_INFO, Hold, name_subject
 from lb.certificates.hosts import host_schedule as schedule
@@ -30,7 +31,6 @@ from lb.certificates.hosts.host_schedule import Plan, Timers, WorkQueue
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order.order_process import ORDERS_MAX, RateLimitedError, TransientError
 from lb.certificates.renewal import (
-    ARI_BATCH_MAX,
     LOCK_WAIT_S,
     RECHECK_S,
     SOURCE,

@@ -9,7 +9,8 @@ from enum import IntEnum
 from math import ceil, inf
 from typing import Final, NamedTuple
 
-from lb.certificates.renewal import ARI_RENEWAL_GAP_S, OrderFailure
+from lb.certificates.advice import ARI_RENEWAL_GAP_S
+from lb.certificates.managed import OrderFailure
 from lb.certificates.schedule import needs_renewal, renewal_time
 from lb.registry import Host, HostCertificate, HostFailure, HostState
 from lb.registry.host_commands import storable_reason

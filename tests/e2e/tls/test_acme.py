@@ -22,7 +22,7 @@ from harness.acme_servers import Pebble
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, ask, free_ports, until
 from harness.daemons.programs import Command, lb
 from harness.dns_server import DnsServer
-from lb.certificates.renewal import BACKOFFS_S
+from lb.certificates.managed import BACKOFFS_S
 
 QUESTION = "/.well-known/acme-challenge/" + 43 * "a"
 
