@@ -20,7 +20,7 @@ async def run_controller_with_restarts(config_path: str, fd: int, first: ParserP
     """
     parser = ParserClient(config_path, first)
     try:
-        while await Controller(config_path, parser).main(os.dup(fd)):
+        while await Controller(config_path, parser, os.dup(fd)).main():
             log.debug(
                 "upgrade: this controller process is paused while the other version's controller "
                 "manages the instance"

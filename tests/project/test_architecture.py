@@ -609,8 +609,34 @@ def test_raises_sections_name_existing_exceptions() -> None:
     assert not unknown
 
 
-def test_exchange_does_not_grow() -> None:
-    """New behaviour belongs in a filter or a pure function (decision 50)."""
-    [source] = [each for each in sources("lb") if str(each.path).endswith("lb/proxy/exchange.py")]
+def attributes_of(node: ast.ClassDef) -> set[str]:
+    """Return the names of the attributes that a class declares or that its methods assign."""
+    declared = {ast.unparse(child.target) for child in node.body if isinstance(child, ast.AnnAssign)}
+    assigned = {
+        child.attr
+        for child in ast.walk(node)
+        if isinstance(child, ast.Attribute)
+        and isinstance(child.ctx, ast.Store)
+        and ast.unparse(child.value) == "self"
+    }
+    return declared | assigned
 
-    assert 100 < sum(name.startswith("Exchange.") for name, _ in functions(source)) <= 113
+
+@pytest.mark.parametrize(
+    ("module", "name", "methods_max", "attributes_max"),
+    [
+        # New behaviour belongs in a filter or a pure function (decision 50).
+        ("lb.proxy.exchange", "Exchange", 113, 64),
+        # `Http3Connection` inherits all of it, so each addition changes HTTP/3 too.
+        ("lb.proxy.clients.http2", "Http2Connection", 64, 47),
+        # New behaviour belongs in a component.
+        ("lb.control.controller", "Controller", 21, 15),
+    ],
+)
+def test_large_classes_do_not_grow(module: str, name: str, methods_max: int, attributes_max: int) -> None:
+    source = modules()[module]
+    [node] = [each for each in nodes(source, ast.ClassDef) if each.name == name]
+    methods = [each for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)]
+
+    assert 0 < len(methods) <= methods_max
+    assert 0 < len(attributes_of(node)) <= attributes_max

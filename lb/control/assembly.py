@@ -1,0 +1,280 @@
+"""Builds the controller's components and connects them to each other."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+
+from lb import __version__
+from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S, query_members
+from lb.certificates.hosts.host_dns import lookup_uncached
+from lb.certificates.hosts.host_files import HostFiles
+from lb.certificates.hosts.host_orders import HostOrders
+from lb.certificates.hosts.host_policy import CurrentPolicy, HostDeps
+from lb.certificates.renewal import AcmeManager
+from lb.certificates.store import CertificateStore
+from lb.cluster.member import ClusterMember
+from lb.cluster.membership.calls import GetStatus
+from lb.cluster.operations.operations import ClusterOperations
+from lb.config.sections.acme import Acme
+from lb.control.active_config import via_pseudonym
+from lb.control.admin_interface import AdminInterface
+from lb.control.audit import write_audit_lines
+from lb.control.backend_sync import LastAppliedStore
+from lb.control.change_history import RELOAD_UNDO_PATH, ChangeHistory
+from lb.control.components import (
+    BackendComponents,
+    Components,
+    CurrentConfig,
+    InstanceState,
+    StorageComponents,
+    TlsComponents,
+)
+from lb.control.connection_rules import ConnectionRules
+from lb.control.endpoint_policy import EndpointPolicy
+from lb.control.file_watcher import FileWatcher
+from lb.control.parser_client import ParserClient
+from lb.control.propagation import ChangePropagator
+from lb.control.publisher import SnapshotPublisher
+from lb.control.readiness import IsolationDetector
+from lb.control.reloader import Reloader, ReloaderDeps
+from lb.control.rollouts import RolloutManager
+from lb.control.saved_state import restore_backends, restore_purges, restore_tls
+from lb.control.supervisor_client import SupervisorClient
+from lb.control.ticket_secrets import TicketSecretRotator
+from lb.control.worker_links import WorkerConnections
+from lb.discovery.address_cache import AddressCache
+from lb.discovery.dns import DnsClient
+from lb.discovery.kubernetes import KubernetesClient
+from lb.discovery.resolver import Resolver
+from lb.health.ejections import OutlierEjector
+from lb.health.overrides import BackendOverrides
+from lb.health.probe import run_probe
+from lb.health.prober import Prober, ProbeTargetCollector
+from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules
+from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder
+from lb.ipc.relay_rules import RelayRules
+from lb.storage.data_dir import load_or_store_name, lock_data_dir
+from lb.support.host_shards import acme_directory_in
+from lb.support.wall_clock import wall_time
+
+log = logging.getLogger(__name__)
+
+DISK_FAILED = (
+    "a disk error occurred while writing the cluster log, so the log cannot be trusted: repair "
+    "the disk, remove raft/ from the data_dir, and restart"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class AssemblyDeps:
+    """
+    What exists before the components do.
+
+    Attributes:
+        instance: Like `propagator`, it may be passed on, but not called until the components exist.
+        on_file_change: Called when the config files have changed on disk.
+        resources: Receives the clean-up of each component as it is opened, so that a start that fails
+            halfway can be undone.
+        saved: The previous controller's last config snapshot, or None at the first start.
+    """
+
+    state: InstanceState
+    current: CurrentConfig
+    parser: ParserClient
+    supervisor: SupervisorClient
+    instance: AdminInterface
+    propagator: ChangePropagator
+    on_file_change: Callable[[], Awaitable[None]]
+    resources: AsyncExitStack
+    saved: ConfigSnapshot | None
+
+
+async def build_components(
+    deps: AssemblyDeps, rules_fd: int, *, disk_failed: bool, serving: bool
+) -> Components:
+    """
+    Open the data_dir, build the components, and restore the previous controller's state.
+
+    The caller must activate the config before it next yields to the event loop.
+
+    Args:
+        deps: What the components are built from.
+        rules_fd: The file descriptor of the shared memory that holds the relay rules.
+        disk_failed: A previous controller had a disk error while it wrote the cluster log.
+        serving: Workers are serving already, and no other controller can take this one's place.
+    """
+    storage = await _open_storage(deps, disk_failed=disk_failed, serving=serving)
+    tls = await _load_tls(deps, storage.member)
+    relay_rules = RelayRules(rules_fd)
+    backends = _build_backends(deps, storage, tls)
+    member, propagator = storage.member, deps.propagator
+    purges = restore_purges(deps.saved)
+    publisher = SnapshotPublisher(
+        SnapshotBuilder(member.name, via_pseudonym(member.registry.id, member.name), purges),
+        propagator.sources_to_publish,
+        propagator.on_new_snapshot,
+        propagator.state_to_save,
+        deps.saved,
+        deps.supervisor.running_slots,
+    )
+    host_orders = _build_host_orders(deps, member, tls, publisher)
+    links = WorkerConnections(
+        publisher, backends.ejections, propagator.replace_unlinked_worker, host_orders.copies.on_unusable_file
+    )
+    rules = ConnectionRules(
+        relay_rules,
+        member,
+        lambda: backends.overrides.apply_to(propagator.snapshot_inputs()),
+        links.announce_relay_rules,
+        propagator.on_backends_change,
+    )
+    member.subscribe(propagator.on_registry_change)
+    member.subscribe_applied(write_audit_lines)
+    member.subscribe_applied(storage.changes.on_applied)
+    for close in (backends.prober.close, backends.resolver.close, backends.dns.close, rules.close):
+        deps.resources.push_async_callback(close)
+    watcher, reloader = _build_watcher_and_reloader(deps, storage, tls, backends, publisher)
+    rollouts = RolloutManager(member, reloader, deps.parser, wall_time, storage.changes.record_rollout)
+    member.subscribe(rollouts.on_registry_change)
+    monitor = member.monitor
+    return Components(
+        current=deps.current,
+        supervisor=deps.supervisor,
+        storage=storage,
+        tls=tls,
+        backends=backends,
+        purges=purges,
+        publisher=publisher,
+        host_orders=host_orders,
+        links=links,
+        rules=rules,
+        watcher=watcher,
+        reloader=reloader,
+        rollouts=rollouts,
+        isolation=IsolationDetector(deps.instance, lambda: monitor.reports, publisher.schedule_publish),
+    )
+
+
+async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool) -> StorageComponents:
+    """Lock the data_dir and load what it holds. The lock is taken first, so it is released last."""
+    node = deps.current.get().node
+    directory = node.data_dir
+    lock = await asyncio.to_thread(lock_data_dir, directory, serving=serving)
+    deps.resources.callback(lock.release)
+    name, warning = load_or_store_name(directory, node.name)
+    if warning:
+        log.warning("%s", warning)
+    member = ClusterMember(directory, name, lambda: deps.current.get().cluster, wall_time)
+    operations = ClusterOperations(member)
+    deps.resources.push_async_callback(member.close)
+    await member.open(DISK_FAILED if disk_failed else "", serving=serving)
+    changes = ChangeHistory(directory, member.registry, wall_time)
+    await asyncio.to_thread(changes.load)
+    deps.resources.push_async_callback(changes.close)
+    last_applied = LastAppliedStore.open(directory)
+    address_cache = AddressCache(directory)
+    if last_applied.warning:
+        log.warning("%s", last_applied.warning)
+    return StorageComponents(member, operations, changes, last_applied, address_cache)
+
+
+async def _load_tls(deps: AssemblyDeps, member: ClusterMember) -> TlsComponents:
+    """Load the certificates. Those of the previous controller remain in use if their files are unusable."""
+    store = CertificateStore(wall_time, deps.propagator.on_backends_change)
+    acme = AcmeManager(
+        member, store, deps.current.get, lambda: not deps.instance.not_ready_reason(), wall_time
+    )
+    deps.resources.push_async_callback(acme.orders.close)
+    tls = TlsComponents(store, TicketSecretRotator(deps.propagator.on_backends_change), acme)
+    if deps.saved is not None:
+        restore_tls(tls, deps.saved)
+    loaded = deps.current.active.loaded
+    await store.preload(loaded.config, loaded.checked_pairs, lenient=True)
+    loaded.checked_pairs.clear()  # Later reloads skip unchanged files instead.
+    return tls
+
+
+def _build_backends(deps: AssemblyDeps, storage: StorageComponents, tls: TlsComponents) -> BackendComponents:
+    """Continue with what the previous controller knew, or else with the addresses on disk."""
+    propagator = deps.propagator
+    prober = Prober(run_probe, propagator.on_health_change, wall_time, random.Random())
+    dns, kubernetes = DnsClient(), KubernetesClient()
+    resolver = Resolver(propagator.on_backends_change, dns, kubernetes.watch_service)
+    backends = BackendComponents(
+        targets=ProbeTargetCollector(tls.certificates.health_check_tls_context),
+        prober=prober,
+        dns=dns,
+        kubernetes=kubernetes,
+        resolver=resolver,
+        policy=EndpointPolicy(storage.member, resolver, deps.current.get),
+        overrides=BackendOverrides(propagator.on_health_change),
+        ejections=OutlierEjector(
+            propagator.snapshot_inputs, propagator.on_health_change, time.monotonic, random.Random()
+        ),
+    )
+    if deps.saved is None:
+        resolver.restore(storage.address_cache.read())
+        storage.changes.record("start", f"started, version {__version__}", touched=[RELOAD_UNDO_PATH])
+    else:
+        restore_backends(backends, deps.saved)
+    return backends
+
+
+def _build_host_orders(
+    deps: AssemblyDeps, member: ClusterMember, tls: TlsComponents, publisher: SnapshotPublisher
+) -> HostOrders:
+    config = deps.current.get
+
+    def settings() -> tuple[Acme, HostRules]:
+        # The published rules decide, because workers answer challenges according to them.
+        return config().acme, publisher.snapshot.host_rules if deps.state.started else NO_HOST_RULES
+
+    host_deps = HostDeps(
+        cluster=member,
+        files=HostFiles(acme_directory_in(config().node.data_dir)),
+        holds=tls.acme.holds,
+        policy=CurrentPolicy(settings),
+        account=lambda: tls.certificates.account,
+        wait_routed=publisher.wait_routed,
+        run_order=tls.acme.orders.run,
+        lookup=lambda name: lookup_uncached(name, config().node.resolver),
+        wall=wall_time,
+    )
+    return HostOrders(host_deps)
+
+
+def _build_watcher_and_reloader(
+    deps: AssemblyDeps,
+    storage: StorageComponents,
+    tls: TlsComponents,
+    backends: BackendComponents,
+    publisher: SnapshotPublisher,
+) -> tuple[FileWatcher, Reloader]:
+    """The reloader reads the files through the watcher, and the watcher waits for pending reloads."""
+
+    async def wait_for_reloads() -> None:
+        await reloader.call_after_pending_reloads(lambda: None)
+
+    watcher = FileWatcher(deps.parser.parse, deps.on_file_change, wait_for_reloads, wall_time)
+    reloader_deps = ReloaderDeps(
+        parse=watcher.read_config,
+        prepare=tls.certificates.preload,
+        activate=deps.propagator.activate_config,
+        supervisor=deps.supervisor,
+        store=storage.member,
+        memory=storage.last_applied,
+        publisher=publisher,
+        resolver=backends.resolver,
+        wall=wall_time,
+        query_members=lambda: query_members(deps.instance, GetStatus(), VIEW_TIMEOUT_S),
+        member=storage.member.name,
+    )
+    reloader = Reloader(reloader_deps, deps.current.active)
+    deps.resources.push_async_callback(reloader.close)
+    return watcher, reloader

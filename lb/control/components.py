@@ -1,0 +1,132 @@
+"""The controller's components and the state that they share. `assembly` builds them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from lb.admin.controller_api import WorkerStatus
+from lb.certificates.hosts.host_orders import HostOrders
+from lb.certificates.renewal import AcmeManager
+from lb.certificates.store import CertificateStore
+from lb.cluster.member import ClusterMember
+from lb.cluster.operations.operations import ClusterOperations
+from lb.config.sections.schema import Config
+from lb.control.active_config import ActiveConfig
+from lb.control.backend_sync import LastAppliedStore
+from lb.control.change_history import ChangeHistory
+from lb.control.connection_rules import ConnectionRules
+from lb.control.endpoint_policy import EndpointPolicy
+from lb.control.file_watcher import FileWatcher
+from lb.control.publisher import SnapshotPublisher
+from lb.control.readiness import IsolationDetector
+from lb.control.reloader import Reloader
+from lb.control.rollouts import RolloutManager
+from lb.control.supervisor_client import SupervisorClient
+from lb.control.ticket_secrets import TicketSecretRotator
+from lb.control.worker_links import WorkerConnections
+from lb.discovery.address_cache import AddressCache
+from lb.discovery.dns import DnsClient
+from lb.discovery.kubernetes import KubernetesClient
+from lb.discovery.resolver import Resolver
+from lb.health.ejections import OutlierEjector
+from lb.health.overrides import BackendOverrides
+from lb.health.prober import Prober, ProbeTargetCollector
+from lb.ipc.purge_history import PurgeHistory
+
+
+@dataclass(slots=True)
+class InstanceState:
+    """
+    What the controller knows about its instance, apart from the config and the components.
+
+    Attributes:
+        pid: The supervisor's process ID.
+        start_time: When the supervisor started, on the event loop's clock.
+        started: The listeners are bound, and the first config snapshot has been published.
+        stopping: True from the first stop signal onwards.
+        readiness_probed: Readiness has been queried since the last heartbeat.
+        reloads: Reload counts by result.
+        reload_error: The error text of the last reload, or None if it succeeded.
+    """
+
+    pid: int = 0
+    start_time: float = 0.0
+    started: bool = False
+    stopping: bool = False
+    readiness_probed: bool = False
+    reloads: dict[str, int] = field(default_factory=lambda: {"ok": 0, "failed": 0})
+    reload_error: str | None = None
+
+
+@dataclass(slots=True)
+class CurrentConfig:
+    """Holds the active config, which each reload replaces."""
+
+    active: ActiveConfig
+
+    def get(self) -> Config:
+        """Return the settings of the active config."""
+        return self.active.loaded.config
+
+
+@dataclass(frozen=True, slots=True)
+class StorageComponents:
+    """The components that keep their state in the data_dir."""
+
+    member: ClusterMember
+    operations: ClusterOperations
+    changes: ChangeHistory
+    last_applied: LastAppliedStore
+    address_cache: AddressCache
+
+
+@dataclass(frozen=True, slots=True)
+class TlsComponents:
+    """The components that provide certificates and session ticket secrets."""
+
+    certificates: CertificateStore
+    tickets: TicketSecretRotator
+    acme: AcmeManager
+
+
+@dataclass(frozen=True, slots=True)
+class BackendComponents:
+    """The components that find the backends' addresses and decide which of them are usable."""
+
+    targets: ProbeTargetCollector
+    prober: Prober
+    dns: DnsClient
+    kubernetes: KubernetesClient
+    resolver: Resolver
+    policy: EndpointPolicy
+    overrides: BackendOverrides
+    ejections: OutlierEjector
+
+
+@dataclass(frozen=True, slots=True)
+class Components:
+    """All components of one controller. None of them is replaced while it runs."""
+
+    current: CurrentConfig
+    supervisor: SupervisorClient
+    storage: StorageComponents
+    tls: TlsComponents
+    backends: BackendComponents
+    purges: PurgeHistory
+    publisher: SnapshotPublisher
+    host_orders: HostOrders
+    links: WorkerConnections
+    rules: ConnectionRules
+    watcher: FileWatcher
+    reloader: Reloader
+    rollouts: RolloutManager
+    isolation: IsolationDetector
+
+    @property
+    def config(self) -> Config:
+        """The settings of the active config."""
+        return self.current.get()
+
+    def worker_statuses(self) -> list[WorkerStatus]:
+        """Return the status of each worker, including the config snapshot that it uses."""
+        return self.supervisor.worker_statuses(self.publisher.acked_snapshot_number)

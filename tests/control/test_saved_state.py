@@ -1,0 +1,77 @@
+"""A controller resumes from everything that its predecessor has saved."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import orjson
+
+from lb.certificates.order.order_process import CaRefusedError
+from lb.control.saved_state import save_state
+from tests.harness.controller import assembled_controller
+from tests.harness.many_certificates import issue
+from tests.harness.waiting import async_until
+
+# Other versions read these parts during an upgrade.
+PARTS = {
+    "control/acme/renewal",
+    "control/certificates",
+    "control/config",
+    "control/dns",
+    "control/forced",
+    "control/health-checks",
+    "control/outliers",
+}
+CONFIG = """
+[listener.files]
+address = "127.0.0.1:8443"
+tls = { cert = "s1.pem", key = "s1.pem" }
+
+[listener.acme]
+address = "127.0.0.1:9443"
+tls = { acme = "a.example" }
+
+[acme]
+directory = "https://127.0.0.1:1/dir"
+
+[route.app]
+upstream = "app"
+
+[upstream.app]
+backends = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
+
+[upstream.checked]
+backends = ["localhost:1"]
+health = { type = "tcp", interval = "1m" }
+"""
+
+
+async def test_saved_state_survives_a_round_trip(tmp_path: Path) -> None:
+    issue(tmp_path, 1)
+    async with assembled_controller(tmp_path, CONFIG) as controller:
+        first = controller._components
+        await first.reloader.start()
+        backends = first.backends
+        first.publisher.publish()
+        await async_until(
+            lambda: backends.prober.statuses and not backends.prober.count_awaiting_first_result()
+        )
+        backends.ejections.on_outlier(0, "app", "127.0.0.1:1", "connect")
+        backends.overrides.force("app", "127.0.0.1:2", "up", "")
+        first.tls.acme._record_failure("a.example", first.config.acme.directory, CaRefusedError("no"))
+        first.purges.add_local([("tag", "", "", "")], time.monotonic())
+        saved = first.publisher.publish()
+        before = save_state(first)
+    assert before.keys() == PARTS
+    assert [name for name in PARTS if not orjson.loads(saved.parts[name])] == [], "each part has content"
+
+    (tmp_path / "s1.pem").unlink()  # The certificate can only come from the saved state.
+    async with assembled_controller(tmp_path, saved=saved) as controller:
+        second = controller._components
+        after = save_state(second)
+
+        for name in PARTS:
+            assert orjson.loads(after[name]) == orjson.loads(before[name]), name
+        assert second.tls.tickets.current == first.tls.tickets.current
+        assert second.purges.body == first.purges.body

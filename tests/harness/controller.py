@@ -1,0 +1,36 @@
+"""A controller with its real components in the test's process, without a supervisor or workers."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from lb.config.load import load
+from lb.control.active_config import ActiveConfig
+from lb.control.controller import Controller
+from lb.control.parser_client import ParserClient
+from lb.control.saved_state import restore_config
+from lb.ipc.channel import make_channel_sockets
+from lb.ipc.config_snapshot import ConfigSnapshot
+from lb.support.linux import create_growable_memfd
+
+
+@asynccontextmanager
+async def assembled_controller(
+    directory: Path, config: str = "", saved: ConfigSnapshot | None = None
+) -> AsyncIterator[Controller]:
+    """Yield a controller that has built its components, from `saved` or else from the TOML text `config`."""
+    path = directory / "lb.toml"
+    path.write_text(f'[node]\nname = "a"\ndata_dir = "{directory}/data"\n{config}')
+    active = restore_config(saved) or ActiveConfig(load(str(path), {}), 1, str(path), 0.0)
+    ours, theirs = make_channel_sockets()
+    with ours:
+        controller = Controller(str(path), ParserClient(str(path)), theirs.detach())
+        try:
+            rules_fd = create_growable_memfd("test")
+            await controller._assemble(active, saved, rules_fd, disk_failed=False, serving=False)
+            yield controller
+        finally:
+            await controller._close()
+            controller._channel.close()
