@@ -155,7 +155,8 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             self.ctx.log.warning(
                 "basic_auth: %d of %d password hashes use $apr1$, which is easy to crack;"
                 " replace them with `htpasswd -B`",
-                *(weak, len(self._users)),
+                weak,
+                len(self._users),
             )
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:

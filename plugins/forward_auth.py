@@ -192,7 +192,10 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         if self._log_throttle.allow(self.ctx.now()):
             self.ctx.log.warning(
                 "forward_auth: no response from %s, so request %s %s: %s",
-                *(self.config.url, req.request_id, "is allowed" if fail_open else "gets 503", reason),
+                self.config.url,
+                req.request_id,
+                "is allowed" if fail_open else "gets 503",
+                reason,
             )
         if not fail_open:
             return self._unavailable

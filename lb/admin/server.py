@@ -139,20 +139,30 @@ class AdminServer(Server):
         reads = ReadHandlers(instance, self.figures.fresh_stats, self.alarms, view)
         writes = RegistryWriter(instance, self._recent)
         handlers = (
-            *(self._access, self.overview, self.events, self._locks, self.clients, self.requests),
+            self._access,
+            self.overview,
+            self.events,
+            self._locks,
+            self.clients,
+            self.requests,
             self.request_lists,
-            *(reads, BackendHandlers(instance, writes), ActionHandlers(instance)),
-            *(PluginHandlers(instance), BlockHandlers(writes)),
-            *(
-                CacheHandlers(instance, writes),
-                AgentHandlers(instance),
-                MaintenanceHandlers(instance, writes),
-                HostHandlers(instance, writes),
-                PrimaryHandlers(instance, writes),
-                DeployHandlers(instance, writes),
-            ),
-            *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
-            *(ProbeAndMetricsHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),
+            reads,
+            BackendHandlers(instance, writes),
+            ActionHandlers(instance),
+            PluginHandlers(instance),
+            BlockHandlers(writes),
+            CacheHandlers(instance, writes),
+            AgentHandlers(instance),
+            MaintenanceHandlers(instance, writes),
+            HostHandlers(instance, writes),
+            PrimaryHandlers(instance, writes),
+            DeployHandlers(instance, writes),
+            ClusterHandlers(instance, writes),
+            RolloutHandlers(instance),
+            SplitHandlers(instance, writes),
+            ProbeAndMetricsHandlers(instance, self.alarms),
+            OpenApiHandler(),
+            Dashboard(),
         )
         app.add_routes(collect_routes(*handlers))
         return app

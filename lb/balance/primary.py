@@ -218,7 +218,9 @@ class LocalChoice:
                 self.alone = None
             self.target = Target(agreed, record is not None and record.open and self.alone is None)
         elif now < self._waits_until:
-            pass
+            # A controller that has just started cannot have a lease yet. It keeps its predecessor's
+            # target for the length of one lease, so that a restart alone does not switch the primary.
+            return self.target
         elif view.stop:
             self.alone, self.target = None, Target()
         else:

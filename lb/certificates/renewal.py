@@ -435,7 +435,8 @@ class AcmeManager:
                 log.info(
                     "%s: delaying the certificate request until the CA's resolver has dropped the"
                     " previous value of %s",
-                    *(name, result.record),
+                    name,
+                    result.record,
                 )
                 return
             assert isinstance(result, msg.Issued)

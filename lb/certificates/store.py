@@ -260,7 +260,8 @@ class CertificateStore:
                     "cannot watch the certificate files with inotify (%s), so all %d are checked every"
                     " second, which uses more CPU: let this user list the directory, or raise the"
                     " fs.inotify limits",
-                    *(error, len(self._entries)),
+                    error,
+                    len(self._entries),
                 )
             self._watch_error = str(error)
 

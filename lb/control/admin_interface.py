@@ -214,12 +214,10 @@ class AdminInterface:
         components.storage.changes.record_reload(reply["changed"], by, undo=undo)
         log.info(
             "reloaded (requested by %s): generation %d, config snapshot %d: %s",
-            *(
-                format_requester(by),
-                reply["generation"],
-                reply["snapshot"],
-                summarize_changes(reply["changed"]),
-            ),
+            format_requester(by),
+            reply["generation"],
+            reply["snapshot"],
+            summarize_changes(reply["changed"]),
         )
         for key in reply["needs_restart"]:
             log.warning("%s: this change takes effect at the next restart", key)

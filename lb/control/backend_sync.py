@@ -192,7 +192,7 @@ def runtime_change_warnings(before: Container[str], file: FileUpstreams, registr
             elif backend.ttl is None and backend.state is not State.ACTIVE:
                 drift.append(f"{key} is {backend.state.value}")
         if drift:
-            more = f" and {len(drift) - LISTED_MAX} more" * (len(drift) > LISTED_MAX)
+            more = f" and {len(drift) - LISTED_MAX} more" if len(drift) > LISTED_MAX else ""
             yield (
                 f"upstream {name} was changed at runtime before it was added to the config file, "
                 f"and those changes are kept: {', '.join(drift[:LISTED_MAX])}{more}; see `lb "

@@ -293,10 +293,8 @@ def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
         splits = {route: _split_percentages(before, route) for route, _ in command.splits}
         return "PATCH", "/v1/splits", {"splits": splits}
     if isinstance(command, SetMaintenance):
-        path, row = (
-            f"/v1/sites/{quote(command.site, safe='')}/maintenance",
-            before.maintenance.get(command.site),
-        )
+        path = f"/v1/sites/{quote(command.site, safe='')}/maintenance"
+        row = before.maintenance.get(command.site)
         return ("DELETE", path, None) if row is None else ("PUT", path, {"allow": list(row.allow)})
     if isinstance(command, BlockClient) and command.duration_s:
         return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None

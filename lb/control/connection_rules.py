@@ -179,7 +179,8 @@ class ConnectionRules:
             log.warning(
                 "%s: the cluster cannot agree on a primary, so this instance decides alone and uses %s; "
                 "other instances may use another backend",
-                *(name, alone or "no backend"),
+                name,
+                alone or "no backend",
                 extra={"upstream": name},
             )
         has_closed = state.version is not None and self._memory.is_applied(state.version)
@@ -206,8 +207,12 @@ class ConnectionRules:
         """Return the rule that lists an upstream's failing endpoints, including departed ones."""
         before = self._memory.rules.get(name, UNRESTRICTED)
         inputs = (
-            *(sources.config, sources.registry.upstreams.get(name), sources.health.get(name)),
-            *(sources.resolved, sources.admins, sources.withheld.get(name)),
+            sources.config,
+            sources.registry.upstreams.get(name),
+            sources.health.get(name),
+            sources.resolved,
+            sources.admins,
+            sources.withheld.get(name),
         )
         previous, self._close_inputs[name] = self._close_inputs.get(name), inputs
         if previous is not None and all(map(is_, previous, inputs)) and not before.departed:

@@ -316,11 +316,9 @@ class SnapshotPublisher:
         if worker.sent_hosts is not snapshot.hosts:
             _send_changed_parts(worker.send, worker.sent_hosts, snapshot.hosts)
         worker.send(CommitSnapshot(snapshot.number), b"")
-        worker.sent, worker.sent_certificates, worker.sent_hosts = (
-            parts,
-            snapshot.certificates,
-            snapshot.hosts,
-        )
+        worker.sent = parts
+        worker.sent_certificates = snapshot.certificates
+        worker.sent_hosts = snapshot.hosts
         worker.sent_number = snapshot.number
         worker.unacked.append((snapshot.number, snapshot.revision))
 

@@ -305,7 +305,9 @@ class Reloader:
         for slot in sorted(lagging):
             log.error(
                 "worker %d did not load the new config (snapshot %d) within %.0f s: replacing the worker",
-                *(slot, snapshot.number, timeout),
+                slot,
+                snapshot.number,
+                timeout,
             )
             deps.supervisor.replace_worker(slot)
         deps.supervisor.unbind(address for address in old if address not in new)
@@ -482,21 +484,24 @@ def _log_file_sync_warnings(outcome: FileSyncResult) -> None:
         log.warning(
             "upstream %s: ignored the config file entry for %s because the cluster's "
             "backend list has a newer change",
-            *(stale["upstream"], stale["backend"]),
+            stale["upstream"],
+            stale["backend"],
         )
     for each in outcome.differing_backends():
         log.warning(
             "upstream %s: %s differs from the registry (the cluster's backend list), "
             "which takes precedence when a config file is first loaded; run `lb config "
             "sync` to make the registry match the file",
-            *(each["upstream"], each["backend"]),
+            each["upstream"],
+            each["backend"],
         )
     for warning in outcome.warnings:
         log.warning("%s", warning)
     if outcome.pending:
         log.warning(
             "backend changes in the config file are pending for %s: %s",
-            *(", ".join(outcome.pending), outcome.pending_reason),
+            ", ".join(outcome.pending),
+            outcome.pending_reason,
         )
 
 

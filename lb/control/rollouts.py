@@ -245,7 +245,9 @@ class RolloutManager:
             await self._save_rollout(replace(rolled, replaced_digest=local_digest))
             log.error(
                 "cannot apply rollout %d (%s) on this instance; keeping the last good config: %s",
-                *(rollout.id, rollout.name, error.summary),
+                rollout.id,
+                rollout.name,
+                error.summary,
             )
 
     async def _revert_to_file(self, registry: Registry) -> None:

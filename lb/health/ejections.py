@@ -95,7 +95,10 @@ class OutlierEjector:
             seconds = result.until - now
             log.warning(
                 "%s is ejected for %.0f s (%s): %s",
-                *(where, seconds, format_ejection_count(result.count), reason),
+                where,
+                seconds,
+                format_ejection_count(result.count),
+                reason,
                 extra={"upstream": upstream, "backend": address},
             )
             self._last_health[upstream, address] = endpoint_health(upstream, address, sources)

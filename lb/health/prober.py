@@ -538,7 +538,9 @@ class Prober:
             log.warning(
                 "cannot run health checks from this instance, so backends keep their health "
                 "status: %s/%s: %s",
-                *(target.upstream, target.endpoint, reason),
+                target.upstream,
+                target.endpoint,
+                reason,
             )
 
     def _warn_redirect(self, target: ProbeTarget, reason: str) -> None:
@@ -546,7 +548,9 @@ class Prober:
         log.warning(
             "%s/%s still passes its health check, but the response changed: %s; to treat this as "
             'a failure, set health.expect = "200-299"',
-            *(target.upstream, target.endpoint, reason),
+            target.upstream,
+            target.endpoint,
+            reason,
             extra={"upstream": target.upstream, "backend": target.endpoint},
         )
 

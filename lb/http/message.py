@@ -114,11 +114,9 @@ class RequestFields:
         fields = RequestFields(self.block)
         fields.forwarded, fields.identity, fields.plain = self.forwarded, self.identity, self.plain
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
-        fields.expects_continue, fields.max_forwards, fields.te = (
-            self.expects_continue,
-            self.max_forwards,
-            self.te,
-        )
+        fields.expects_continue = self.expects_continue
+        fields.max_forwards = self.max_forwards
+        fields.te = self.te
         fields.host, fields.trailer, fields.auth_scheme = self.host, self.trailer, self.auth_scheme
         fields.upgrade, fields.via, fields.conditions = self.upgrade, self.via, self.conditions
         return fields

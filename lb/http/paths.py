@@ -67,8 +67,12 @@ _OPTIONAL_STEPS: Final = [
         "%2F": [("%2F", "/")],
         # Decode, and perhaps parse the result as a URL again, or pass it on as a C string.
         "%(?:3[BF]|5C|23|0)": [
-            *(("%3B", ";"), ("%5C", "/"), ("%0[9AD]", "")),
-            *(("%3F.*", ""), ("%23.*", ""), ("%00.*", "")),
+            ("%3B", ";"),
+            ("%5C", "/"),
+            ("%0[9AD]", ""),
+            ("%3F.*", ""),
+            ("%23.*", ""),
+            ("%00.*", ""),
         ],
         # Remove dots or blanks from the ends of each segment.
         r"\.(?![^/])": [(r"/\.(?=/)", ""), (r"\.(?<!\.\.)\.*+(?![^/])", "")],

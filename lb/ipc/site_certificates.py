@@ -31,7 +31,8 @@ def reserve_site_hosts(
             owners.setdefault(host, set()).add(files)
     for host, wanted in owners.items():
         exact = listing.get(host, set())
-        if not (exact or listing[wildcard_for(host)]) <= wanted:
+        candidates = exact or listing[wildcard_for(host)]
+        if not candidates.issubset(wanted):
             for files in exact - wanted:
                 del names[files][host]
             for files in wanted:

@@ -120,7 +120,8 @@ class AccessLogWriter:
             if (reason := self._writer.reopen_error) and self._worker == 0:
                 _log.warning(
                     "cannot reopen access log %s: %s; still writing to the renamed file",
-                    *(self._writer.target, reason),
+                    self._writer.target,
+                    reason,
                 )
 
     def close(self) -> None:

@@ -87,7 +87,9 @@ class FdBudget:
                 "out of file descriptors: %d of %d are open and %d are reserved for backends, so "
                 "new clients must wait; raise LimitNOFILE in the systemd unit (or ulimit -n), or "
                 "lower limits.connections",
-                *(self.limit - self.reserved - free, self.limit, self.reserved),
+                self.limit - self.reserved - free,
+                self.limit,
+                self.reserved,
             )
         else:
             log.warning(

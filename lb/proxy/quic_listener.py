@@ -206,7 +206,9 @@ class QuicListener(QuicServer):
             if self._log_throttle.allow(monotonic()):
                 log.error(
                     "listener %s: HTTP/3 cannot load the certificate for %r, so its clients use TCP: %s",
-                    *(listener.name, server_name, error),
+                    listener.name,
+                    server_name,
+                    error,
                 )
             return None
         return context, _credentials[context]

@@ -53,11 +53,9 @@ def list_requests(log: AccessLogWriter, worker: WorkerState, query: RequestListQ
 def _shorten(record: Record) -> Record:
     """Return a copy whose client data is short enough for a list, and cheap to format."""
     short = record.copy()
-    short.request_id, short.method, short.host = (
-        _cut(record.request_id),
-        _cut(record.method),
-        _cut(record.host),
-    )
+    short.request_id = _cut(record.request_id)
+    short.method = _cut(record.method)
+    short.host = _cut(record.host)
     path, separator, query = record.target.partition(b"?")
     short.target = _cut(path) + separator + _cut(query)
     return short

@@ -158,11 +158,12 @@ def check_deploy(upstream: str, deploy: Deploy) -> None:
         raise InvalidCommandError(f"a deploy can have at most {EDITS_MAX:,} addresses; use a label for more")
     if len(set(settings.addresses)) < len(settings.addresses):
         raise InvalidCommandError("an address is listed twice")
+    first_step = 1 if deploy.stage is DeployStage.SHIFTING else 0
     if (
         len(steps) > STEPS_MAX
         or not all(type(step) is int and 1 <= step <= 100 for step in steps)
         or list(steps) != sorted(set(steps))
-        or not (deploy.stage is DeployStage.SHIFTING) <= deploy.step <= len(steps)
+        or not first_step <= deploy.step <= len(steps)
     ):
         raise InvalidCommandError(f"a deploy can have {STEPS_MAX} steps, which must increase from 1% to 100%")
     if not all(

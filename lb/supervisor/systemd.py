@@ -27,7 +27,12 @@ STATUS_MAX = 200  # characters in the line that `systemctl status` shows
 # The supervisors of runit, s6, daemontools and OpenRC, by their kernel names (15 characters at
 # most). Then container init programs (`docker run --init`), which stop the container when we exit.
 PROCESS_MANAGERS: Final = frozenset({"runsv", "s6-supervise", "supervise", "supervise-daemo"}) | {
-    *("tini", "tini-static", "docker-init", "podman-init", "catatonit", "dumb-init")
+    "tini",
+    "tini-static",
+    "docker-init",
+    "podman-init",
+    "catatonit",
+    "dumb-init",
 }
 
 

@@ -46,7 +46,9 @@ def report_small_buffer(address: str, sock: socket.socket) -> None:
         log.warning(
             "%s: the receive buffer has only %d KiB, so HTTP/3 may lose packets under load;"
             " set net.core.rmem_max and net.core.wmem_max to %d",
-            *(address, size // 1024, BUFFER_BYTES),
+            address,
+            size // 1024,
+            BUFFER_BYTES,
         )
 
 

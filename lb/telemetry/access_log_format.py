@@ -651,10 +651,8 @@ def _truncate_record(record: Record, max_bytes: int) -> Record:
     path, separator, query = record.target.partition(b"?")
     short.target = cut(path) + separator + cut(query)
     short.tries = record.tries[-TRUNCATED_ATTEMPTS_MAX:]
-    short.raw_headers, short.response_headers = (
-        cut_lines(record.raw_headers),
-        cut_lines(record.response_headers),
-    )
+    short.raw_headers = cut_lines(record.raw_headers)
+    short.response_headers = cut_lines(record.response_headers)
     return short
 
 

@@ -119,5 +119,7 @@ class TokenLockout:
             count = self._log_throttle.suppressed + 1
             log.warning(
                 "admin: %s invalid token%s since the last report, most recently from %s",
-                *(count, "" if count == 1 else "s", address or "a Unix socket"),
+                count,
+                "" if count == 1 else "s",
+                address or "a Unix socket",
             )

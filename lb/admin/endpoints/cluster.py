@@ -221,10 +221,8 @@ def check_ok_to_stop(status: ClusterStatus, own: str) -> api.OkToStop:
     remaining = sum(each.live and each.name not in status.stuck for each in voters if each.name != own)
     ok = status.quorum and remaining >= needed
     if not voters and status.quorum:
-        ok, reason = (
-            True,
-            "the cluster log is in an external store, so this instance is not needed for a quorum",
-        )
+        ok = True
+        reason = "the cluster log is in an external store, so this instance is not needed for a quorum"
     elif ok:
         reason = f"{remaining} of {len(voters)} voters stay up, and a quorum needs {needed}"
     elif not status.quorum:

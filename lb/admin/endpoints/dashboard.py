@@ -13,8 +13,22 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.framework.operation_decorator import FILES, Operation, Permission
 
 SCRIPTS = (
-    *("app", "actions", "alarms", "changes", "charts", "clients", "cluster", "deploys", "events"),
-    *("hosts", "instances", "page", "requests", "session", "traffic", "upstreams"),
+    "app",
+    "actions",
+    "alarms",
+    "changes",
+    "charts",
+    "clients",
+    "cluster",
+    "deploys",
+    "events",
+    "hosts",
+    "instances",
+    "page",
+    "requests",
+    "session",
+    "traffic",
+    "upstreams",
 )
 CONTENT_TYPES = {
     "index.html": "text/html",

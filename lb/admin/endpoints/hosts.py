@@ -149,10 +149,8 @@ class HostHandlers:
 
     def _with_own_backends(self, host: api.Host) -> api.Host:
         """Add the name's backends if its site has `own_backends`."""
-        registry, site = (
-            self._instance.store.registry,
-            self._instance.snapshot.host_rules.sites.get(host["site"]),
-        )
+        registry = self._instance.store.registry
+        site = self._instance.snapshot.host_rules.sites.get(host["site"])
         if site is not None and site.upstream:
             backends = upstream_entry(self._instance, site.upstream).backends
             host["upstream"] = site.upstream

@@ -78,7 +78,9 @@ class RolloutHandlers:
         """Roll out a config to all instances; it is applied on all of them or on none."""
         body = reject_unknown_fields(
             await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S),
-            *("config", "name", "confirm_within"),
+            "config",
+            "name",
+            "confirm_within",
         )
         name = body.get("name", "config")
         if not isinstance(name, str):

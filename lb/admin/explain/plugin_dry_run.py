@@ -67,7 +67,7 @@ async def dry_run_plugins(
         file_rules=PluginFileRules(tuple(config.node.protected), tuple(config.plugins.public_only)),
     )
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "lb.admin.explain.plugin_dry_run"), stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+        sys.executable, "-m", "lb.admin.explain.plugin_dry_run", stdin=PIPE, stdout=PIPE, stderr=DEVNULL
     )
     try:
         async with asyncio.timeout(TIMEOUT_S):

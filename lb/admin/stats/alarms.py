@@ -25,9 +25,19 @@ from lb.telemetry.line_writer import INHERITED, diagnose_log_path
 from lb.telemetry.metrics import MetricsSnapshot
 
 ALARMS: Final = (
-    *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
-    *("log-dropped", "log-stale", "no-primary", "overloaded", "plugin-disabled"),
-    *("primary-disputed", "two-primaries", "unknown-proxy"),
+    "accept-paused",
+    "client-errors",
+    "configs-differ",
+    "disk-full",
+    "disk-slow",
+    "log-dropped",
+    "log-stale",
+    "no-primary",
+    "overloaded",
+    "plugin-disabled",
+    "primary-disputed",
+    "two-primaries",
+    "unknown-proxy",
 )
 REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
 FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.

@@ -23,19 +23,38 @@ from lb.telemetry.metrics import HISTOGRAM_SLOTS, Histogram, Labels, MetricsSnap
 BACKEND, REQUEST = "lb_backend_first_byte_seconds", "lb_request_duration_seconds"
 # Members exchange the current values of these metrics.
 TOTALS: Final = (
-    *("lb_requests_total", "lb_connections", "lb_connections_refused_total", "lb_limit_rejections_total"),
-    *("lb_backend_requests_total", "lb_backend_errors_total", "lb_backend_requests_in_flight"),
-    *("lb_retries_total", "lb_ejections_total", "lb_queue_length"),
-    *("lb_cache_requests_total", "lb_cache_bytes", "lb_cache_evicted_total"),
-    *("lb_worker_accept_paused", "lb_plugin_disabled"),
+    "lb_requests_total",
+    "lb_connections",
+    "lb_connections_refused_total",
+    "lb_limit_rejections_total",
+    "lb_backend_requests_total",
+    "lb_backend_errors_total",
+    "lb_backend_requests_in_flight",
+    "lb_retries_total",
+    "lb_ejections_total",
+    "lb_queue_length",
+    "lb_cache_requests_total",
+    "lb_cache_bytes",
+    "lb_cache_evicted_total",
+    "lb_worker_accept_paused",
+    "lb_plugin_disabled",
 )
 # Members exchange the increases of these counters and histograms.
 COUNTERS: Final = (
-    *("lb_requests_total", "lb_request_bytes_total", "lb_response_bytes_total"),
-    *("lb_http2_streams_total", "lb_http3_streams_total"),
-    *("lb_backend_requests_total", "lb_backend_errors_total", "lb_failures_total"),
-    *("lb_cache_requests_total", "lb_limit_rejections_total", "lb_queue_rejections_total"),
-    *("lb_worker_shed_total", "lb_access_log_dropped_total", "lb_untrusted_forwarded_total"),
+    "lb_requests_total",
+    "lb_request_bytes_total",
+    "lb_response_bytes_total",
+    "lb_http2_streams_total",
+    "lb_http3_streams_total",
+    "lb_backend_requests_total",
+    "lb_backend_errors_total",
+    "lb_failures_total",
+    "lb_cache_requests_total",
+    "lb_limit_rejections_total",
+    "lb_queue_rejections_total",
+    "lb_worker_shed_total",
+    "lb_access_log_dropped_total",
+    "lb_untrusted_forwarded_total",
 )
 HISTOGRAMS: Final = (BACKEND, REQUEST)
 

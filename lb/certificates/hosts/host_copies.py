@@ -282,7 +282,8 @@ class HostCopies:
         if self._log_throttle.allow(self._clock(), "disk"):
             log.error(
                 "cannot update the certificates in %s/hosts, so this instance may lack some: %s",
-                *(self._files.directory, error_reason(error)),
+                self._files.directory,
+                error_reason(error),
             )
 
 

@@ -328,7 +328,10 @@ class HostOrders:
         self._record(HostOrder(name, failure=failure))
         log.warning(
             "%s: cannot obtain a certificate from %s: %s; next attempt at %s",
-            *(name, policy.acme.directory, reason, format_utc_minute(failure.retry_at)),
+            name,
+            policy.acme.directory,
+            reason,
+            format_utc_minute(failure.retry_at),
         )
 
     def _on_rate_limit(

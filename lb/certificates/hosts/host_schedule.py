@@ -114,7 +114,9 @@ def rate_limited(host: Host, reason: str, now: float, until: float) -> HostFailu
 
 def failed(host: Host, reason: str, now: float, transient: int = 0) -> HostFailure:
     """Return the state after a failed order. `transient` counts consecutive outages of the CA."""
-    count = (host.failure.count if host.failure else 0) + (not transient)
+    count = host.failure.count if host.failure else 0
+    if not transient:
+        count += 1
     backoff_s = OrderFailure("", count, now, reason, False, transient).backoff_s(host.certificate)
     return HostFailure(HostState.FAILED, count, int(now), ceil(now + backoff_s), storable_reason(reason))
 

@@ -150,7 +150,9 @@ class OrderProcess:
         self._process = None
         with theirs:
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "lb.certificates.order.order_server"),
+                sys.executable,
+                "-m",
+                "lb.certificates.order.order_server",
                 stdin=theirs.fileno(),
                 stdout=DEVNULL,
                 stderr=PIPE,
@@ -200,7 +202,9 @@ async def _exchange(
             case msg.CacheWait():
                 log.info(
                     "%s: waiting up to %.0f s until a resolver drops its cached answer for %s",
-                    *(name, message.wait_s, message.record),
+                    name,
+                    message.wait_s,
+                    message.record,
                 )
                 time_limit.reschedule((time_limit.when() or 0.0) + message.wait_s)
             case msg.RecordInUse():

@@ -103,7 +103,7 @@ def _describe_healthy(status: api.ClusterDetails) -> Iterator[str]:
         case count:
             full = [each["name"] for each in voters if "disk-full" in each["alarms"]]
             summary = f"{count} voters: the cluster can tolerate {tolerance} failure{'s' * (tolerance != 1)}"
-            yield summary + (f", but the disk is full on {', '.join(full)}" * bool(full))
+            yield f"{summary}, but the disk is full on {', '.join(full)}" if full else summary
     for each in members:
         yield from _describe_member_lag(each, bool(status["store"]))
         for text in each["alarms"].values():

@@ -404,7 +404,7 @@ async def _fetch_cluster_status(node: DemoInstancePorts) -> api.Cluster | None:
 async def _spawn_module(*args: str, stdin: int) -> Process:
     """Run `python -m` with `args` in a new process group, which Ctrl-C does not reach."""
     return await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", *args), stdin=stdin, env=child_environment(), process_group=0
+        sys.executable, "-m", *args, stdin=stdin, env=child_environment(), process_group=0
     )
 
 

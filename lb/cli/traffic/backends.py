@@ -233,7 +233,8 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
     if view:
         _print_backend_health_by_member(data)
     else:
-        width = len(HEADERS) - (not any(each["reason"] for each in data["backends"]))
+        has_reasons = any(each["reason"] for each in data["backends"])
+        width = len(HEADERS) if has_reasons else len(HEADERS) - 1
         headers, rows = HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]]
         hosts = [each["labels"].get(HOST_LABEL, "-") for each in data["backends"]]
         if data["own_backends"]:

@@ -33,8 +33,20 @@ PROPAGATION_TIMEOUT_MAX_S: Final = 1800.0
 # Suffixes that are not in the public DNS (RFC 2606, 6761, 6762, 7686, 8375, 9476, and ICANN's
 # .internal). Public CAs do not issue certificates for them.
 RESERVED_SUFFIXES: Final = (
-    *(".localhost", ".test", ".example", ".invalid", ".local", ".internal", ".onion", ".alt", ".home.arpa"),
-    *(".corp", ".home", ".intranet", ".lan", ".private"),
+    ".localhost",
+    ".test",
+    ".example",
+    ".invalid",
+    ".local",
+    ".internal",
+    ".onion",
+    ".alt",
+    ".home.arpa",
+    ".corp",
+    ".home",
+    ".intranet",
+    ".lan",
+    ".private",
 )
 # The keys of `[acme_dns]` that only some providers use.
 _PROVIDER_KEYS: Final = {

@@ -21,8 +21,15 @@ if TYPE_CHECKING:
 
 # The keys that have an effect on an internal route, which never handles a client's request.
 INTERNAL_KEYS: Final = (
-    *("listener", "host", "path", "files", "internal"),
-    *("cache_control", "types", "external_symlinks", "allow_dotfiles"),
+    "listener",
+    "host",
+    "path",
+    "files",
+    "internal",
+    "cache_control",
+    "types",
+    "external_symlinks",
+    "allow_dotfiles",
 )
 
 FILES: Final = setting(

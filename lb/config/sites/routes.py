@@ -18,8 +18,14 @@ DESTINATIONS: Final = ("upstream", "files", "respond")
 # A nested route inherits these together, and only if it has no destination.
 DESTINATION_KEYS: Final = (
     *DESTINATIONS,
-    *("split_by", "cache", "x_accel_redirect"),
-    *("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles"),
+    "split_by",
+    "cache",
+    "x_accel_redirect",
+    "fallback",
+    "cache_control",
+    "types",
+    "external_symlinks",
+    "allow_dotfiles",
 )
 # A route inherits each of these unless it sets the key itself. The values are the destinations on
 # which the key has an effect.

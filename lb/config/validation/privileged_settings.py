@@ -21,8 +21,15 @@ from lb.config.validation.validate import is_file_setting, is_plugin_file_settin
 
 # The sections whose keys the rules below understand. Any other section requires a token.
 _CHECKED_SECTIONS: Final = (
-    *("serial", "acme", "plugins", "cache"),
-    *("site", "listener", "route", "upstream", "upstream_defaults"),
+    "serial",
+    "acme",
+    "plugins",
+    "cache",
+    "site",
+    "listener",
+    "route",
+    "upstream",
+    "upstream_defaults",
 )
 # Keys that reach outside the text although their type is not a file name.
 _PRIVILEGED: Final[dict[Path, str]] = {

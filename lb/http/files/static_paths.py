@@ -44,9 +44,16 @@ _UTF8: Final = "; charset=utf-8"
 _JSON_BY_NAME: Final = "".join(
     f" well-known/{name}"
     for name in (
-        *("apple-app-site-association", "webauthn", "passkey-endpoints", "openid-configuration"),
-        *("oauth-authorization-server", "oauth-protected-resource", "matrix/client"),
-        *("matrix/server", "matrix/support", "nodeinfo"),
+        "apple-app-site-association",
+        "webauthn",
+        "passkey-endpoints",
+        "openid-configuration",
+        "oauth-authorization-server",
+        "oauth-protected-resource",
+        "matrix/client",
+        "matrix/server",
+        "matrix/support",
+        "nodeinfo",
     )
 )
 _JSON_NAMES: Final = frozenset(_JSON_BY_NAME.split())

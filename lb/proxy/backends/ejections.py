@@ -73,7 +73,10 @@ class EjectionReporter:
             log.warning(
                 "%s/%s is ejected for %.0f s, last failure: %s (by this worker only, because the "
                 "controller is down)",
-                *(upstream.name, address, result.until - now, cause),
+                upstream.name,
+                address,
+                result.until - now,
+                cause,
                 extra={"upstream": upstream.name, "backend": address},
             )
             self._apply_local_decision(upstream, ejections, report)

@@ -52,5 +52,7 @@ class UntrustedProxyDetector:
             log.warning(
                 "listener %s: ignoring X-Forwarded-Proto: https from untrusted address %s; if "
                 "this is your proxy, add it to listener.%s.trusted_proxies",
-                *(listener, client.address, listener),
+                listener,
+                client.address,
+                listener,
             )

@@ -135,7 +135,12 @@ class LoadedPlugin:
         location = f"{self.file}:{line}" if line else self.file
         self._log.error(
             "plugin %s (%s) failed in %s at %s, request %s: %s",
-            *(self.name, self.config_path, hook, location, request_id, format_error(error)),
+            self.name,
+            self.config_path,
+            hook,
+            location,
+            request_id,
+            format_error(error),
         )
         self._log.debug("%s", "".join(traceback.format_exception(error)))
 
@@ -172,7 +177,11 @@ class LoadedPlugin:
         if again and self._slow_throttle.allow(now):
             self._log.warning(
                 "plugin %s (%s) took %.1f ms in %s, request %s: the worker was blocked for that time",
-                *(self.name, self.config_path, seconds * 1000, hook, request_id),
+                self.name,
+                self.config_path,
+                seconds * 1000,
+                hook,
+                request_id,
             )
 
 

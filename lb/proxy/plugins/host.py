@@ -365,7 +365,10 @@ class PluginHost:
                 )
             log.error(
                 "plugin %s (%s) cannot be started: %s; %s",
-                *(use.plugin, use.config_path, plugin.reason, retry_note),
+                use.plugin,
+                use.config_path,
+                plugin.reason,
+                retry_note,
             )
         return self._register_plugin(use, plugin)
 
@@ -426,7 +429,13 @@ class PluginHost:
         loaded.plugin.ctx.log.error(
             "plugin %s (%s) is disabled for %g s: it failed %d times within %g s, most recently "
             "with %s; until then, requests are %s",
-            *(loaded.name, loaded.config_path, DISABLED_S, ERRORS_MAX, ERRORS_WITHIN_S, reason, meanwhile),
+            loaded.name,
+            loaded.config_path,
+            DISABLED_S,
+            ERRORS_MAX,
+            ERRORS_WITHIN_S,
+            reason,
+            meanwhile,
         )
 
     def _update_disabled_gauge(self, name: str) -> None:

@@ -302,7 +302,9 @@ class ServerTls:
         if self._log_throttle.allow(monotonic(), kind):
             log.warning(
                 "listener %s: refused a connection from %s: %s",
-                *(self._listener, peer_address(transport), reason),
+                self._listener,
+                peer_address(transport),
+                reason,
             )
 
     def context_for(self, server_name: str) -> ssl.SSLContext:
@@ -340,7 +342,9 @@ class ServerTls:
             if self._log_throttle.allow(monotonic(), "certificate"):
                 log.error(
                     "listener %s: a handshake failed because the certificate for %r could not be loaded: %s",
-                    *(self._listener, name or "", error),
+                    self._listener,
+                    name or "",
+                    error,
                 )
             return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
         return None

@@ -320,7 +320,8 @@ class FileCache:
                 log.warning(
                     "files: %r in %s is not served, because a name in its path starts with a dot; if the"
                     " site needs it, add a pattern for it to the route's allow_dotfiles",
-                    *(name, self.settings.directory),
+                    name,
+                    self.settings.directory,
                 )
 
         self.disk.submit(lambda: os.path.isfile(self._full_path(name)), on_done)
@@ -412,7 +413,9 @@ class FileCache:
                         "files: %r in %s is ignored, because originals over %d MiB are "
                         "not compared with their copies"
                     ),
-                    *(name + suffix, self.settings.directory, COMPARED_BYTES_MAX >> 20),
+                    name + suffix,
+                    self.settings.directory,
+                    COMPARED_BYTES_MAX >> 20,
                 )
         if len(variants) > 1:
             for variant in variants.values():

@@ -63,10 +63,8 @@ class TcpRoutes:
         self, config: WorkerConfig, listeners: Collection[Listener], upstreams: Collection[str]
     ) -> None:
         """Apply a config to new connections. `listeners` includes removed ones that still have clients."""
-        previous, self.routers = (
-            self.routers,
-            build_sni_routers(config.routes, listeners, upstreams, self._runtime),
-        )
+        previous = self.routers
+        self.routers = build_sni_routers(config.routes, listeners, upstreams, self._runtime)
         for name in self.routers.keys() - {each.name for each in config.listeners}:
             # A removed listener must not adopt the only remaining upstream, which may be an HTTP application.
             if name not in previous or previous[name].default_upstream != self.routers[name].default_upstream:
