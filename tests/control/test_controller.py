@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from harness.controller import assembled_controller
 from lb.config.sections.schema import Config
 from lb.control.admin_interface import AdminInterface
 from lb.control.components import InstanceState
@@ -19,7 +20,6 @@ from lb.ipc.purge_history import PurgeHistory
 from lb.ipc.supervisor_messages import MetricsMemory
 from lb.registry import Actor, BackendFields, PutBackend, Registry
 from lb.telemetry.metrics import create_metrics_memory
-from tests.harness.controller import assembled_controller
 
 CONFIG = '[upstream.app]\nbackends = []\nhealth = { type = "tcp" }\n'
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 
 import orjson
 
+from harness.controller import assembled_controller
+from harness.many_certificates import issue
+from harness.waiting import async_until
 from lb.certificates.order.order_process import CaRefusedError
+from lb.control.active_config import read_saved_snapshot
 from lb.control.saved_state import save_state
-from tests.harness.controller import assembled_controller
-from tests.harness.many_certificates import issue
-from tests.harness.waiting import async_until
+from lb.ipc.config_snapshot import PURGES, ConfigSnapshot
+from lb.ipc.snapshot_files import SnapshotFiles
 
 # Other versions read these parts during an upgrade.
 PARTS = {
@@ -47,6 +51,17 @@ health = { type = "tcp", interval = "1m" }
 """
 
 
+def through_supervisor(snapshot: ConfigSnapshot) -> ConfigSnapshot:
+    """Return the config snapshot as the next controller reads it from the supervisor's files."""
+    files = SnapshotFiles()
+    received: list[int] = []
+    files.send(snapshot, lambda fds: received.extend(map(os.dup, fds)))
+    files.close()
+    saved = read_saved_snapshot(received)
+    assert saved is not None
+    return saved
+
+
 async def test_saved_state_survives_a_round_trip(tmp_path: Path) -> None:
     issue(tmp_path, 1)
     async with assembled_controller(tmp_path, CONFIG) as controller:
@@ -61,7 +76,7 @@ async def test_saved_state_survives_a_round_trip(tmp_path: Path) -> None:
         backends.overrides.force("app", "127.0.0.1:2", "up", "")
         first.tls.acme._record_failure("a.example", first.config.acme.directory, CaRefusedError("no"))
         first.purges.add_local([("tag", "", "", "")], time.monotonic())
-        saved = first.publisher.publish()
+        saved = through_supervisor(first.publisher.publish())
         before = save_state(first)
     assert before.keys() == PARTS
     assert [name for name in PARTS if not orjson.loads(saved.parts[name])] == [], "each part has content"
@@ -74,4 +89,4 @@ async def test_saved_state_survives_a_round_trip(tmp_path: Path) -> None:
         for name in PARTS:
             assert orjson.loads(after[name]) == orjson.loads(before[name]), name
         assert second.tls.tickets.current == first.tls.tickets.current
-        assert second.purges.body == first.purges.body
+        assert second.publisher.publish().parts[PURGES] == saved.parts[PURGES]
