@@ -26,6 +26,11 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 # Only tested mypy versions: a new type error in a later one would prevent compiling.
 COMPILER_REQUIREMENTS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
 HTTP3_REQUIREMENTS: Final = ("cython>=3.1,<4",)
+COMPILER_FLAGS: Final = (
+    "-Wno-error",  # Warnings vary by compiler.
+    "-fno-plt",  # Saves a jump per call into Python.
+    "-ffp-contract=off",  # Fused multiply-add would round differently on ARM64 and x86-64 members.
+)
 DATA_PATH_PACKAGES: Final = (
     "lb/balance",
     "lb/http",
@@ -48,6 +53,7 @@ DATA_PATH_MODULES: Final = (
     "lb/support/charset.py",
     "lb/support/file_stamp.py",
 )
+DATA_PATH_PATTERNS: Final = (*(f"{package}/**/*.py" for package in DATA_PATH_PACKAGES), *DATA_PATH_MODULES)
 _RARELY_RUN: Final = "runs once per connection, timer tick or reload, or for few requests"
 EXCLUDED: Final = {
     **dict.fromkeys(
@@ -112,16 +118,30 @@ CONSENSUS_MODULES: Final = (
 
 def data_path_modules(root: Path) -> list[str]:
     """Return the data path modules to compile."""
-    return find_modules(
-        root, [*(f"{directory}/**/*.py" for directory in DATA_PATH_PACKAGES), *DATA_PATH_MODULES]
-    )
+    return find_modules(root, DATA_PATH_PATTERNS)
 
 
 def find_modules(root: Path, patterns: Iterable[str]) -> list[str]:
     """Return the modules that match `patterns`, except those in `EXCLUDED`."""
+    return sorted(matching_modules(root, patterns) - set(EXCLUDED))
+
+
+def matching_modules(root: Path, patterns: Iterable[str]) -> set[str]:
+    """Return the paths, relative to `root`, of all modules that match `patterns`."""
     paths = {path for pattern in patterns for path in root.glob(pattern)}
-    names = {path.relative_to(root).as_posix() for path in paths if path.name != "__init__.py"}
-    return sorted(names - set(EXCLUDED))
+    return {path.relative_to(root).as_posix() for path in paths if path.name != "__init__.py"}
+
+
+def check_module_lists(root: Path) -> None:
+    """Exit if a pattern or an entry of `EXCLUDED` has no effect, as happens when a module is moved."""
+    patterns = (*DATA_PATH_PATTERNS, *CONSENSUS_MODULES)
+    unmatched = [pattern for pattern in patterns if not find_modules(root, [pattern])]
+    unmatched += sorted(set(EXCLUDED) - matching_modules(root, patterns))
+    if unmatched:
+        sys.exit(
+            f"These entries in hatch_build.py match no module to compile or exclude: {', '.join(unmatched)}. "
+            "The wrong modules could be compiled, so correct or remove the entries."
+        )
 
 
 def compile_setting() -> bool | None:
@@ -173,6 +193,14 @@ def compile_into(directory: Path, root: Path) -> list[Path]:
     return list((directory / "lib").rglob("*.so"))
 
 
+def add_compiler_options(extensions: Iterable[Any], headers: Path) -> None:
+    """Add `COMPILER_FLAGS` and the include directory `headers` to each setuptools extension."""
+    for extension in extensions:
+        # mypyc gives all extensions the same list of flags, so appending would repeat each flag.
+        extension.extra_compile_args = [*extension.extra_compile_args, *COMPILER_FLAGS]
+        extension.include_dirs = [*extension.include_dirs, str(headers)]
+
+
 def compile_library(directory: Path, root: Path, name: str, names: list[str], *, strip_asserts: bool) -> None:
     """Compile `names` as one mypyc group, within which calls bypass the interpreter."""
     from mypyc.build import mypycify  # noqa: PLC0415  # Installed only when compiling.
@@ -191,12 +219,7 @@ def compile_library(directory: Path, root: Path, name: str, names: list[str], *,
         opt_level="1",
         multi_file=True,  # Halves the C compiler's work at no cost in speed.
     )
-    for extension in extensions:
-        extension.include_dirs.append(str(source / "lb"))
-        extension.extra_compile_args.append("-Wno-error")  # Warnings vary by compiler.
-        extension.extra_compile_args.append("-fno-plt")  # Saves a jump per call into Python.
-        # Fused multiply-add would round differently on ARM64 members than on x86-64 members.
-        extension.extra_compile_args.append("-ffp-contract=off")
+    add_compiler_options(extensions, source / "lb")
 
     class ParallelBuildExt(build_ext):
         """Compiles the C files of one library in parallel."""
@@ -231,6 +254,8 @@ class CompiledWheel(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version == "editable":
             return
+        if compile_setting() is not False:
+            check_module_lists(Path(self.root))  # Unlike a compiler's failure, this is never tolerated.
         self._directory = TemporaryDirectory()
         directory = Path(self._directory.name)
         built = build_http3_into(directory, Path(self.root)) if wants_http3() else []
@@ -243,6 +268,10 @@ class CompiledWheel(BuildHookInterface[Any]):
             build_data["force_include"][str(path)] = wheel_path
 
     def _compile(self, directory: Path) -> list[Path]:
+        self.app.display_waiting(
+            "Compiling Accord, which takes some minutes. "
+            "Set ACCORD_COMPILE=0 to skip this, and get a build that runs slower."
+        )
         try:
             return compile_into(directory, Path(self.root))
         except (Exception, SystemExit) as error:  # Compilers can raise anything; mypyc exits.

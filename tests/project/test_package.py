@@ -156,16 +156,6 @@ def test_installation_without_http3_says_how_to_get_it(installed: Path, tmp_path
     assert run(installed / "lb", "version", cwd=tmp_path).endswith(", without HTTP/3\n")
 
 
-def test_build_hook_lists_only_existing_modules() -> None:
-    hook = runpy.run_path(str(ROOT / "hatch_build.py"))
-
-    assert not [name for name in hook["EXCLUDED"] if not (ROOT / name).exists()]
-    assert "lb/proxy/exchange.py" in hook["data_path_modules"](ROOT)
-    consensus = hook["find_modules"](ROOT, hook["CONSENSUS_MODULES"])
-    assert {"lb/raft/node.py", "lb/registry/state_machine.py"} <= {*consensus}
-    assert len(consensus) >= len(hook["CONSENSUS_MODULES"]), "every pattern must match a module"
-
-
 def test_no_attribute_name_collides_with_a_c_macro() -> None:
     """Attributes get a `_` prefix in C, where `__unix` and `__linux` are macros for 1."""
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
