@@ -31,8 +31,9 @@ from lb.http.local_reply import BODILESS, has_body, reply_body
 from lb.http.message import RequestHead, head_from_pairs
 from lb.http.reply import Reply
 from lb.http1.parser import parse_request_head, parse_response_head
-from lb.plugin.api import Attempt, Count, Plugin, Request, Response, Result, Table, Transform
+from lb.plugin.api import Attempt, Count, Plugin, Request, Response, Result, Table
 from lb.plugin.loader import build_config, exec_source_as_module, find_plugin_class
+from lb.plugin.protocols import Transform
 
 __all__ = ["FakeContext", "Outcome", "Received", "Sent", "call", "call_async", "make"]
 

@@ -4,19 +4,7 @@ from lb.balance import Balancer, Candidate
 from lb.http.headers import Headers
 from lb.http.reply import Reply
 from lb.net.cidr import Networks
-from lb.plugin.api import (
-    API,
-    Attempt,
-    Context,
-    Plugin,
-    Request,
-    Response,
-    Result,
-    Table,
-    Transform,
-    Watcher,
-    reply,
-)
+from lb.plugin.api import API, Attempt, Context, Plugin, Request, Response, Result, Table, reply
 from lb.plugin.config_types import (
     Duration,
     File,
@@ -32,6 +20,7 @@ from lb.plugin.config_types import (
     option,
 )
 from lb.plugin.extensions import balancer, health_check
+from lb.plugin.protocols import Transform, Watcher
 from lb.support.mypyc import copy_attributes_of_subclasses
 
 for _class in (Balancer, Headers, Networks, Request, Response):

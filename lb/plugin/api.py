@@ -40,47 +40,16 @@ from lb.http.message import cookie_value, header_values
 from lb.http.paths import normalise_aggressively, normalise_path, path_readings
 from lb.http.reply import Reply
 from lb.plugin.message_state import RequestState, ResponseState
+from lb.plugin.protocols import Transform, Watcher
 
 if TYPE_CHECKING:
     import random
 
-    from lb.http.client_info import ClientInfo
-    from lb.http.message import RequestHead, ResponseFields
 
 API: Final = 1  # A plugin whose `Plugin.api` differs from this is rejected.
 
 
 # --- Messages ---------------------------------------------------------------------------------
-
-
-class Transform(Protocol):
-    """
-    Changes a body while it is streamed. Accord does not limit how much data a transform buffers, so the
-    transform must set its own limit.
-    """
-
-    def chunk(self, data: bytes) -> bytes:
-        """Process one chunk of the body, and return the bytes to forward now. The result can be empty."""
-        ...
-
-    def end(self) -> bytes:
-        """Called after the last chunk. Return any buffered bytes that must still be forwarded."""
-        ...
-
-
-class Watcher(Protocol):
-    """
-    Observes a body without changing it. Accord does not limit how much data a watcher keeps, so the watcher
-    must set its own limit.
-    """
-
-    def chunk(self, data: bytes) -> None:
-        """Called with each chunk of the body."""
-        ...
-
-    def end(self) -> None:
-        """Called after the last chunk. It is not called if the transfer of the body is aborted."""
-        ...
 
 
 class _WatcherAdapter:
@@ -98,22 +67,6 @@ class _WatcherAdapter:
     def end(self) -> bytes:
         self._watcher.end()
         return b""
-
-
-class RequestSource(Protocol):
-    """The data source of a `Request`. The proxy's exchange object implements it."""
-
-    @property
-    def head(self) -> RequestHead: ...
-    @property
-    def client_info(self) -> ClientInfo: ...
-    @property
-    def route_labels(self) -> tuple[str, str, str]: ...  # listener, route, upstream
-    @property
-    def request_id(self) -> bytes: ...
-
-    def backend_keys(self) -> tuple[str, ...]: ...
-    def endpoint_names(self) -> tuple[str, ...]: ...
 
 
 class Request(RequestState):
@@ -345,15 +298,6 @@ class Request(RequestState):
         """Send `body` to the backend instead of the client's body, which Accord reads and discards."""
         self.new_body = _validate_body_bytes(body)
         self.touched = True
-
-
-class HeadSource(Protocol):
-    """The data source of a `Response`: the response head."""
-
-    @property
-    def status(self) -> int: ...
-    @property
-    def fields(self) -> ResponseFields: ...
 
 
 class Response(ResponseState):

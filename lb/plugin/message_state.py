@@ -16,7 +16,7 @@ from lb.support.mypyc import mypyc_attr
 
 if TYPE_CHECKING:
     from lb.http.message import RequestHead
-    from lb.plugin.api import HeadSource, RequestSource, Transform
+    from lb.plugin.protocols import HeadSource, RequestSource, Transform
 
 
 def request_headers(head: RequestHead) -> Headers:

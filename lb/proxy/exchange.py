@@ -71,7 +71,7 @@ from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.bodies.buffer import ResponseBufferFilter, maybe_buffer_request
-from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
+from lb.proxy.bodies.filters import FilterExchange, HookFilter, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
@@ -90,7 +90,6 @@ if TYPE_CHECKING:
     from lb.proxy.backends.endpoint import LiveEndpoint
     from lb.proxy.backends.pool import ConnectionWaiter
     from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
-    from lb.proxy.plugins.hooks import PluginHooks
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
 # disconnects after waiting this long counts as "abandoned" for the backend; a backend that closes
@@ -195,7 +194,7 @@ class Exchange(FilterExchange):
         self.response_timeout = route.response_timeout
         wants_upgrade = fields.upgrade and fields.upgrade in route.upgrade and head.minor
         self.upgrade = fields.upgrade if wants_upgrade else b""
-        self.hooks: PluginHooks | None = None
+        self.hooks: HookFilter | None = None
         self.request_filter: ResponseFilter | None = None  # first recipient of data from the client
         self.filters = ()
         self.worker = worker

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast
 
 from lb.telemetry.metrics import BOUNDS, SUM
 
 if TYPE_CHECKING:
-    from lb.telemetry.metrics import MetricsWriter
+    from lb.telemetry.metrics import BufferedStats, MetricsWriter
 
 _EMPTY_BUCKETS: Final = [0] * SUM
 _EDGES: Final = [-inf, *BOUNDS, inf]  # bucket boundaries
@@ -69,7 +69,7 @@ class BufferedResponseStats(Generic[K]):
         self.slots = slots
         self.view = meters.view
         self._seconds = seconds
-        self._dirty: list[BufferedResponseStats[Any]] = meters.dirty
+        self._dirty: list[BufferedStats] = meters.dirty
         self._kinds: dict[K, int] = {}  # excludes the current run
         self._kind: K | None = None
         self._count = 0  # length of the current run of `_kind`

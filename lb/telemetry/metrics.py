@@ -33,15 +33,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, repeat
 from operator import add
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple, Protocol
 
 from lb.errors import InternalError
 from lb.support.linux import create_memfd, seal_memfd
 from lb.support.memory_fence import memory_fence
 from lb.telemetry.metric_names import FAMILIES, MICRO, MetricType
-
-if TYPE_CHECKING:
-    from lb.telemetry.local_counters import BufferedResponseStats
 
 # Histogram bucket bounds, in seconds. This is not typed as a fixed-length tuple, which mypyc would
 # unbox and box again for each search.
@@ -100,6 +97,13 @@ def create_metrics_memory() -> int:
     return fd
 
 
+class BufferedStats(Protocol):
+    """Counts that a worker accumulates in its own memory between ticks."""
+
+    def flush(self) -> None:
+        """Add the counts to shared memory, and reset them."""
+
+
 class MetricsWriter:
     """
     The worker's side of a block: allocates slots and maintains the records.
@@ -117,7 +121,7 @@ class MetricsWriter:
         self._memory = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self.view = memoryview(self._memory).cast("q")
         # The statistics that have changed since the last `flush`. Each is listed once.
-        self.dirty: list[BufferedResponseStats[Any]] = []
+        self.dirty: list[BufferedStats] = []
         self._bases: dict[tuple[str, Labels], int] = {}
         self._slots_used = 0
         self._holes: dict[int, list[int]] = {}  # reusable records, by size in words

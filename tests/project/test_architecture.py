@@ -22,7 +22,7 @@ import pytest
 
 from lb.supervisor.fork_server import PRELOAD_MODULES
 from lb.support.gc_control import gc_paused
-from tests.project.source_tree import (
+from project.source_tree import (
     ROOT,
     Source,
     all_nodes,
@@ -44,9 +44,16 @@ FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review
 FUNCTION_LINES_MAX = 60
 PACKAGE_MODULES_MAX = 35
 BOOLS_MAX = 3
-CYCLE_FILES_MAX = 2  # For example, a connection and its pool.
 NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
 
+# Each is an object and its owner, which share too many members for an interface to be useful.
+IMPORT_CYCLES: dict[str, str] = {
+    "lb.proxy.backends.http1 lb.proxy.backends.http1_pool": "a connection and its pool",
+    "lb.proxy.backends.http2 lb.proxy.backends.http2_pool": "a connection and its pool",
+    "lb.proxy.cache.cache lb.proxy.cache.fill": "a route's cache and the fetches that fill it",
+    "lb.proxy.clients.http2 lb.proxy.clients.http2_stream": "a connection and its streams",
+    "lb.proxy.tcp.client lb.proxy.tcp.relay": "a connection and its relay",
+}
 LONG_FILES: dict[str, str] = {
     "lb/proxy/clients/http1.py": "HTTP/1.1 with clients, both ways",
     "lb/proxy/clients/http2.py": "its memory, flood and shutdown rules share stream state",
@@ -200,7 +207,7 @@ def test_packages_are_small_and_say_what_belongs_there() -> None:
 
 
 def test_there_are_no_import_cycles() -> None:
-    """Imports that are used only for type annotations may go both ways."""
+    """Even the modules in `IMPORT_CYCLES` may import each other only for type annotations."""
     graph = {
         source.module: {each.name for each in imports_of(source) if not each.typing_only} & set(modules())
         for source in sources("lb")
@@ -211,14 +218,15 @@ def test_there_are_no_import_cycles() -> None:
         pytest.fail(" <- ".join(error.args[1]))
 
 
-def test_type_only_import_cycles_span_at_most_two_files() -> None:
-    """To break a larger cycle, declare a small protocol in the module that only needs the type."""
+def test_type_only_import_cycles_are_listed() -> None:
+    """To break a cycle, declare a small interface in the module that only needs the type."""
     graph = {
         source.module: {each.name for each in imports_of(source)} & set(modules()) for source in sources("lb")
     }
 
-    large = sorted(sorted(cycle) for cycle in cycles(graph) if len(cycle) > CYCLE_FILES_MAX)
-    assert not large, "\n".join(" ".join(cycle) for cycle in large)
+    found = [" ".join(sorted(cycle)) for cycle in cycles(graph)]
+
+    agree({names: f"these modules import each other: {names}" for names in found}, IMPORT_CYCLES)
 
 
 def test_workers_import_only_what_they_need() -> None:

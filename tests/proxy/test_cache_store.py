@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from lb.http.caching.cache_policy import Freshness
-from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry
-from lb.proxy.cache.store import CacheKey, CacheStore
+from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, CacheKey
+from lb.proxy.cache.store import CacheStore
 
 
 @pytest.fixture

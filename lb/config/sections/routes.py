@@ -39,6 +39,7 @@ from lb.config.values.section import (
     PositiveSeconds,
     Seconds,
     Section,
+    config_keys,
     internal_field,
     setting,
 )
@@ -49,12 +50,20 @@ from lb.config.values.value_types import (
     Percentage,
     PublicText,
     quote_value,
+    suggestion_hint,
     value_error,
 )
+from lb.http.files.static_paths import non_hidden_file_name
 from lb.model import MAINTENANCE, NO_RESPONSE, RUNTIME_PREFIX, route_key_path
 
 # The internal fields that `Route.redact` adds to a dump, by their key there.
 _DUMPED_SITE_KEYS = {"site": "*site", "skip": "*skipped", "runtime_hosts": "*runtime_hosts"}
+
+# The keys that have an effect on an internal route, which never handles a client's request.
+_INTERNAL_KEYS = (
+    *("listener", "host", "path", "files", "internal"),
+    *("cache_control", "types", "external_symlinks", "allow_dotfiles"),
+)
 
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
@@ -372,7 +381,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
             raise value_error(
                 "a route must not have both upstream and respond", "remove one of them", at=("respond",)
             )
-        static_file_keys.validate_static_files(self)
+        _validate_static_files(self)
         if self.upstream is None and self.respond is None and self.files is None:
             hint = "add upstream, files or respond"
             if self.plugins:
@@ -434,3 +443,39 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         if self.upstream is None:
             return []
         return [self.upstream] if isinstance(self.upstream, str) else list(self.upstream)
+
+
+def _validate_static_files(route: Route) -> None:
+    """Reject invalid combinations of a route's static file keys."""
+    if route.internal and route.files is not None:
+        _validate_internal_route(route)
+    if route.x_accel_redirect and route.upstream is None:
+        hint = "set it on the route that forwards requests to the application"
+        raise value_error("x_accel_redirect has no effect without upstream", hint, at=("x_accel_redirect",))
+    if route.files is None:
+        for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal"):
+            if getattr(route, key):
+                raise value_error(f"{key} has no effect without files", "add files", at=(key,))
+    elif route.respond is not None:
+        raise value_error(
+            "a route must not have both files and respond", "remove one of them", at=("respond",)
+        )
+    elif route.fallback and route.upstream is not None:
+        hint = "remove one of them"
+        raise value_error(
+            "a route must not have both fallback and upstream, because each handles missing files",
+            hint,
+            at=("fallback",),
+        )
+    elif route.fallback:
+        name = non_hidden_file_name(route.fallback.encode(), "") or ""
+        if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
+            message = f"{quote_value(route.fallback)} is not the path of a file with an extension"
+            raise value_error(message, suggestion_hint("/index.html"), at=("fallback",))
+
+
+def _validate_internal_route(route: Route) -> None:
+    for key, field in config_keys(type(route)).items():
+        if key not in _INTERNAL_KEYS and getattr(route, key) != field.get_default(call_default_factory=True):
+            hint = "remove it, or move it to the route that sets x_accel_redirect"
+            raise value_error(f"{key} has no effect on an internal route", hint, at=(key,))

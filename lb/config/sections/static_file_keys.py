@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from lb.config.values.section import config_keys, setting
+from lb.config.values.section import setting
 from lb.config.values.value_types import (
     PublicText,
     Text,
@@ -13,23 +13,6 @@ from lb.config.values.value_types import (
     quote_value,
     suggestion_hint,
     value_error,
-)
-from lb.http.files.static_paths import non_hidden_file_name
-
-if TYPE_CHECKING:
-    from lb.config.sections.routes import Route
-
-# The keys that have an effect on an internal route, which never handles a client's request.
-INTERNAL_KEYS: Final = (
-    "listener",
-    "host",
-    "path",
-    "files",
-    "internal",
-    "cache_control",
-    "types",
-    "external_symlinks",
-    "allow_dotfiles",
 )
 
 FILES: Final = setting(
@@ -137,39 +120,3 @@ class ContentType(HeaderValue):
                 f"{quote_value(text)} is not a MIME type", suggestion_hint("application/octet-stream")
             )
         return text
-
-
-def validate_static_files(route: Route) -> None:
-    """Reject invalid combinations of a route's static file keys."""
-    if route.internal and route.files is not None:
-        _validate_internal_route(route)
-    if route.x_accel_redirect and route.upstream is None:
-        hint = "set it on the route that forwards requests to the application"
-        raise value_error("x_accel_redirect has no effect without upstream", hint, at=("x_accel_redirect",))
-    if route.files is None:
-        for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal"):
-            if getattr(route, key):
-                raise value_error(f"{key} has no effect without files", "add files", at=(key,))
-    elif route.respond is not None:
-        raise value_error(
-            "a route must not have both files and respond", "remove one of them", at=("respond",)
-        )
-    elif route.fallback and route.upstream is not None:
-        hint = "remove one of them"
-        raise value_error(
-            "a route must not have both fallback and upstream, because each handles missing files",
-            hint,
-            at=("fallback",),
-        )
-    elif route.fallback:
-        name = non_hidden_file_name(route.fallback.encode(), "") or ""
-        if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
-            message = f"{quote_value(route.fallback)} is not the path of a file with an extension"
-            raise value_error(message, suggestion_hint("/index.html"), at=("fallback",))
-
-
-def _validate_internal_route(route: Route) -> None:
-    for key, field in config_keys(type(route)).items():
-        if key not in INTERNAL_KEYS and getattr(route, key) != field.get_default(call_default_factory=True):
-            hint = "remove it, or move it to the route that sets x_accel_redirect"
-            raise value_error(f"{key} has no effect on an internal route", hint, at=(key,))

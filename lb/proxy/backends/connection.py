@@ -7,7 +7,7 @@ reports the response to a `BackendExchange`.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from time import monotonic
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -16,13 +16,12 @@ from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import route_key_path
+from lb.proxy.bodies.request_body import BodySink, RequestBody
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
     import asyncio
-
-    from lb.proxy.bodies.request_body import RequestBody
 
 INTERIM_BYTES_MAX: Final = 128 * 1024  # Maximum bytes of 1xx responses that are forwarded for one request.
 LONG_POLL_MAX_S: Final = 660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
@@ -171,12 +170,11 @@ def grant_streaming_extension(exchange: BackendExchange, head: ResponseHead | No
     return extension
 
 
-class BackendStream(ABC):
+class BackendStream(BodySink):
     """Carries one attempt of a request. Every `now` argument is monotonic time in seconds."""
 
-    __slots__ = ("reuse_delay_s", "write_paused")
+    __slots__ = ("reuse_delay_s",)
 
-    write_paused: bool  # The write buffer is full, because the backend reads slowly.
     reuse_delay_s: float  # seconds to wait before the connection is reused
 
     @property
@@ -200,10 +198,6 @@ class BackendStream(ABC):
         The response timeout runs only while the backend has the complete request or has stopped
         reading it, so that a slow client does not count against the backend.
         """
-
-    @abstractmethod
-    def send_body(self, payload: BytesLike, body: RequestBody) -> None:
-        """Send more of the request body."""
 
     def splice_target(self) -> asyncio.Transport | None:
         """Return the transport to splice the request body to, or None if that is not possible."""

@@ -10,21 +10,35 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from lb.balance.outlier import Ejection, Ejections
 from lb.ipc.worker_messages import EjectionReport, EndpointRecovered, OutlierDetected
 
 if TYPE_CHECKING:
-    from lb.proxy.backends.upstream import LiveUpstream
+    from lb.model import Outlier
 
 log = logging.getLogger(__name__)
 
 UNREPORTED_MAX: Final = 1024  # local decisions that are retained for the next controller
 
 Report = Callable[[EjectionReport], None]
+
+
+class EjectingUpstream(Protocol):
+    """A `LiveUpstream`, as seen by the `EjectionReporter`."""
+
+    id: str
+    name: str
+    ejections: Mapping[str, Ejection]
+
+    @property
+    def outlier_config(self) -> Outlier: ...
+
+    def health_by_id(self) -> dict[str, bool]: ...
+    def set_ejections(self, ejections: Mapping[str, Ejection]) -> None: ...
 
 
 class EjectionReporter:
@@ -49,7 +63,7 @@ class EjectionReporter:
         """Make decisions locally, because the controller has disconnected."""
         self._report = None
 
-    def report_outlier(self, upstream: LiveUpstream, address: str, cause: str) -> None:
+    def report_outlier(self, upstream: EjectingUpstream, address: str, cause: str) -> None:
         """
         Report that an endpoint had too many consecutive failures, or failed its trial request.
         """
@@ -81,7 +95,7 @@ class EjectionReporter:
             )
             self._apply_local_decision(upstream, ejections, report)
 
-    def report_recovery(self, upstream: LiveUpstream, address: str) -> None:
+    def report_recovery(self, upstream: EjectingUpstream, address: str) -> None:
         """Report that an ejected endpoint has passed its trial request."""
         report = EndpointRecovered(upstream.name, address)
         if self._report is not None:
@@ -95,7 +109,7 @@ class EjectionReporter:
             )
             self._apply_local_decision(upstream, ejections, report)
 
-    def _local_ejections(self, upstream: LiveUpstream) -> Ejections:
+    def _local_ejections(self, upstream: EjectingUpstream) -> Ejections:
         ejections = self._local.get(upstream.id)
         if ejections is None:
             ejections = self._local[upstream.id] = Ejections()
@@ -103,7 +117,7 @@ class EjectionReporter:
         return ejections
 
     def _apply_local_decision(
-        self, upstream: LiveUpstream, ejections: Ejections, report: EjectionReport
+        self, upstream: EjectingUpstream, ejections: Ejections, report: EjectionReport
     ) -> None:
         key = (report.upstream, report.address)
         if key in self._unreported or len(self._unreported) < UNREPORTED_MAX:

@@ -17,10 +17,9 @@ from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http2 import grpc
 from lb.model import Buffer
-from lb.proxy.backends.connection import BackendStream
 from lb.proxy.bodies.buffer_store import BodyBufferQueue, ByteCounts
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
-from lb.proxy.bodies.request_body import RequestBody
+from lb.proxy.bodies.request_body import BodySink, RequestBody
 from lb.proxy.clients.client import Client
 from lb.proxy.worker_state import WRITE_HIGH
 
@@ -126,14 +125,14 @@ class BufferedBody(RequestBody):
     def close(self) -> None:
         self._store.close()
 
-    def forward(self, payload: BytesLike, backend: BackendStream) -> None:
+    def forward(self, payload: BytesLike, backend: BodySink) -> None:
         """Send newly added bytes to the backend, after those that are already buffered."""
         self._exchange.resume_request()  # This calls `flush_to`. `add` may have paused the client.
         if self.complete and not self.is_last_chunk and not self._store.remaining:
             self.is_last_chunk = True
             backend.send_body(b"", self)  # The end of the body arrived without data.
 
-    def flush_to(self, backend: BackendStream) -> bool:
+    def flush_to(self, backend: BodySink) -> bool:
         """Send buffered bytes to the backend. Return whether it has taken all and can take more."""
         store = self._store
         while not backend.write_paused and (data := store.read_next()):

@@ -86,6 +86,37 @@ class ResponseFilter:
         """Release all resources at the end of the exchange, whether or not it completed."""
 
 
+class HookFilter(ResponseFilter):
+    """The filter that runs plugins (`PluginHooks`), as seen by its exchange."""
+
+    # It does not inherit from `ABC`, which would slow down the compiled filter (decision 62).
+    __slots__ = ()
+
+    plugin = ""  # The name of the plugin that replied.
+
+    @property
+    @abstractmethod
+    def claimed(self) -> tuple[str, ...]:
+        """Names of the request headers that plugins set or removed, even if they were absent."""
+
+    @property
+    @abstractmethod
+    def holds_response(self) -> bool:
+        """Whether the backend is paused until a hook has finished with the response headers."""
+
+    @abstractmethod
+    def record_attempt(self, backend: str, cause: str, began: float, now: float) -> None:
+        """Record an attempt for the `on_finish` hooks. `began` and `now` are monotonic times."""
+
+    @abstractmethod
+    def cancel_pending_hook(self) -> None:
+        """Cancel any pending hook, just before the request is counted and logged."""
+
+    @abstractmethod
+    def run_finish_hooks(self, outcome: str, now: float) -> None:
+        """Run the `on_finish` hooks. `outcome` is the request's outcome."""
+
+
 class FilterExchange(QueuedExchange):
     """An in-flight request, as seen by response filters, the cache and static files."""
 

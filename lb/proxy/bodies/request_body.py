@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -11,12 +12,23 @@ from lb.http1.framing import BytesLike
 from lb.http2.sender import OBJECT_BYTES
 
 if TYPE_CHECKING:
-    from lb.proxy.backends.connection import BackendStream
     from lb.proxy.worker_state import WorkerState
 
 COLLECT_TIMEOUT_S: Final = 5.0  # maximum wait for a chunked body to complete
 # Bytes retained per body once the worker's memory budget is used up: a form, but not a file.
 LOW_MEMORY_BYTES_MAX: Final = 4 * 1024
+
+
+class BodySink(ABC):
+    """The part of a `BackendStream` that takes the request body."""
+
+    __slots__ = ("write_paused",)
+
+    write_paused: bool  # The write buffer is full, because the backend reads slowly.
+
+    @abstractmethod
+    def send_body(self, payload: BytesLike, body: RequestBody) -> None:
+        """Send more of the request body."""
 
 
 class RequestBody:
@@ -94,12 +106,12 @@ class RequestBody:
         self.discard_if_too_large()
         return data
 
-    def forward(self, payload: BytesLike, backend: BackendStream) -> None:
+    def forward(self, payload: BytesLike, backend: BodySink) -> None:
         """Send newly added bytes to the backend that received the earlier ones."""
         self.discard_if_too_large()
         backend.send_body(payload, self)
 
-    def flush_to(self, backend: BackendStream) -> bool:
+    def flush_to(self, backend: BodySink) -> bool:
         """Send buffered bytes to the backend. Return whether it has taken all of them."""
         return True
 

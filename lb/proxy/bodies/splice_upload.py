@@ -3,7 +3,7 @@ Zero-copy forwarding, with splice(2), of upload bytes that are already in the so
 
 Copying through user space costs more than two splice calls. But the first read of a request takes
 everything that has arrived, leaving nothing to splice. So once a client has sent a large body, the
-first read of its later requests is limited to the size of typical headers (see `head_reader`).
+first read of its later requests is limited to the size of typical headers (see `SmallFirstReadProtocol`).
 
 Nothing here waits. Bytes that arrive later are read normally, and bytes that the backend does not
 accept immediately are returned to the caller. For downloads, see `splice`.

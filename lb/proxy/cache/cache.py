@@ -41,10 +41,10 @@ from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.bypass import ProxyHeaderRemover, WriteInvalidator
 from lb.proxy.cache.claims import FetchClaims
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
-from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry
+from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry, CacheKey, CacheSlot
 from lb.proxy.cache.fill import BACKGROUND, CacheFill
 from lb.proxy.cache.purges import PurgeLog
-from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore, find_variant
+from lb.proxy.cache.store import CacheStore, find_variant
 from lb.telemetry.local_counters import CounterSlotsByLabel
 
 if TYPE_CHECKING:

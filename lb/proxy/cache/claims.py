@@ -15,7 +15,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.proxy.cache.coalescing import PendingFetch
-from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore
+from lb.proxy.cache.entry import CacheKey, CacheSlot
+from lb.proxy.cache.store import CacheStore
 
 if TYPE_CHECKING:
     import asyncio

@@ -1,5 +1,5 @@
 """
-Cache entries, and the local origins that serve them.
+Cache entries, the state of their keys, and the local origins that serve them.
 
 An entry is a worker's private copy of a record in shared memory, so nothing can overwrite it while
 a client reads it. A small response is served directly by its entry, which all requests share. A
@@ -10,6 +10,7 @@ All times are monotonic seconds, which are the same in all workers.
 from __future__ import annotations
 
 import marshal
+from abc import abstractmethod
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -30,7 +31,7 @@ from lb.proxy.cache.ring import Record
 
 if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.cache.store import CacheSlot, CacheStore
+    from lb.proxy.cache.coalescing import PendingFetch
 
 CHUNK_BYTES: Final = 64 * 1024  # body bytes that are sent to a client at a time
 # largest request header block to memoise; most browsers send less
@@ -43,6 +44,57 @@ COPIED_TAIL: Final = 3 * CHUNK_BYTES
 _ABORTED: Final = Reply(503, "resource_limited", "the client stalled while cache.memory was full")
 _COMPLETE_BODY: Final = ContentLengthReader(0)
 ResponseRange = tuple[ResponseHead, int, int]  # response headers, and the start and end offsets in the body
+
+# Route; upstream, with the registration of a runtime host name; scheme, X-Forwarded-Host and the target as it
+# was received; the forwarded Host and target, if they differ from those; `RequestCacheTraits.key_headers`
+# and `RequestCacheTraits.has_origin`.
+CacheKey = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bool]
+
+
+class CacheSlot:
+    """One worker's state for a cache key: its copies, fetches in progress and coalescing hints."""
+
+    __slots__ = (
+        "digest",
+        "entries",
+        "failed_until",
+        "fetches",
+        "key",
+        "pass_until",
+        "personal_pass_until",
+        "public",
+        "reason",
+        "salt",
+        "size",
+        "varies",
+        "vary",
+    )  # fmt: skip
+
+    def __init__(self, key: CacheKey) -> None:
+        self.key = key
+        self.size = len(key[2]) + len(key[3]) + len(key[4]) + len(key[6])
+        if (forwarded := key[5]) is not None:
+            self.size += len(forwarded[0]) + len(forwarded[1])
+        self.entries: list[CacheEntry] = []  # the copies of its variants, newest last
+        self.fetches: dict[tuple[bytes, ...], PendingFetch] = {}  # keyed by the values of `vary`
+        self.vary: tuple[bytes, ...] = ()  # the request headers that the last response varied by
+        self.varies = False  # whether any entry stored here has depended on request headers
+        self.reason = ""  # why the last response was not cached
+        self.public = True  # False if the last cached response was limited to one identity
+        # Coalescing is disabled until these times, for requests without and with credentials.
+        self.pass_until = self.personal_pass_until = 0.0
+        # Until then, stale-if-error applies without contacting the backend.
+        self.failed_until = 0.0
+        self.digest = self.salt = b""  # the key's digest in shared memory, and the salt that it is for
+
+    def passes(self, identity: IdentityKey, now: float) -> bool:
+        """Whether coalescing is disabled for a request, because of an earlier response."""
+        return now < (self.personal_pass_until if identity is None else self.pass_until)
+
+    @property
+    def has_hints(self) -> bool:
+        """Whether a response for this key has been uncacheable or has failed."""
+        return bool(self.reason or self.pass_until or self.personal_pass_until or self.failed_until)
 
 
 class CacheEntry(LocalOrigin):
@@ -259,13 +311,28 @@ def _validators(lines: bytes) -> tuple[bytes, bytes]:
     return b"".join(header_values(lines, b"etag")[:1]), b"".join(header_values(lines, b"last-modified")[:1])
 
 
+class EntryPins:
+    """The `CacheStore`, as seen by an `EntryReader`."""
+
+    # It does not inherit from `ABC`, which would slow down the compiled store (decision 62).
+    __slots__ = ()
+
+    @abstractmethod
+    def pin(self, entry: CacheEntry, reader: EntryReader) -> None:
+        """Keep an entry in memory, and counted, until `unpin` or until the reader is aborted."""
+
+    @abstractmethod
+    def unpin(self, entry: CacheEntry, reader: EntryReader) -> None:
+        """Release a reader's pin, if it still has one."""
+
+
 class EntryReader:
     """One client's position in a cached body. The entry is pinned until the range is handed out."""
 
     __slots__ = ("_at", "_end", "_entry", "_exchange", "_store", "done")
 
     def __init__(
-        self, store: CacheStore, exchange: BackendExchange, entry: CacheEntry, at: int, end: int
+        self, store: EntryPins, exchange: BackendExchange, entry: CacheEntry, at: int, end: int
     ) -> None:
         self._store = store
         self._exchange: BackendExchange | None = exchange
@@ -316,7 +383,7 @@ class CachedBodyStream(LocalOrigin):
 
     __slots__ = ("_entry", "_exchange", "_part", "_paused", "_reader", "_store")
 
-    def __init__(self, entry: CacheEntry, store: CacheStore, part: ResponseRange) -> None:
+    def __init__(self, entry: CacheEntry, store: EntryPins, part: ResponseRange) -> None:
         """`part` has the response headers, and the offsets in `entry.body` of the bytes to send."""
         super().__init__()
         self._part = part

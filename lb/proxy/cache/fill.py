@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from lb.proxy.cache.cache import RouteCacheView
     from lb.proxy.cache.coalescing import PendingFetch
-    from lb.proxy.cache.store import CacheSlot
+    from lb.proxy.cache.entry import CacheSlot
 
 PARTIAL_STATUSES: Final = frozenset({206, 304, 412, 416})  # results of a request's Range or preconditions
 # These may concern only one client, or mean that the resource is no longer available to any client.

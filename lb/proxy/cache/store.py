@@ -18,15 +18,20 @@ import logging
 import os
 from collections import OrderedDict
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.http.caching.cache_policy import IdentityKey, variant_key
-from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader, decode_entry
+from lb.proxy.cache.entry import (
+    CHUNK_BYTES,
+    CacheEntry,
+    CacheKey,
+    CacheSlot,
+    EntryPins,
+    EntryReader,
+    decode_entry,
+)
 from lb.proxy.cache.ring import MEMORY_BYTES_MIN, RecordRing, release_pages
 from lb.support.linux import create_growable_memfd
-
-if TYPE_CHECKING:
-    from lb.proxy.cache.coalescing import PendingFetch
 
 log = logging.getLogger(__name__)
 
@@ -36,57 +41,6 @@ EMPTY_SLOTS_BYTES_MAX: Final = 8 * 1024**2  # total size of those keys
 # A reader that takes no piece for this long has stalled. Not Final: tests patch it.
 STALLED_S = 1.0
 RECLAIM_SCAN_MAX: Final = 64  # pinned entries that are examined for one allocation
-
-# Route; upstream, with the registration of a runtime host name; scheme, X-Forwarded-Host and the target as it
-# was received; the forwarded Host and target, if they differ from those; `RequestCacheTraits.key_headers`
-# and `RequestCacheTraits.has_origin`.
-CacheKey = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bool]
-
-
-class CacheSlot:
-    """One worker's state for a cache key: its copies, fetches in progress and coalescing hints."""
-
-    __slots__ = (
-        "digest",
-        "entries",
-        "failed_until",
-        "fetches",
-        "key",
-        "pass_until",
-        "personal_pass_until",
-        "public",
-        "reason",
-        "salt",
-        "size",
-        "varies",
-        "vary",
-    )  # fmt: skip
-
-    def __init__(self, key: CacheKey) -> None:
-        self.key = key
-        self.size = len(key[2]) + len(key[3]) + len(key[4]) + len(key[6])
-        if (forwarded := key[5]) is not None:
-            self.size += len(forwarded[0]) + len(forwarded[1])
-        self.entries: list[CacheEntry] = []  # the copies of its variants, newest last
-        self.fetches: dict[tuple[bytes, ...], PendingFetch] = {}  # keyed by the values of `vary`
-        self.vary: tuple[bytes, ...] = ()  # the request headers that the last response varied by
-        self.varies = False  # whether any entry stored here has depended on request headers
-        self.reason = ""  # why the last response was not cached
-        self.public = True  # False if the last cached response was limited to one identity
-        # Coalescing is disabled until these times, for requests without and with credentials.
-        self.pass_until = self.personal_pass_until = 0.0
-        # Until then, stale-if-error applies without contacting the backend.
-        self.failed_until = 0.0
-        self.digest = self.salt = b""  # the key's digest in shared memory, and the salt that it is for
-
-    def passes(self, identity: IdentityKey, now: float) -> bool:
-        """Whether coalescing is disabled for a request, because of an earlier response."""
-        return now < (self.personal_pass_until if identity is None else self.pass_until)
-
-    @property
-    def has_hints(self) -> bool:
-        """Whether a response for this key has been uncacheable or has failed."""
-        return bool(self.reason or self.pass_until or self.personal_pass_until or self.failed_until)
 
 
 def find_variant(entries: list[CacheEntry], identity: IdentityKey, lines: bytes) -> CacheEntry | None:
@@ -101,7 +55,7 @@ def find_variant(entries: list[CacheEntry], identity: IdentityKey, lines: bytes)
     return None
 
 
-class CacheStore:
+class CacheStore(EntryPins):
     """A worker's access to the shared responses, with the accounting of its own memory."""
 
     def __init__(self) -> None:
@@ -391,7 +345,6 @@ class CacheStore:
         return self.pinned > self.bytes_max * 3 // 4
 
     def pin(self, entry: CacheEntry, reader: EntryReader) -> None:
-        """Keep an entry in memory, and counted, until `unpin` or until the reader is aborted."""
         if not entry.readers:
             if not self.fits_slow_reader_quota(entry.size):
                 self._unprotected[entry] = None
@@ -406,7 +359,6 @@ class CacheStore:
         entry.readers[reader] = None
 
     def unpin(self, entry: CacheEntry, reader: EntryReader) -> None:
-        """Release a reader's pin, if it still has one."""
         if reader not in entry.readers:
             return
         del entry.readers[reader]

@@ -63,7 +63,6 @@ from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_client_info, build
 from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.client import Client, Server
 from lb.proxy.clients.connection_limits import EVICTED, ConnectionCounters
-from lb.proxy.clients.head_reader import SmallFirstReadProtocol
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER, HasDeadline
 from lb.proxy.sockets.send_progress import (
@@ -85,6 +84,9 @@ LINGER_S = 2.0  # a lingering close ends after this long without input
 LINGER_MAX_S = 30.0  # total limit; many clients read only after they have sent everything
 DISCONNECT_POLL_S: Final = 0.5  # interval for polling for a disconnect while reading is paused
 EMPTY_LINE_BYTES_MAX: Final = 128  # Before a request line. Some clients send one after each body.
+# Every `SmallFirstReadProtocol` reads into this buffer. Its content is copied out before the next read.
+READ_BUFFER: Final = memoryview(bytearray(256 * 1024))
+HEAD_BUFFER: Final = READ_BUFFER[: 4 * 1024]
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
 _EMPTY: Final[BytesLike] = b""
 _NO_CLIENT_INFO: Final = direct_client("")
@@ -937,3 +939,29 @@ class ClientConnection(Client):
         if self.exchange is not None and self.exchange.is_tunnel and not self.write_paused:
             return DISCONNECT_POLL_S if self._half_closed else NEVER  # The tunnel has its own idle timeout.
         return self.listener.timeouts.stall
+
+
+class SmallFirstReadProtocol:
+    """
+    A buffered protocol that limits the first read of each request to the size of `HEAD_BUFFER`.
+
+    It lets splice(2) forward large uploads (see `splice_upload`). An ordinary first read takes everything
+    in the socket buffer, which leaves nothing to splice.
+    """
+
+    __slots__ = ("_client", "connection_lost", "eof_received", "pause_writing", "resume_writing")
+
+    def __init__(self, client: ClientConnection) -> None:
+        self._client = client
+        self.connection_lost: Callable[[Exception | None], None] = client.connection_lost
+        self.eof_received: Callable[[], bool] = client.eof_received
+        self.pause_writing: Callable[[], None] = client.pause_writing
+        self.resume_writing: Callable[[], None] = client.resume_writing
+
+    def get_buffer(self, hint: int) -> memoryview:
+        return HEAD_BUFFER if self._client.idle else READ_BUFFER
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._client.data_received(bytes(READ_BUFFER[:nbytes]))
+        if nbytes == len(HEAD_BUFFER):  # The read filled the buffer, so more is probably waiting.
+            self._client.splice_body()

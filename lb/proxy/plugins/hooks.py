@@ -32,7 +32,7 @@ from lb.plugin import Attempt, Request, Response, Transform
 from lb.plugin.api import make_result
 from lb.plugin.loader import PLUGIN_FAILURES, await_catching_system_exit
 from lb.plugin.message_state import RequestState, ResponseState, request_headers
-from lb.proxy.bodies.filters import ResponseFilter
+from lb.proxy.bodies.filters import HookFilter
 from lb.proxy.exchange import Exchange
 from lb.proxy.plugins.chain import HookResult, LoadedPlugin, PluginChain
 from lb.telemetry.request_record import delays_of
@@ -152,7 +152,7 @@ def _can_forward_headers_unchanged(headers: Headers, exchange: Exchange) -> bool
     return not (passes_underscores or may_be_streaming_rpc(headers.forwarded))
 
 
-class PluginHooks(ResponseFilter):
+class PluginHooks(HookFilter):
     """
     Runs a chain's request, response and finish hooks for one request.
 
@@ -162,7 +162,6 @@ class PluginHooks(ResponseFilter):
     """
 
     # Class-level defaults, so that requests that never use these do not pay to initialise them.
-    plugin = ""  # The name of the plugin that replied.
     _deferred: list[Callable[[], None]] | None = None  # Response events queued during an async hook.
     _early_body: list[tuple[bytes, bool]] | None = None  # Body data received during async `on_request`.
     _transforms: tuple[Transform, ...] = ()
@@ -254,13 +253,11 @@ class PluginHooks(ResponseFilter):
 
     @property
     def claimed(self) -> tuple[str, ...]:
-        """Names of the request headers that plugins set or removed, even if they were absent."""
         headers = self._state._headers
         return () if headers is None else headers.claimed
 
     @property
     def holds_response(self) -> bool:
-        """Whether the backend is paused until a hook has finished with the response headers."""
         return self._deferred is not None
 
     def on_request_data(self, payload: bytes, *, end_stream: bool) -> None:
@@ -400,13 +397,11 @@ class PluginHooks(ResponseFilter):
             self.next_filter.fail_attempt(failure, detail)
 
     def record_attempt(self, backend: str, cause: str, began: float, now: float) -> None:
-        """Record an attempt for the `on_finish` hooks. `began` and `now` are monotonic times."""
         if self._chain.has_finish_hooks:
             since = began - self._exchange.started
             self._tries += (_new_tuple(Attempt, (backend, cause, since, now - began)),)
 
     def cancel_pending_hook(self) -> None:
-        """Cancel any pending hook, just before the request is counted and logged."""
         self._take_early_body()
         if self._hook_timer is not None:
             self._cancel_hook()
@@ -416,7 +411,6 @@ class PluginHooks(ResponseFilter):
             self._exchange.request_id = plugin_id.encode()
 
     def run_finish_hooks(self, outcome: str, now: float) -> None:
-        """Run the `on_finish` hooks. `outcome` is the request's outcome."""
         chain, exchange = self._chain, self._exchange
         chain.in_flight -= 1
         if exchange.upstream is not None:

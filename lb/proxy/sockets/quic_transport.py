@@ -7,7 +7,7 @@ import ssl
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from lb.http2.flow_control import INITIAL_WINDOW
 from lb.http2.settings import HEAD_BYTES_MAX, HEAD_FIELDS_MAX
@@ -17,7 +17,7 @@ from lb.net.quic_steering import destination_id
 from lb.proxy.sockets.quic_socket import QuicSocket, endpoints
 
 if TYPE_CHECKING:
-    from lb.proxy.clients.http3 import Http3Connection
+    from lb.proxy.clients.connection_limits import ConnectionCounters
 
 BATCHES_PER_TURN_MAX: Final = 8  # One connection sends this many batches before the others get a turn.
 TIMER_MIN_NS: Final = 1_000_000  # The event loop's timers have this resolution.
@@ -65,6 +65,23 @@ class QuicServer(ABC):
         """Admit the client if `result` is `ok`, or else count the failure."""
 
 
+class QuicProtocol(Protocol):
+    """An `Http3Connection`, as seen by its `QuicTransport` and by the socket's owner."""
+
+    connection_limits: ConnectionCounters
+    end_reason: str
+    version: int
+
+    @property
+    def peer(self) -> str: ...
+
+    def data_received(self, data: bytes) -> None: ...
+    def write(self) -> None: ...
+    def close_when_idle(self) -> None: ...
+    def kill(self, outcome: str) -> None: ...
+    def connection_lost(self, error: Exception | None) -> None: ...
+
+
 class QuicTransport(asyncio.Transport):
     """
     Drives one `quic.Connection`. The protocol exchanges no bytes with it, but is told when packets arrive.
@@ -89,7 +106,7 @@ class QuicTransport(asyncio.Transport):
         self._timer_due = _NEVER
         self._is_closed = False
         self.limits = limits
-        self.protocol: Http3Connection | None = None
+        self.protocol: QuicProtocol | None = None
         self.context: ssl.SSLContext | None = None
         self.close_code = H3_NO_ERROR
         self.connection = quic.Connection(self, initial, limits, monotonic_ns())

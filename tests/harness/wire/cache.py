@@ -14,9 +14,8 @@ from typing import Any
 from harness.wire.proxy import Connection, Origin, Proxy, response, response_script, until
 from lb.model import PluginCode, PluginUse, Route, RouteCache, WorkerConfig
 from lb.plugin.loader import source_digest
-from lb.proxy.cache.entry import decode_entry
+from lb.proxy.cache.entry import CacheSlot, decode_entry
 from lb.proxy.cache.purges import PurgeScope
-from lb.proxy.cache.store import CacheSlot
 
 ROUTE = Route("shop", upstream="app", cache=RouteCache())
 PLUGINS = Path(__file__).parents[3] / "plugins"

@@ -25,7 +25,7 @@ from harness.wire.proxy import (
     until,
 )
 from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_pending_bytes
-from lb.proxy.clients.head_reader import HEAD_BUFFER
+from lb.proxy.clients.http1 import HEAD_BUFFER
 
 BODY = random.Random(7).randbytes(500_000)
 SIZES = [

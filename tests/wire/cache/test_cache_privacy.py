@@ -12,7 +12,8 @@ from harness.wire.cache import MINUTE, ROUTE, age_cache, ask, body, caching
 from harness.wire.plugin import install
 from harness.wire.proxy import LISTENER, Connection, read_response, response
 from lb.model import RouteCache
-from lb.proxy.cache.store import EMPTY_SLOTS_BYTES_MAX, CacheKey, CacheStore
+from lb.proxy.cache.entry import CacheKey
+from lb.proxy.cache.store import EMPTY_SLOTS_BYTES_MAX, CacheStore
 
 pytestmark = pytest.mark.core
 
