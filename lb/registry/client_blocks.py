@@ -9,8 +9,8 @@ from typing import ClassVar
 from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, RegistryView, Reply
 from lb.registry.describe import format_time
 from lb.registry.table import Row, Table, TableCommand
-from lb.registry.validate import truncate_for_error
 from lb.registry.values import ChangeStamp
+from lb.support.error_text import truncate_for_error
 from lb.support.fast_dataclass import dataclass
 
 BLOCKS_MAX = 10_000

@@ -34,7 +34,8 @@ from lb.registry.hosts import (
     HostTable,
 )
 from lb.registry.state import Registry
-from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name, truncate_for_error
+from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name
+from lb.support.error_text import truncate_for_error
 from lb.support.fast_dataclass import dataclass, replace
 from lb.support.host_shards import shard_of
 

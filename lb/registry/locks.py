@@ -29,8 +29,9 @@ from lb.registry.commands import (
 )
 from lb.registry.describe import summarize_changes
 from lb.registry.state import Registry
-from lb.registry.validate import TTL_MAX, TTL_MIN, is_valid_name, is_valid_text, truncate_for_error
+from lb.registry.validate import TTL_MAX, TTL_MIN, is_valid_name, is_valid_text
 from lb.registry.values import Actor, Lock, LockRequest
+from lb.support.error_text import truncate_for_error
 from lb.support.fast_dataclass import dataclass, replace
 
 LOCKS_MAX = 20_000

@@ -14,8 +14,8 @@ from typing import Any, ClassVar, Generic, TypeVar, cast
 
 from lb.registry.commands import Command, IfMatch, RefusalCode, RefusalError, RegistryView
 from lb.registry.serialize import from_dict
-from lb.registry.validate import truncate_for_error
 from lb.registry.values import Actor, ChangeStamp
+from lb.support.error_text import truncate_for_error
 from lb.support.fast_dataclass import dataclass
 
 

@@ -19,7 +19,8 @@ from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_typ
 from lb.registry.hosts import HostTable
 from lb.registry.idempotency import IdempotencyCache, RecordedResult
 from lb.registry.serialize import from_dict
-from lb.registry.validate import is_valid_text, truncate_for_error
+from lb.registry.validate import is_valid_text
+from lb.support.error_text import truncate_for_error
 
 INTEGER_MAX: Final = 2**63 - 1
 # Every float is a Unix time, a duration or a fraction. The sum of two is still before the year 10000.

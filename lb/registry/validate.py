@@ -31,6 +31,7 @@ from lb.registry.commands import (
 )
 from lb.registry.serialize import to_dict
 from lb.registry.values import BACKENDS_MAX, OVERRIDE_FIELDS, BackendEntry, FileBackend
+from lb.support.error_text import truncate_for_error
 from lb.support.host_port import join_host_port, split_host_port
 
 WEIGHT_MAX = 1_000
@@ -47,7 +48,6 @@ ADDRESS_LENGTH_MAX = 300
 HOST_LENGTH_MAX = 253
 UNIX_PATH_MAX = 107
 KEY_LENGTH_MAX = 255  # Applies to idempotency keys.
-QUOTED_LENGTH_MAX = 80  # Longest input quoted in an error message.
 ADDRESS_CACHE_SIZE = 1_000  # LRU cache size; the same backends are written repeatedly.
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]+", re.ASCII)
@@ -206,11 +206,6 @@ def is_valid_text(text: str, length_max: int) -> bool:
     except UnicodeEncodeError:  # A lone surrogate, decoded from invalid UTF-8.
         return False
     return True
-
-
-def truncate_for_error(text: str) -> str:
-    """Shorten and escape untrusted text, so that a refusal can quote it."""
-    return text[:QUOTED_LENGTH_MAX].encode("utf-8", "backslashreplace").decode()
 
 
 def _check_edit(key: str, fields: BackendFields | None) -> None:

@@ -21,7 +21,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Sequence
-from difflib import get_close_matches
 from string import Formatter
 from typing import Any, Final, Protocol
 
@@ -31,6 +30,7 @@ from lb.errors import OperatorError
 from lb.model import AccessLog
 from lb.support.charset import charset, consists_of
 from lb.support.credentials import is_credential_header
+from lb.support.error_text import did_you_mean
 from lb.support.json_bytes import dumps_to_keep
 from lb.telemetry.fast_json_log import (
     REDACTED,
@@ -396,15 +396,11 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
         if header and not _HEADER_NAME.fullmatch(header):
             raise OperatorError(f'"{header}" is not a valid header name', "for example {header:user-agent}")
         if name is not None and name not in TEMPLATE_FIELDS:
-            matches = get_close_matches(name, TEMPLATE_FIELDS, 1)
-            suggestion = (
-                f'did you mean "{matches[0]}"?' if matches else f"fields: {', '.join(TEMPLATE_FIELDS)}"
-            )
+            suggestion = did_you_mean(name, TEMPLATE_FIELDS) or f"fields: {', '.join(TEMPLATE_FIELDS)}"
             raise OperatorError(f'"{name}" is not a field of the access log', suggestion)
         pieces.append((literal, name or "", (header or "").lower()))
     if not any(name for _, name, _ in pieces):
-        matches = get_close_matches(text, ("json", "combined"), 1)
-        hint = f'did you mean "{matches[0]}"?' if matches else hint
+        hint = did_you_mean(text, ("json", "combined")) or hint
         raise OperatorError(f'"{text}" is neither a format name nor a template with fields', hint)
     return pieces
 

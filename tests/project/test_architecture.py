@@ -432,6 +432,11 @@ MECHANISMS: dict[str, tuple[str, set[str]]] = {
     ),
     "lb.support.duration": (r"ms\|s\|m\|h\|d\)\"", {"lb/support/duration.py"}),
     "lb.support.file_stamp": (r"st_[mc]time_ns", {"lb/support/file_stamp.py"}),
+    "lb.support.error_text.closest_match": (r"get_close_matches", {"lb/support/error_text.py"}),
+    "lb.support.error_text.truncate_for_error": (
+        r"\[:(80|QUOTED_LENGTH_MAX)\]",
+        {"lb/support/error_text.py"},
+    ),
     "lb.storage.atomic_file": (r"os\.replace\(|mkstemp\(", {"lb/storage/atomic_file.py"}),
     "lb.errors.ExistsError": (r"class ExistsError", {"lb/errors.py"}),
     "lb.http2.sender.PREFACE": (r'b"PRI \* HTTP', {"lb/http2/sender.py"}),

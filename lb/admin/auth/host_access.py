@@ -17,10 +17,10 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.operation_decorator import Permission, role_allows
 from lb.admin.stats.host_status import UNCOVERED
 from lb.config.sections.acme import Acme, needs_self_signed_cert
-from lb.config.values.value_types import did_you_mean
 from lb.registry.commands import BackendCommand
 from lb.registry.host_backends import requested_hosts
 from lb.registry.host_commands import check_site_and_names
+from lb.support.error_text import did_you_mean, truncate_for_error
 
 
 def may_see_all_hosts(caller: Caller) -> bool:
@@ -37,7 +37,7 @@ def check_site_scope(caller: Caller, site: str) -> None:
     """Raise ApiProblem unless `may_use_site`."""
     if not may_use_site(caller, site):
         raise insufficient_role_error(
-            f'the token "{caller.token}" is not allowed to use the site "{site[:80]}"',
+            f'the token "{caller.token}" is not allowed to use the site "{truncate_for_error(site)}"',
             f"allowed sites: {', '.join(caller.sites) or 'none'}",
         )
 

@@ -6,7 +6,6 @@ import logging
 import secrets
 from collections.abc import Mapping
 from dataclasses import replace
-from difflib import get_close_matches
 from typing import Any
 
 from aiohttp import web
@@ -48,6 +47,7 @@ from lb.registry import (
     RemoveUpstream,
 )
 from lb.registry.commands import LEASE_ACTOR
+from lb.support.error_text import did_you_mean
 from lb.support.wall_clock import wall_time
 
 log = logging.getLogger("lb.admin")
@@ -191,8 +191,7 @@ def parse_backend_fields(body: Mapping[str, Any], key: str) -> BackendFields:
     """Parse a backend's fields. Raise a `bad-request` problem for an unknown or invalid one."""
     for name in body:
         if name not in FIELDS:
-            close = get_close_matches(name, FIELDS, n=1)
-            hint = f'did you mean "{close[0]}"?' if close else f"valid fields: {', '.join(FIELDS)}"
+            hint = did_you_mean(name, FIELDS) or f"valid fields: {', '.join(FIELDS)}"
             raise ApiProblem("bad-request", f'"{name}" is not a field of a backend', hint)
     if body.get("name") not in (None, key):
         raise ApiProblem(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from difflib import get_close_matches
 from typing import Any, Final
 
 from aiohttp import web
@@ -28,6 +27,7 @@ from lb.config.values.http_types import HostPattern, PathPattern
 from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.registry import Outcome, PurgeCache, RefusalError, Reply
 from lb.registry.purges import TAGS_MAX, check_purge, format_purge
+from lb.support.error_text import closest_match, truncate_for_error
 
 log = logging.getLogger("lb.audit")
 
@@ -120,9 +120,9 @@ class CacheHandlers:
         routes = self._instance.config.route
         if isinstance(name, str) and name in routes:
             return name
-        close = get_close_matches(str(name), routes, n=1)
-        hint = f"did you mean {close[0]}?" if close else f"configured routes: {', '.join(routes) or 'none'}"
-        raise ApiProblem("not-found", f"the config has no route {str(name)[:80]}", hint)
+        close = closest_match(str(name), routes)
+        hint = f"did you mean {close}?" if close else f"configured routes: {', '.join(routes) or 'none'}"
+        raise ApiProblem("not-found", f"the config has no route {truncate_for_error(str(name))}", hint)
 
 
 def parse_tags(value: Any) -> tuple[str, ...]:
@@ -132,7 +132,9 @@ def parse_tags(value: Any) -> tuple[str, ...]:
         raise ApiProblem("bad-request", "a tag must be a string or a list of strings")
     whole = [tag.strip() for each in tags for tag in each.split(",")]
     if wildcard := next((tag for tag in whole if tag.endswith("*")), ""):
-        raise ApiProblem("bad-request", f'"*" is not a wildcard in the tag {wildcard[:80]}', "list each tag")
+        raise ApiProblem(
+            "bad-request", f'"*" is not a wildcard in the tag {truncate_for_error(wildcard)}', "list each tag"
+        )
     # Spaces and `|` separate the tags in some headers, but are part of a tag in Cache-Groups.
     words = (word for tag in whole for word in tag.replace("|", " ").split())
     return tuple(dict.fromkeys([*whole, *words]))

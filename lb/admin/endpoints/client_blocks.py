@@ -24,6 +24,7 @@ from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import ClientsQuery
 from lb.net.ip import unmap_ipv4_network
 from lb.registry import BlockClient, to_full_dict
+from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
 
 ROWS_MAX: Final = 100
@@ -130,7 +131,9 @@ def parse_client_network(text: str) -> str:
         network = unmap_ipv4_network(ip_network(text, strict=False))
     except ValueError:
         hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
-        raise ApiProblem("bad-request", f"{text[:80]} is not a valid IP address or network", hint) from None
+        raise ApiProblem(
+            "bad-request", f"{truncate_for_error(text)} is not a valid IP address or network", hint
+        ) from None
     if not network.prefixlen:
         raise ApiProblem(
             "bad-request",

@@ -39,6 +39,7 @@ from lb.registry.deploys import (
     StartDeploy,
 )
 from lb.registry.validate import EDITS_MAX
+from lb.support.error_text import truncate_for_error
 
 PATH: Final = "/v1/deploys/{upstream}"
 FIELDS: Final = ("addresses", "label", "expect", "steps", "step_time", "health_timeout", "by")
@@ -119,7 +120,9 @@ class DeployHandlers:
         configured = instance.config.upstream.get(name)
         if configured is None:
             raise ApiProblem(
-                "not-found", f'the config has no upstream "{name[:80]}"', "see `lb upstream list`"
+                "not-found",
+                f'the config has no upstream "{truncate_for_error(name)}"',
+                "see `lb upstream list`",
             )
         if configured.primary:
             raise ApiProblem(

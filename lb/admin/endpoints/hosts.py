@@ -36,6 +36,7 @@ from lb.http.routes.runtime_hosts import HostRules
 from lb.registry import Host, HostState, HostTable, PutHosts, RemoveHosts, RetryHosts
 from lb.registry.host_commands import SiteHostCommand, canonical_host_name, check_site_and_names
 from lb.registry.hosts import REPORTED_HOST_STATES, site_of_row
+from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
 
 HOSTS: Final = "/v1/sites/{name}/hosts"
@@ -107,7 +108,9 @@ class HostHandlers:
         host = (await self._read(request)).get(name)
         if host is None or not _may_see(request[CALLER], host):
             raise ApiProblem(
-                "not-found", f"there is no runtime host {name[:80]}", "run `lb host list` to list the names"
+                "not-found",
+                f"there is no runtime host {truncate_for_error(name)}",
+                "run `lb host list` to list the names",
             )
         found = _host_for(request[CALLER], name, host, self._instance.snapshot.host_rules, wall_time())
         return respond(self._with_own_backends(found))
@@ -207,7 +210,7 @@ def _parse_limit(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 7 and 0 < int(text) <= ROWS_MAX):
         raise ApiProblem(
             "bad-request",
-            f'"{text[:80]}" is not a valid value for ?limit',
+            f'"{truncate_for_error(text)}" is not a valid value for ?limit',
             f"use an integer from 1 to {ROWS_MAX}",
         )
     return int(text)

@@ -50,6 +50,7 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.registry.locks import is_reserved_lock
+from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
 
 DEFAULT_TTL_S = 30.0
@@ -94,7 +95,7 @@ class LockHandlers:
         name = request.match_info["name"]
         lock = registry.locks.get(name)
         if lock is None:
-            raise ApiProblem("not-found", f"the lock {name[:80]} is not held")
+            raise ApiProblem("not-found", f"the lock {truncate_for_error(name)} is not held")
         return respond(lock_dict(name, lock))
 
     @Operation(

@@ -11,8 +11,8 @@ from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_40
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.writes import RegistryWriter
 from lb.config.values.http_types import Network
-from lb.config.values.value_types import did_you_mean
 from lb.registry.maintenance import SetMaintenance
+from lb.support.error_text import did_you_mean, truncate_for_error
 
 PATH = "/v1/sites/{name}/maintenance"
 PARAMS = "note wait if_match key"
@@ -59,6 +59,8 @@ class MaintenanceHandlers:
             if not sites:
                 hint = "for routes outside a site, use the maintenance plugin"
             raise ApiProblem(
-                "not-found", f"the config has no site {name[:80]}", did_you_mean(name, sites) or hint
+                "not-found",
+                f"the config has no site {truncate_for_error(name)}",
+                did_you_mean(name, sites) or hint,
             )
         return name

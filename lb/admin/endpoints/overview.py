@@ -47,12 +47,14 @@ from lb.http.routes.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import find_runtime_split, runtime_split_shares
 from lb.model import TCP, State
 from lb.registry import BackendEntry, Split, UpstreamEntry
+from lb.support.error_text import truncate_for_error
 
 BUILD_FRACTION: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
 # While the state keeps changing, a response that takes longer than this to build may use half of
 # the time.
 SLOW_BUILD_S: Final = 0.25
 CACHED_MAX: Final = 16
+FIND_LENGTH_MAX: Final = 80  # Longer text in `?find` is cut to this many characters.
 DEFAULT_ROWS: Final = 400  # Default number of backends per response.
 ROWS_MAX: Final = 100_000
 DOWN_LISTED_MAX: Final = 3  # Maximum number of down backends that are named per upstream.
@@ -237,10 +239,12 @@ def _parse_filter(request: web.Request) -> BackendFilter:
     if not (rows.isascii() and rows.isdigit() and len(rows) < 7 and int(rows) <= ROWS_MAX):
         raise ApiProblem(
             "bad-request",
-            f'"{rows[:80]}" is not a valid value for ?limit',
+            f'"{truncate_for_error(rows)}" is not a valid value for ?limit',
             f"use an integer from 0 to {ROWS_MAX}",
         )
-    return BackendFilter(request.query.get("upstream", ""), request.query.get("find", "")[:80], int(rows))
+    return BackendFilter(
+        request.query.get("upstream", ""), request.query.get("find", "")[:FIND_LENGTH_MAX], int(rows)
+    )
 
 
 class _UpstreamRowBuilder:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from lb.admin.api_types.problem_details import ApiProblem
+from lb.support.error_text import truncate_for_error
 
 _HINT: Final = "send the tags in an xkey header, or use POST /v1/cache/purges"
 _TAG_HEADERS: Final = frozenset(
@@ -68,7 +69,8 @@ def parse_purge_request(path: str, headers: Sequence[tuple[str, str]]) -> PurgeR
         elif name in _METHOD_HEADERS and value.lower() in ("default", "exact", "regex"):
             is_regex = is_regex or value.lower() == "regex"
         elif _SELECTING.search(name) and name not in _HARMLESS:
-            detail = f"the header {given[:80]} is not supported in a PURGE request, so nothing was purged"
+            header = truncate_for_error(given)
+            detail = f"the header {header} is not supported in a PURGE request, so nothing was purged"
             raise ApiProblem("bad-request", detail, _HINT)
     if everything:
         return PurgeRequest(path="/", all_hosts=True)

@@ -29,6 +29,7 @@ from lb.http.routes.routing import normalise_host
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.worker_messages import RequestsQuery
 from lb.ipc.worker_reports import AccessRecord
+from lb.support.error_text import truncate_for_error
 from lb.support.gc_control import gc_young_only
 from lb.support.json_types import JsonDict
 
@@ -72,7 +73,7 @@ class RecentRequestHandlers:
             hint = f"to explain a URL, include its scheme, as in https://example.com/; {hint}"
         raise ApiProblem(
             "not-found",
-            f"no record of request {id_[:80]} was found"
+            f"no record of request {truncate_for_error(id_)} was found"
             + (f"; these members could not be reached: {unreachable}" if unreachable else ""),
             hint,
         )

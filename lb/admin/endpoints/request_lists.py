@@ -23,10 +23,11 @@ from lb.admin.peers.cluster_figures import ALL_INSTANCES
 from lb.admin.peers.peer_calls import ask_all_members
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.schema import Config
-from lb.config.values.value_types import NAME_MAX, did_you_mean, quote_value
+from lb.config.values.value_types import NAME_MAX, quote_value
 from lb.ipc.worker_messages import RequestFilter, RequestListQuery, Selection
 from lb.ipc.worker_reports import PATHS_MAX, TAIL_REQUESTS_MAX, PathTime, RequestList
 from lb.net.ip import unmap_ipv4_network
+from lb.support.error_text import did_you_mean, truncate_for_error
 
 ROWS_MAX: Final = 100
 FOLLOWER_CHARS_MAX: Final = 64
@@ -134,7 +135,9 @@ def _parse_call(query: Mapping[str, str], member: str, token: str) -> ListReques
     selection, follower = query.get("select", "failed"), query.get("follower", "")
     if selection not in get_args(Selection):
         raise ApiProblem(
-            "bad-request", f'"{selection[:80]}" is not a valid value for ?select', "use failed, slow or tail"
+            "bad-request",
+            f'"{truncate_for_error(selection)}" is not a valid value for ?select',
+            "use failed, slow or tail",
         )
     if bool(follower) != (selection == "tail") or len(follower) > FOLLOWER_CHARS_MAX:
         raise ApiProblem(
@@ -158,7 +161,7 @@ def _parse_statuses(text: str) -> str:
     if not all(_STATUS.fullmatch(each) for each in statuses):
         raise ApiProblem(
             "bad-request",
-            f'"{text[:80]}" is not a valid status filter',
+            f'"{truncate_for_error(text)}" is not a valid status filter',
             "use status codes or classes, separated by commas, such as 404,5xx",
         )
     return ",".join(statuses)
@@ -169,4 +172,6 @@ def _parse_client(text: str) -> str:
         return text and str(unmap_ipv4_network(ip_network(text, strict=False)))
     except ValueError:
         hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
-        raise ApiProblem("bad-request", f"{text[:80]} is not a valid IP address or network", hint) from None
+        raise ApiProblem(
+            "bad-request", f"{truncate_for_error(text)} is not a valid IP address or network", hint
+        ) from None

@@ -12,6 +12,7 @@ from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.writes import RegistryWriter
 from lb.config.values.value_types import Percentage
 from lb.registry import SetSplits, Shares, to_full_dict
+from lb.support.error_text import truncate_for_error
 
 
 class SplitHandlers:
@@ -92,7 +93,7 @@ class SplitHandlers:
     def _require_forwarding_route(self, name: str) -> str:
         route = self._instance.config.route.get(name)
         if route is None:
-            raise ApiProblem("not-found", f"the config has no route {name[:80]}")
+            raise ApiProblem("not-found", f"the config has no route {truncate_for_error(name)}")
         if not route.upstream_names():
             raise ApiProblem(
                 "bad-request", f"route {name} does not forward to an upstream, so its traffic cannot be split"

@@ -23,6 +23,7 @@ from lb.admin.stats.figures import CounterSample, Figures, FiguresReport
 from lb.admin.stats.recent_stats import PROBLEMS_MAX, RecentStats, TrafficStats
 from lb.admin.stats.traffic_rates import HistoryReport, TrafficHistory, merge_histories
 from lb.cluster.transport.rpc import Call, Replies
+from lb.support.error_text import truncate_for_error
 
 ALL_INSTANCES: Final = "*"
 # Computing the figures takes longer with more backends and routes, so they are refreshed less often.
@@ -98,7 +99,7 @@ class ClusterFigures:
             return ALL_INSTANCES if len(names) > 1 else own
         if wanted not in names:
             hint = f"use one of these names: {', '.join(sorted(names))}"
-            raise ApiProblem("not-found", f'there is no instance "{wanted[:80]}"', hint)
+            raise ApiProblem("not-found", f'there is no instance "{truncate_for_error(wanted)}"', hint)
         return wanted
 
     def refresh_interval(self) -> float:

@@ -29,15 +29,14 @@ class SuggestingCommandGroup(click.Group):
         """Resolve the subcommand in `args`, or fail with a suggestion."""
         name, names = args[0], self.list_commands(ctx)
         if not name.startswith("-") and self.get_command(ctx, name) is None:
-            from difflib import get_close_matches  # noqa: PLC0415  # takes 10 ms; only for errors
+            from lb.support.error_text import did_you_mean  # noqa: PLC0415  # only for errors
 
             known = [each for each in names if each not in self.NEVER_SUGGESTED]
-            close = get_close_matches(name, known, n=1, cutoff=0.65)
             hint = f"; see {ctx.command_path} --help"
             if name in self.SUGGESTIONS:
                 hint = f'; use "lb {self.SUGGESTIONS[name]}"'
-            elif close:
-                hint = f'; did you mean "{close[0]}"?'
+            elif suggestion := did_you_mean(name, known, cutoff=0.65):
+                hint = f"; {suggestion}"
             ctx.fail(f'unknown command "{name}"{hint}')
         found, command, rest = super().resolve_command(ctx, args)
         if not isinstance(command, click.Group):

@@ -45,7 +45,8 @@ from lb.registry.restore import invalid_backup_error
 from lb.registry.rollouts import CONFIRM_MAX
 from lb.registry.serialize import from_dict
 from lb.registry.type_check import FLOAT_MAX, WrongValueError, check_types
-from lb.registry.validate import check_backend_entry, check_file_backends, truncate_for_error
+from lb.registry.validate import check_backend_entry, check_file_backends
+from lb.support.error_text import truncate_for_error
 
 log = logging.getLogger(__name__)
 

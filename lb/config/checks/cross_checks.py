@@ -23,10 +23,11 @@ from lb.config.sections.schema import Certificate, Cluster, Config, ListenerLimi
 from lb.config.sections.store import STORE_KEYS
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import Address, parse_backend_address, parse_listen_address
-from lb.config.values.value_types import NAME, did_you_mean, quote_value
+from lb.config.values.value_types import NAME, quote_value
 from lb.http.routes.route_patterns import find_route_conflicts, host_matches
 from lb.http.routes.routing import NON_AUTH_PLUGINS
 from lb.model import DENIED, TCP
+from lb.support.error_text import did_you_mean
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 

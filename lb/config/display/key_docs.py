@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from difflib import get_close_matches
 from textwrap import wrap
 from typing import Annotated, Any, Literal, get_args, get_origin
 
@@ -37,6 +36,7 @@ from lb.config.values.value_types import (
 )
 from lb.errors import OperatorError
 from lb.plugin.loader import load_plugin_class
+from lb.support.error_text import closest_match, did_you_mean
 
 WIDTH = 88
 REQUIRED = "none (required)"
@@ -309,17 +309,16 @@ def _value_types_in(annotation: Any) -> Iterator[ValueType]:
 
 def _unknown_key_error(key: str, part: str, section: type[Section]) -> OperatorError:
     known = list_keys()
-    similar = get_close_matches(part, [each.rpartition(".")[2] for each in known], n=1)
-    siblings = get_close_matches(part, list(config_keys(section)), n=1)
-    full_keys = [each for each in known if similar and each.rpartition(".")[2] == similar[0]]
+    similar = closest_match(part, [each.rpartition(".")[2] for each in known])
+    full_keys = [each for each in known if similar and each.rpartition(".")[2] == similar]
     full_keys.sort(key=lambda each: each.startswith("site."))  # Sites repeat the keys of routes.
     hint = 'run "lb config doc" to list all keys'
     nouns = [section.noun, "a route", "an upstream", "a listener"]
     hint_section = next((noun for noun in nouns if part in KEY_HINTS.get(noun, {})), None)
     if hint_section:
         hint = f"in {hint_section}, {KEY_HINTS[hint_section][part]}"
-    elif siblings:
-        hint = f'did you mean "{siblings[0]}"?'
+    elif sibling_hint := did_you_mean(part, config_keys(section)):
+        hint = sibling_hint
     elif full_keys:
         hint = f"did you mean {' or '.join(full_keys[:3])}?"
     return OperatorError(f'unknown config key "{key}"', hint)

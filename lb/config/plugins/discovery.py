@@ -35,9 +35,10 @@ from lb.config.source.toml_positions import Path as KeyPath
 from lb.config.validation.migration_hints import BALANCE_HINTS
 from lb.config.validation.table_cache import fingerprint
 from lb.config.values.section import Section
-from lb.config.values.value_types import NAME, NAME_MAX, did_you_mean, quote_value
+from lb.config.values.value_types import NAME, NAME_MAX, quote_value
 from lb.plugin import Plugin
 from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, load_plugin_class, source_digest
+from lb.support.error_text import did_you_mean
 from lb.support.safe_open import (
     PluginFileRules,
     ProtectedFiles,

@@ -27,10 +27,11 @@ from lb.config.sections.plugin_sections import PluginEntry, key_paths_overlap, s
 from lb.config.source.toml_positions import Path
 from lb.config.validation.rollout_policy import find_protected_files
 from lb.config.values.secrets import redact_text
-from lb.config.values.value_types import did_you_mean, redact_password
+from lb.config.values.value_types import redact_password
 from lb.errors import error_reason
 from lb.plugin import Plugin
 from lb.plugin.loader import PluginError, dry_run_plugin
+from lb.support.error_text import did_you_mean
 from lb.support.safe_open import ProtectedFiles, read_regular_file
 
 PUBLIC_SETTING_TYPES: Final = ("served", "header_name", "url_path")  # setting types that clients can see

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from lb.config.source.toml_positions import ScanError, scan_positions
-from lb.config.values.value_types import did_you_mean, quote_value
+from lb.config.values.value_types import quote_value
+from lb.support.error_text import did_you_mean
 
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote

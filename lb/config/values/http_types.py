@@ -6,7 +6,6 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from difflib import get_close_matches
 from ipaddress import IPv6Address, ip_network
 from typing import Any
 from urllib.parse import quote, unquote
@@ -18,7 +17,6 @@ from lb.config.values.value_types import (
     Integer,
     Name,
     ValueType,
-    did_you_mean,
     enum_or_other_schema,
     is_number,
     quote_value,
@@ -30,6 +28,7 @@ from lb.errors import ClientError
 from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import NO_RESPONSE
 from lb.net.ip import unmap_ipv4_network
+from lb.support.error_text import closest_match, did_you_mean
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 METHODS = {
@@ -74,7 +73,7 @@ class KeywordOrPluginName(ValueType):
         text = dict(self.aliases).get(self.require_str(value), self.require_str(value))
         if text in self.options:
             return text
-        misspelt = get_close_matches(text, self.options, n=1, cutoff=TYPO_CUTOFF)
+        misspelt = closest_match(text, self.options, TYPO_CUTOFF)
         if misspelt or NAME.fullmatch(text) is None:
             return str(Choice(self.options, self.aliases).parse(value))
         return text
@@ -225,12 +224,12 @@ class Method(ValueType):
                 f"{quote_value(text)} is not an HTTP method", "omit method to match all methods"
             )
         letters = "".join(sorted(text.upper()))
-        guess = [METHODS[near] for near in get_close_matches(letters, METHODS, 1, cutoff=0.85)]
-        if text in guess:
+        guess = METHODS.get(closest_match(letters, METHODS, cutoff=0.85))
+        if text == guess:
             return text
         is_pattern = not set(text).isdisjoint("*|!~^$")  # Valid in a token, but in no real method.
         if guess or is_pattern or text in FORBIDDEN_METHODS or TOKEN.fullmatch(text) is None:
-            hint = suggestion_hint(guess[0]) if guess and not text.startswith("!") else ""
+            hint = suggestion_hint(guess) if guess and not text.startswith("!") else ""
             if len(items := re.findall(r"[A-Z]+", text.upper())) > 1 and "-" not in text:
                 hint = _suggest_list(items)
             raise value_error(f"{quote_value(text)} is not a supported HTTP method", hint)

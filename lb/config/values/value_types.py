@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
-from difflib import get_close_matches
 from functools import lru_cache
 from typing import Any, ClassVar, Final
 
@@ -26,6 +25,7 @@ from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_ip, parse_listen_address
 from lb.errors import OperatorError
 from lb.support.duration import UNIT_SECONDS, parse_duration
+from lb.support.error_text import did_you_mean
 from lb.telemetry.access_log_format import check_format, parse_field
 from lb.telemetry.log_receiver import parse_receiver
 
@@ -116,12 +116,6 @@ def quote_value(value: object) -> str:
             return "a date or time"
         case _:
             return str(value)[:QUOTED_CHARS_MAX]
-
-
-def did_you_mean(word: str, known: list[str]) -> str:
-    """Return a "did you mean" hint, or an empty string if no known name is close."""
-    close = get_close_matches(word, known, n=1, cutoff=0.6)
-    return f'did you mean "{close[0]}"?' if close else ""
 
 
 def enum_or_other_schema(keywords: Iterable[str], other: dict[str, Any]) -> dict[str, Any]:
