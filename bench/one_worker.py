@@ -14,15 +14,19 @@ import signal
 import socket
 import sys
 import time
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parent.parent / "tests"))
 
 import uvloop
 
+from harness.worker_config import build_worker_config
 from lb.certificates.store import CertificateStore
 from lb.config.load import load
 from lb.ipc.config_snapshot import TLS
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
-from lb.ipc.worker_config import build_worker_config, plugins_and_pages_by_digest
+from lb.ipc.worker_config import plugins_and_pages_by_digest
 from lb.model import Endpoint
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import chain, starmap
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
@@ -63,22 +63,6 @@ class LoadedCertificates:
 
 
 NO_CERTIFICATES = LoadedCertificates()
-
-
-def build_worker_config(
-    config: schema.Config,
-    node: str,
-    via: str,
-    certificates: LoadedCertificates = NO_CERTIFICATES,
-    instances: int = 1,
-    splits: Mapping[str, Split] | None = None,
-    isolated: bool = False,
-) -> WorkerConfig:
-    """Build the workers' config. `splits` holds the traffic splits that were set at runtime."""
-    rest = build_config_without_tables(config, node, via, certificates, instances, isolated=isolated)
-    routes = starmap(build_route, route_inputs(config, splits or {}))
-    upstreams = starmap(build_upstream, upstream_inputs(config, certificates))
-    return replace(rest, routes=tuple(chain.from_iterable(routes)), upstreams=tuple(upstreams))
 
 
 def build_config_without_tables(

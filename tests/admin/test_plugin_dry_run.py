@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.worker_config import build_worker_config
 from lb.admin.explain.plugin_dry_run import DECIDES_LATER, DryRunJob, run_request_hooks
 from lb.config.load import load
 from lb.config.sections.schema import Config
-from lb.ipc.worker_config import build_worker_config
 from lb.ipc.worker_messages import SimulatedRequest
 from lb.model import PluginUse
 

@@ -14,6 +14,7 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
+from harness.worker_config import build_worker_config
 from lb.certificates.store import CertificateStore
 from lb.config.files.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
 from lb.config.load import load
@@ -22,7 +23,7 @@ from lb.config.sections.schema import Health as Check
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs, pack
 from lb.ipc.snapshot_files import SnapshotFiles, read_snapshot
-from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, build_worker_config
+from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates
 from lb.model import CertificateRef, ListenerTls
 from lb.registry import Registry
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from harness.worker_config import build_worker_config
 from lb.cli.root import lb
 from lb.config.load import load
-from lb.ipc.worker_config import build_worker_config
 
 SITES = """
 [site.shop]

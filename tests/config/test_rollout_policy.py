@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
+from harness.worker_config import build_worker_config
 from lb.admin.explain.plugin_dry_run import dry_run_plugins
 from lb.certificates.store import CertificateStore
 from lb.config.files.certificates import BadCertificateError
@@ -15,7 +16,6 @@ from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.sections.schema import Config
 from lb.config.source.rollout import LOCAL_SECTIONS, SHARED_SECTIONS, StoredRollout
 from lb.config.values.section import config_keys
-from lb.ipc.worker_config import build_worker_config
 from lb.ipc.worker_messages import SimulatedRequest
 from lb.plugin.external import read_file
 from lb.support.linux import create_memfd

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.worker_config import build_worker_config
 from lb.config.load import load
 from lb.config.source.diagnostics import ConfigErrors
-from lb.ipc.worker_config import build_worker_config
 from lb.model import RouteCache
 
 CONFIG = """

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from config.harness import ConfigDir
+from harness.worker_config import build_worker_config
 from lb import model
 from lb.config.load import ConfigErrors, load
 from lb.config.source.rollout import StoredRollout
@@ -15,7 +16,6 @@ from lb.http.paths import normalise_path
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
-from lb.ipc.worker_config import build_worker_config
 from lb.proxy.prepared_config import PreparedConfig
 from lb.registry import Actor, ChangeStamp, Split
 

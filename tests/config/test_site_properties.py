@@ -9,6 +9,7 @@ import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
+from harness.worker_config import build_worker_config
 from lb import model
 from lb.config.display.toml_writer import dumps
 from lb.config.source.diagnostics import ConfigErrors
@@ -18,7 +19,6 @@ from lb.config.validation.validate import validate_config
 from lb.errors import ClientError
 from lb.http.routes.route_patterns import path_matches
 from lb.http.routes.routing import Router
-from lb.ipc.worker_config import build_worker_config
 
 Table = dict[str, Any]
 

@@ -10,12 +10,12 @@ import pytest
 import trustme
 
 from config.harness import ConfigDir
+from harness.worker_config import build_worker_config
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.sections.schema import Config
 from lb.config.source.rollout import StoredRollout, describe_toml_error, inline_includes, strip_local_sections
 from lb.config.validation.privileged_settings import find_settings_requiring_token
 from lb.config.values.secrets import DUMP_PLAINTEXT
-from lb.ipc.worker_config import build_worker_config
 from lb.registry import Actor, ChangeStamp, Split
 
 SHOP = '[site.shop]\nhost = "example.com"\nbackends = "127.0.0.1:8000"\n'

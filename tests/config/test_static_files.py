@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.worker_config import build_worker_config
 from lb.config.load import ConfigErrors, load
-from lb.ipc.worker_config import build_worker_config
 
 ROUTE = '[listener.web]\naddress = ":8080"\n[route.site]\nfiles = "site"\n'
 

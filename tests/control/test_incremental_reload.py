@@ -16,6 +16,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from harness.worker_config import build_worker_config
 from lb.admin.peers.peer_calls import config_hash
 from lb.config.display.diff import diff
 from lb.config.load import LoadCache
@@ -33,7 +34,6 @@ from lb.control.parser_process import (
 from lb.health.prober import ProbeTargetCollector
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.ipc.message import encode_message
-from lb.ipc.worker_config import build_worker_config
 from lb.registry import Registry
 
 MAIN = 'include = "conf.d/*.toml"\n[listener.web]\naddress = "127.0.0.1:8080"\nupstream = "app"\n'

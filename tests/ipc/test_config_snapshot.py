@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 import pytest
 
+from harness.worker_config import build_worker_config
 from lb.config.sections.schema import Config
 from lb.errors import InternalError
 from lb.ipc import backend_endpoints
@@ -24,7 +25,7 @@ from lb.ipc.config_snapshot import (
     pack,
     unpack,
 )
-from lb.ipc.worker_config import LoadedCertificates, build_worker_config
+from lb.ipc.worker_config import LoadedCertificates
 from lb.model import CertificateRef, Endpoint, Health, Respond, State, WorkerConfig, endpoint_authority
 from lb.proxy.prepared_config import PreparedConfig
 from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry

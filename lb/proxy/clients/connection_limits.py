@@ -174,11 +174,6 @@ class ConnectionCounters:
         if not count.value:
             del self._by_network[network]
 
-    @property
-    def network_count(self) -> int:
-        """The number of networks with open connections, if a per-client limit is set."""
-        return len(self._by_network)
-
     def count_stream_reset(self, reason: str) -> None:
         """Count an HTTP/2 stream that either side reset."""
         self._view[self._resets[reason]] += 1

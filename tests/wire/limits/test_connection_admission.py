@@ -264,7 +264,7 @@ def test_connections_per_client_are_limited() -> None:
         until(lambda: proxy.talk(CLOSE).startswith(b"HTTP/1.1 200 "), "room again")
     # `serving` waited for all clients to close, so no state may remain.
     [limits] = proxy.server._limits.values()
-    assert (limits.network_count, limits.open, limits.rejected) == (0, 0, 0)
+    assert (len(limits._by_network), limits.open, limits.rejected) == (0, 0, 0)
 
 
 def test_limited_client_is_logged_as_client_limited(tmp_path: Path) -> None:
@@ -374,4 +374,4 @@ def test_client_reset_leaks_no_limit_state() -> None:
         assert proxy.talk(V1 + CLOSE).startswith(b"HTTP/1.1 200 ")
         until(lambda: proxy.clients == 0, "all gone")
         [limits] = proxy.server._limits.values()
-        assert (limits.network_count, limits.open, limits.rejected) == (0, 0, 0)
+        assert (len(limits._by_network), limits.open, limits.rejected) == (0, 0, 0)

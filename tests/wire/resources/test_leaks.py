@@ -77,7 +77,7 @@ def left(proxy: Proxy) -> dict[str, int]:
             "clients": len(board.clients),
             "open": sum(each.open for each in limits),
             "turned away": sum(each.rejected for each in limits),
-            "addresses": sum(each.network_count for each in limits),
+            "addresses": sum(len(each._by_network) for each in limits),
             "exchanges": upstream.active,
             "in flight": sum(each.active_requests for each in proxy.backends),
             "retrying": upstream.budget.retrying,
