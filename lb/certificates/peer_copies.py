@@ -111,7 +111,7 @@ class PeerCopies:
 
     async def copy_newer(self, name: str, account: AcmeAccount) -> CopyResult:
         """Query the other members, install a newer certificate if one has it, and adopt their holds."""
-        responses = (await self._cluster.call_all_members(GetCertificate(name), PEER_TIMEOUT_S)).received
+        responses = (await self._cluster.ask_others(GetCertificate(name), PEER_TIMEOUT_S)).received
         for response in responses.values():
             self._holds.add(response.holds, self._wall_clock())
         for member, response in responses.items():

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -51,7 +51,7 @@ from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError, StartError
 from lb.ipc.build_id import BUILD_ID
 from lb.raft.messages import NO_MEMBER, SoftState
-from lb.registry import FEATURE_LEVEL, Command, Registry, Reply, required_feature_level
+from lb.registry import FEATURE_LEVEL, Command, Member, Registry, Reply, required_feature_level
 from lb.storage.wal import CorruptLog
 from lb.support.json_types import JsonDict
 from lb.support.tasks import RestartingTasks
@@ -60,6 +60,7 @@ log = logging.getLogger(__name__)
 
 SELF_ELECTION_TIMEOUT_S = 3.0  # How long startup waits for a sole voter to elect itself.
 TRANSFER_TIMEOUT_S = 1.0
+ASK_TIMEOUT_S: Final = 1.0  # The longest that an unresponsive member delays a cluster-wide view.
 
 LOG_ROLLED_BACK = (
     "this instance's cluster log is older than its last-good.json: the disk lost writes, or raft/ "
@@ -722,27 +723,56 @@ class ClusterMember:
 
     # --- Calls to other members ---------------------------------------------------------------
 
-    async def call_all_members(self, request: Call[R], seconds: float, only: str = "") -> Replies[R]:
-        """Send a request to all other members, or to the member named `only`, with a timeout of `seconds`."""
-        replies: Replies[R] = Replies({}, {})
-        if self.peers is None or self.replica is None:
-            return replies
-        peers = self.peers
+    async def ask_all(
+        self, request: Call[R], own: Awaitable[R], seconds: float = ASK_TIMEOUT_S
+    ) -> Replies[R]:
+        """
+        Ask like `ask_others`, and put this instance's reply first in `received`.
 
-        async def call(member: int) -> R | AccordError:
+        Args:
+            own: This instance's reply, usually `handler(request)`. It runs concurrently, without a timeout.
+        """
+        reply, others = await asyncio.gather(own, self.ask_others(request, seconds))
+        return Replies({self.name: reply, **others.received}, others.errors)
+
+    async def ask_others(self, request: Call[R], seconds: float, only: str = "") -> Replies[R]:
+        """
+        Send a request to all other members concurrently, or to the member named `only`.
+
+        The call needs no quorum and writes nothing to the log. It works in the same way with an
+        external store, and a standalone instance has nobody to ask.
+
+        Args:
+            seconds: How long to wait for each reply.
+
+        Returns:
+            The results by member name. Each member is in `received`, or in `errors` with the reason,
+            even while this instance cannot call anyone.
+        """
+        replies: Replies[R] = Replies({}, {})
+
+        def others() -> list[Member]:
+            members = self.registry.members.values()
+            return [each for each in members if each.id != self.own_id and only in ("", each.name)]
+
+        async def call(peers: PeerTransport, member: int) -> R | AccordError:
             try:
                 return await peers.call(member, request, seconds)
             except (PeerRefused, PeerUnreachable, PeerTimeout) as error:
                 return error
 
-        others = [each for each in self.active.registry.members.values() if each.id != self.own_id]
-        others = [each for each in others if only in ("", each.name)]
-        results = await asyncio.gather(*(call(each.id) for each in others))
-        for member, result in zip(others, results, strict=True):
-            if isinstance(result, AccordError):
-                replies.errors[member.name] = result.message
-            else:
-                replies.received[member.name] = result
+        if self.peers is not None and self.replica is not None:
+            asked = others()
+            results = await asyncio.gather(*(call(self.peers, each.id) for each in asked))
+            for member, result in zip(asked, results, strict=True):
+                if isinstance(result, AccordError):
+                    replies.errors[member.name] = result.message
+                else:
+                    replies.received[member.name] = result
+        # A member may have joined meanwhile. An instance that has no ID yet is known only by its name.
+        for member in others():
+            if member.name != self.name and member.name not in replies.received:
+                replies.errors.setdefault(member.name, "not responding")
         return replies
 
 

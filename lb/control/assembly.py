@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 from lb import __version__
-from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S, query_members
+from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S
 from lb.certificates.hosts.host_dns import lookup_uncached
 from lb.certificates.hosts.host_files import HostFiles
 from lb.certificates.hosts.host_orders import HostOrders
@@ -272,7 +272,7 @@ def _build_watcher_and_reloader(
         publisher=publisher,
         resolver=backends.resolver,
         wall=wall_time,
-        query_members=lambda: query_members(deps.instance, GetStatus(), VIEW_TIMEOUT_S),
+        query_members=lambda: storage.member.ask_others(GetStatus(), VIEW_TIMEOUT_S),
         member=storage.member.name,
     )
     reloader = Reloader(reloader_deps, deps.current.active)

@@ -338,7 +338,7 @@ class RolloutManager:
         """
         name, config = command.name, command.config
         await self._cluster.require_replica().read_barrier()  # Fail early if there is no leader.
-        replies = await self._cluster.call_all_members(GetStatus(), PEER_TIMEOUT_S)
+        replies = await self._cluster.ask_others(GetStatus(), PEER_TIMEOUT_S)
         command = replace(command, voters=(self._cluster.name, *replies.received))
         _, dry_reply = apply(self._cluster.registry, command)
         raise_if_refused(dry_reply)
@@ -392,11 +392,11 @@ class RolloutManager:
         Instances that have not yet applied the current decision get up to `seconds` to do so.
         """
         request = WaitForRollout(self._cluster.registry.revision, seconds)
-        own, others = await asyncio.gather(
-            self.wait_applied(request), self._cluster.call_all_members(request, seconds + PEER_TIMEOUT_S)
-        )
-        states: dict[str, api.MemberRollout] = {name: {"error": text} for name, text in others.errors.items()}
-        for name, each in {self._cluster.name: own, **others.received}.items():
+        replies = await self._cluster.ask_all(request, self.wait_applied(request), seconds + PEER_TIMEOUT_S)
+        states: dict[str, api.MemberRollout] = {
+            name: {"error": text} for name, text in replies.errors.items()
+        }
+        for name, each in replies.received.items():
             states[name] = {"rollout": each.rollout, "problem": each.problem}
         return dict(sorted(states.items()))
 

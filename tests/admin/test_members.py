@@ -114,23 +114,6 @@ def test_unknown_view_is_rejected(admin_api: AdminHarness) -> None:
 # --- Calls between members --------------------------------------------------------------------
 
 
-def test_asking_all_members_includes_this_one_and_names_the_unresponsive(admin_api: AdminHarness) -> None:
-    instance, call = admin_api.instance, WaitRouted(1, 0.0)
-
-    async def own() -> Routed:
-        return Routed(routed=True)
-
-    alone = admin_api.run(peer_calls.ask_all_members(instance, call, own()))
-    for name in ("b", "d", "c"):
-        instance.cluster.add_fake_member(name, live=name != "d")
-    instance.cluster.replies[WaitRouted] = {"b": {"routed": False}, "c": "it is slow"}
-    replies = admin_api.run(peer_calls.ask_all_members(instance, call, own()))
-
-    assert (alone.received, alone.unresponsive) == ({"a": Routed(routed=True)}, [])
-    assert list(replies.received.items()) == [("a", Routed(routed=True)), ("b", Routed(routed=False))]
-    assert replies.unresponsive == ["c", "d"]
-
-
 def test_member_reports_its_view_of_the_backends(admin_api: AdminHarness) -> None:
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     meters = admin_api.instance.meters

@@ -172,7 +172,7 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
     monkeypatch.setattr(ManagedCertificates, "paths", lambda _: {name: ("a.pem", "a.key")})
     pair = replace(lasts(left), pem=b"# https://x/dir\n")
     certificates: Any = SimpleNamespace(served_cert=lambda _: pair, has_file_error=lambda _: False)
-    member: Any = SimpleNamespace(name="a", propose=propose, call_all_members=no_reply)
+    member: Any = SimpleNamespace(name="a", propose=propose, ask_others=no_reply)
     one = AcmeManager(member, certificates, lambda: config, lambda: True, lambda: NOW)
     await one._obtain_certificate(name, AcmeAccount(SECRET.encode()))
 
@@ -211,7 +211,7 @@ class Member:
     def record_refusal(self) -> None:
         self.manager._record_failure("a.example", self.config.acme.directory, CaRefusedError("no"))
 
-    async def call_all_members(self, request: GetCertificate, seconds: float) -> Replies[SharedCertificate]:
+    async def ask_others(self, request: GetCertificate, seconds: float) -> Replies[SharedCertificate]:
         replies = [await each.manager.copies.share_certificate(request) for each in self.peers]
         return Replies({str(number): reply for number, reply in enumerate(replies)}, {})
 

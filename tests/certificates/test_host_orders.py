@@ -178,7 +178,7 @@ class Node:
             raise NoQuorum("no leader")
         return self._cluster.write(command)
 
-    async def call_all_members(self, request: Call[Any], seconds: float, only: str = "") -> Replies[Any]:
+    async def ask_others(self, request: Call[Any], seconds: float, only: str = "") -> Replies[Any]:
         replies: Replies[Any] = Replies({}, {})
         for name, node in self._cluster.nodes.items():
             if node is not self and node.tasks and only in ("", name):

@@ -160,14 +160,33 @@ async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
         member.replica.machine.registry = replace(before, members={**before.members, 2: other})
         reports = {"b": status_report(feature_level=NEXT)}
 
-        async def call_all_members(*_: object) -> Replies[StatusReport]:
+        async def ask_others(*_: object) -> Replies[StatusReport]:
             return Replies(reports, {})
 
-        monkeypatch.setattr(member, "call_all_members", call_all_members)
+        monkeypatch.setattr(member, "ask_others", ask_others)
         asyncio.get_running_loop().call_later(0.2, lambda: member.monitor.reports.update(reports))
         with next_version():
             assert (await member.propose(lock("x"))).refusal is None
             assert member.registry.feature_level == NEXT
+
+
+async def test_members_that_cannot_be_called_are_reported(tmp_path: Path) -> None:
+    async def own() -> StatusReport:
+        return status_report()
+
+    async with alone(tmp_path / "d") as member:
+        replies = await member.ask_all(GetStatus(), own())
+        assert (list(replies.received), replies.unresponsive) == ([member.name], [])
+
+        await member.stop_replica()
+        member.identity = None  # As before a rejoin, when only the last good registry is known.
+        stamp = ChangeStamp(BY, 0, 0.0)
+        others = {id_: Member(id_, name, "", voter=True, changed=stamp) for id_, name in [(2, "y"), (3, "x")]}
+        member.active.registry = replace(member.registry, members={**member.registry.members, **others})
+
+        replies = await member.ask_all(GetStatus(), own())
+        assert (list(replies.received), replies.unresponsive) == ([member.name], ["x", "y"])
+        assert await member.ask_others(GetStatus(), 1.0, only="x") == Replies({}, {"x": "not responding"})
 
 
 async def test_restart_without_a_quorum_is_logged(

@@ -344,7 +344,7 @@ async def test_external_store_decides_the_membership(tmp_path: Path, monkeypatch
         for each in (a, b):
             await each.start(store="etcd://127.0.0.1:1/lb")
         await until(lambda: a.member.connected_instances == b.member.connected_instances == 2)
-        assert list((await a.member.call_all_members(calls.GetStatus(), WAIT_TIMEOUT_S)).received) == ["b"]
+        assert list((await a.member.ask_others(calls.GetStatus(), WAIT_TIMEOUT_S)).received) == ["b"]
         for member, code in [(b.id, "wrong-member-id"), (INVENTED_ID, "not-a-member")]:
             async with site.stranger(a.member.registry.id, member) as peer:
                 assert await refusal_of(peer, a, calls.GetStatus()) == code

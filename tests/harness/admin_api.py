@@ -9,7 +9,7 @@ import json
 import os
 import socket
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -133,6 +133,7 @@ class FakeCluster(ClusterOperations):
 
     def __init__(self, store: MemoryStore) -> None:
         self._kept = store
+        self.member = self
         self.leader = "a"
         self.quorum = True
         self.members = [MemberStatus("a", "127.0.0.1:9901", "voter", 1, 7, 0, 0, live=True)]
@@ -205,7 +206,11 @@ class FakeCluster(ClusterOperations):
             raise RefusedError("lock-lost", f"fencing token {token} is not valid for lock {name}")
         return Done()
 
-    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
+    async def ask_all(self, request: Call[R], own: Awaitable[R], seconds: float = 1.0) -> Replies[R]:
+        reply, others = await asyncio.gather(own, self.ask_others(request, seconds))
+        return Replies({"a": reply, **others.received}, others.errors)
+
+    async def ask_others(self, request: Call[R], seconds: float) -> Replies[R]:
         self.called.append((request,))
         replies: Replies[R] = Replies({}, {})
         for name, reply in self.replies.get(type(request), {}).items():
@@ -213,6 +218,9 @@ class FakeCluster(ClusterOperations):
                 replies.errors[name] = reply
             else:
                 replies.received[name] = decode_message(request.reply_type, encode_message(reply))
+        for each in self.members:
+            if each.name != "a" and each.name not in replies.received:
+                replies.errors.setdefault(each.name, "not responding")
         return replies
 
     def backup(self) -> dict[str, Any]:

@@ -438,6 +438,11 @@ MECHANISMS: dict[str, tuple[str, set[str]]] = {
         {"lb/support/error_text.py"},
     ),
     "lb.storage.atomic_file": (r"os\.replace\(|mkstemp\(", {"lb/storage/atomic_file.py"}),
+    # Only the member creates `Replies`, and nobody else merges its own reply with those of the others.
+    "lb.cluster.member.ClusterMember.ask_all": (
+        r"= Replies\(|return Replies\(|\*\*\w+\.received|gather\([^)]*(\)[^)]*)?ask_others",
+        {"lb/cluster/member.py"},
+    ),
     "lb.errors.ExistsError": (r"class ExistsError", {"lb/errors.py"}),
     "lb.http2.sender.PREFACE": (r'b"PRI \* HTTP', {"lb/http2/sender.py"}),
 }

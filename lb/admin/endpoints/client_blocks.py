@@ -18,7 +18,6 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_seconds, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.peers.peer_calls import ask_all_members
 from lb.admin.writes import RegistryWriter
 from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import ClientsQuery
@@ -63,7 +62,7 @@ class ClientHandlers:
     async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
         """List the busiest clients across all instances, and the blocked clients."""
         call = GetBusiestClients()
-        replies = await ask_all_members(self._instance, call, self.local_busiest_clients(call))
+        replies = await self._instance.cluster.member.ask_all(call, self.local_busiest_clients(call))
         rows: dict[str, api.Client] = {}
         for reply in replies.received.values():
             for each in reply.clients:

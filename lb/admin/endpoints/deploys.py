@@ -22,7 +22,6 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.deploy_reports import FindListeners, local_listeners, view_deploys
-from lb.admin.peers.peer_calls import ask_all_members
 from lb.admin.views import deploy_summary_dict, require_upstream, upstream_entry
 from lb.admin.writes import RegistryWriter, parse_address
 from lb.config.values.http_types import RequestHashKey
@@ -179,7 +178,7 @@ class DeployHandlers:
         if command.force or not command.settings.addresses:
             return
         call = FindListeners(command.settings.addresses)
-        replies = await ask_all_members(self._instance, call, local_listeners(self._instance, call))
+        replies = await self._instance.cluster.member.ask_all(call, local_listeners(self._instance, call))
         for member, reply in replies.received.items():
             if reply.addresses:
                 raise ApiProblem(

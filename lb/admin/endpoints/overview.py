@@ -24,7 +24,6 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.framework.middleware import JsonResponse, respond, respond_encoded_json
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ClusterFigures
-from lb.admin.peers.peer_calls import ask_all_members
 from lb.admin.stats.alarms import AlarmMonitor
 from lb.admin.stats.backend_status import BackendStatus, StatusReader, primary_dict
 from lb.admin.stats.figures import Figures
@@ -151,7 +150,7 @@ class OverviewHandlers:
 
     async def _member_summaries(self) -> dict[str, api.MemberSummary | api.MemberError]:
         """Collect every member's summary. An unresponsive member has an error entry."""
-        replies = await ask_all_members(self._instance, GetSummary(), self.summary(GetSummary()))
+        replies = await self._instance.cluster.member.ask_all(GetSummary(), self.summary(GetSummary()))
         return {
             **{name: reply.summary for name, reply in replies.received.items()},
             **{name: {"error": error} for name, error in replies.errors.items()},

@@ -21,7 +21,6 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.explain.explain import ExplainRequest, decode_snapshot, explain_request, explain_upstream
 from lb.admin.framework.middleware import JsonResponse, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.peers.peer_calls import query_members
 from lb.admin.stats.backend_status import add_past_candidate_roles
 from lb.cluster.transport.rpc import Call
 from lb.errors import AccordError
@@ -61,7 +60,7 @@ class RecentRequestHandlers:
         id_ = request.match_info["id"]
         if record := (await self.find_local_request_record(FindRequest(id_))).record:
             return respond(record)
-        replies = await query_members(self._instance, FindRequest(id_), PEER_TIMEOUT_S)
+        replies = await self._instance.cluster.member.ask_others(FindRequest(id_), PEER_TIMEOUT_S)
         if record := next((each.record for each in replies.received.values() if each.record), None):
             return respond(record)
         unreachable = ", ".join(sorted(replies.errors))

@@ -20,7 +20,6 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_seconds, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ALL_INSTANCES
-from lb.admin.peers.peer_calls import ask_all_members
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.schema import Config
 from lb.config.values.value_types import NAME_MAX, quote_value
@@ -71,7 +70,7 @@ class RequestListHandlers:
         if call.member == instance.name:
             replies = Replies({instance.name: await self.local_requests(call)}, {})
         else:
-            replies = await ask_all_members(instance, call, self.local_requests(call))
+            replies = await instance.cluster.member.ask_all(call, self.local_requests(call))
         lists = {name: reply.found for name, reply in replies.received.items()}
         merged = merge_request_lists(lists.values(), _row_limit(call.selection))
         return respond(

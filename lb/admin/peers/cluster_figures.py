@@ -18,7 +18,6 @@ from pydantic import Field
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
-from lb.admin.peers.peer_calls import ask_all_members
 from lb.admin.stats.figures import CounterSample, Figures, FiguresReport
 from lb.admin.stats.recent_stats import PROBLEMS_MAX, RecentStats, TrafficStats
 from lb.admin.stats.traffic_rates import HistoryReport, TrafficHistory, merge_histories
@@ -159,7 +158,7 @@ class ClusterFigures:
     async def _combine(self, selection: str, fresh: bool) -> TrafficStats:
         call = GetFigures(fresh)
         replies = await self._replies.get(
-            self._age_max(fresh), lambda: ask_all_members(self._instance, call, self.own_figures(call))
+            self._age_max(fresh), lambda: self._instance.cluster.member.ask_all(call, self.own_figures(call))
         )
         selected = _select(replies, selection)
         reports = {name: each.figures for name, each in selected.received.items()}
@@ -174,7 +173,8 @@ class ClusterFigures:
     async def _merge(self, selection: str) -> api.Traffic:
         call = GetHistory()
         replies = await self._histories.get(
-            self.refresh_interval(), lambda: ask_all_members(self._instance, call, self.own_history(call))
+            self.refresh_interval(),
+            lambda: self._instance.cluster.member.ask_all(call, self.own_history(call)),
         )
         return await run_in_thread(lambda: merge_histories(_select(replies, selection)))
 

@@ -11,7 +11,6 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from lb.admin.controller_api import ControllerApi
-from lb.admin.peers.peer_calls import ask_all_members
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.views import upstream_entry
 from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, analyze, groups_for_percentage
@@ -128,7 +127,7 @@ class DeployView:
 async def view_deploys(instance: ControllerApi, deploys: Mapping[str, Deploy]) -> dict[str, DeployView]:
     """Ask all members about deploys. Both mappings are by upstream."""
     call = GetDeployReports(tuple(deploys)[:RUNNING_MAX])
-    replies = await ask_all_members(instance, call, local_deploy_reports(instance, call))
+    replies = await instance.cluster.member.ask_all(call, local_deploy_reports(instance, call))
     live = {instance.name, *(each.name for each in instance.cluster.status().members if each.live)}
     views = {}
     for upstream, deploy in deploys.items():

@@ -7,9 +7,8 @@ upstream. A member reports the same data to its peers as to its own operators.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
-from collections.abc import Awaitable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -20,14 +19,13 @@ from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thre
 from lb.admin.stats.backend_status import BackendStatus, backend_status
 from lb.admin.views import BackendViews, upstream_entry, upstream_names
 from lb.cluster.membership.calls import GetStatus
-from lb.cluster.transport.rpc import Call, Done, R, Replies, RpcHandler
+from lb.cluster.transport.rpc import Call, Done, Replies, RpcHandler
 from lb.config.sections.schema import Config
 from lb.config.validation.table_cache import LARGE_SECTIONS
 from lb.config.values.secrets import may_contain_password, redact_passwords
 from lb.config.values.section import Section, cached_per_section
 from lb.telemetry.metrics import MetricsSnapshot
 
-ASK_TIMEOUT_S: Final = 1.0  # The longest that an unresponsive member delays a cluster-wide view.
 VIEW_TIMEOUT_S: Final = 2.0
 WAIT_ALL_TIMEOUT_S: Final = 5.0
 ABORT_WAIT_S: Final = 1.0  # Wait for a removal to reach the workers before aborting requests.
@@ -70,20 +68,21 @@ class AbortRequests(Call[Done], method="abort_requests"):
 def backend_rpc_handlers(instance: ControllerApi) -> list[RpcHandler]:
     """Return the handlers for the calls in this module."""
 
-    async def wait_routed(request: WaitRouted) -> Routed:
-        timeout = min(max(request.timeout_s, 0.0), WAIT_ALL_TIMEOUT_S)
-        return Routed(await instance.wait_routed(request.revision, timeout))
-
     async def abort_requests(request: AbortRequests) -> Done:
         await instance.wait_routed(request.revision, ABORT_WAIT_S)
         instance.abort_requests(request.upstream, request.key)
         return Done()
 
     return [
-        WaitRouted.handled_by(wait_routed),
+        WaitRouted.handled_by(lambda request: _wait_routed_locally(instance, request)),
         GetBackendViews.handled_by(lambda request: local_backend_views(instance, request.upstream)),
         AbortRequests.handled_by(abort_requests),
     ]
+
+
+async def _wait_routed_locally(instance: ControllerApi, request: WaitRouted) -> Routed:
+    timeout = min(max(request.timeout_s, 0.0), WAIT_ALL_TIMEOUT_S)
+    return Routed(await instance.wait_routed(request.revision, timeout))
 
 
 async def local_backend_views(instance: ControllerApi, upstream: str) -> BackendViews:
@@ -157,7 +156,7 @@ def _backend_status_dict(status: BackendStatus, active: float) -> api.BackendVie
 async def backend_statuses_by_member(instance: ControllerApi, upstream: str) -> Replies[BackendViews]:
     """Return every member's view, including this instance's."""
     own = local_backend_views(instance, upstream)
-    return await ask_all_members(instance, GetBackendViews(upstream), own, VIEW_TIMEOUT_S)
+    return await instance.cluster.member.ask_all(GetBackendViews(upstream), own, VIEW_TIMEOUT_S)
 
 
 async def wait_all_members_applied(instance: ControllerApi, revision: int) -> tuple[list[str], list[str]]:
@@ -167,20 +166,17 @@ async def wait_all_members_applied(instance: ControllerApi, revision: int) -> tu
     Return the names of the members that did not apply it in time, and of those that did not respond.
     """
     seconds = WAIT_ALL_TIMEOUT_S
-    here, replies = await asyncio.gather(
-        instance.wait_routed(revision, seconds),
-        query_members(instance, WaitRouted(revision, seconds), seconds + VIEW_TIMEOUT_S),
-    )
-    late = [] if here else [instance.name]
-    late += [name for name, reply in replies.received.items() if not reply.routed]
-    return sorted(late), sorted(replies.errors)
+    request = WaitRouted(revision, seconds)
+    own = _wait_routed_locally(instance, request)
+    replies = await instance.cluster.member.ask_all(request, own, seconds + VIEW_TIMEOUT_S)
+    return sorted(name for name, reply in replies.received.items() if not reply.routed), replies.unresponsive
 
 
 async def abort_backend_requests_cluster_wide(instance: ControllerApi, upstream: str, key: str) -> None:
     """Make all live members abort in-flight requests to a backend that was just removed."""
     request = AbortRequests(upstream, key, instance.store.registry.revision)
     instance.abort_requests(upstream, key)
-    await query_members(instance, request, ABORT_WAIT_S + VIEW_TIMEOUT_S)
+    await instance.cluster.member.ask_others(request, ABORT_WAIT_S + VIEW_TIMEOUT_S)
 
 
 async def members_using_upstream(instance: ControllerApi, upstream: str, *, force: bool) -> tuple[str, ...]:
@@ -190,38 +186,8 @@ async def members_using_upstream(instance: ControllerApi, upstream: str, *, forc
     An unresponsive member might list it, so it is included unless `force` is set.
     """
     names = {instance.name} if upstream in instance.config.upstream else set()
-    replies = await query_members(instance, GetStatus(), VIEW_TIMEOUT_S)
+    replies = await instance.cluster.member.ask_others(GetStatus(), VIEW_TIMEOUT_S)
     names |= {name for name, report in replies.received.items() if upstream in report.instance.upstreams}
     if not force:
         names |= {f"{name} (not responding)" for name in replies.errors}
     return tuple(sorted(names))
-
-
-async def ask_all_members(
-    instance: ControllerApi, request: Call[R], own: Awaitable[R], seconds: float = ASK_TIMEOUT_S
-) -> Replies[R]:
-    """
-    Ask every member, including this instance, the same question concurrently.
-
-    The call needs no quorum and writes nothing to the log. It works in the same way with an
-    external store, and a standalone instance gets only its own reply.
-
-    Args:
-        own: This instance's reply, usually `handler(request)`. It has no timeout.
-        seconds: How long to wait for the other members.
-
-    Returns:
-        The replies by member name, with this instance first. Every other member is in `errors`,
-        with the reason, and in `unresponsive`.
-    """
-    reply, others = await asyncio.gather(own, query_members(instance, request, seconds))
-    return Replies({instance.name: reply, **others.received}, others.errors)
-
-
-async def query_members(instance: ControllerApi, request: Call[R], seconds: float) -> Replies[R]:
-    """Call all other members. Each of them is in the result, even if this instance cannot call it."""
-    replies = await instance.cluster.call_all_members(request, seconds)
-    for member in instance.cluster.status().members:
-        if member.name != instance.name and member.name not in replies.received:
-            replies.errors.setdefault(member.name, "not responding")
-    return replies

@@ -145,7 +145,7 @@ class HostCopies:
         """
         file, revision = await asyncio.to_thread(self._files.read, name), self._cluster.registry.revision
         request = GetHostCertificates({name: file.certificate.obtained_at if file else 0}, revision)
-        replies = (await self._cluster.call_all_members(request, PEER_TIMEOUT_S)).received
+        replies = (await self._cluster.ask_others(request, PEER_TIMEOUT_S)).received
         for reply in replies.values():
             self._deps.holds.add(reply.holds, self._deps.wall())
             if name in reply.encrypted:
@@ -167,7 +167,7 @@ class HostCopies:
         try:
             await asyncio.to_thread(self._files.write, name, file)
         finally:
-            await self._cluster.call_all_members(request, PEER_TIMEOUT_S)
+            await self._cluster.ask_others(request, PEER_TIMEOUT_S)
 
     async def _check_changes(self, *, has_files: bool) -> None:
         before, hosts = self._checked, self._cluster.registry.hosts
@@ -226,9 +226,7 @@ class HostCopies:
         """Fetch files in batches. Return False if the member may have some that could not be copied."""
         items, is_complete = iter(needed.items()), True
         while batch := dict(islice(items, FETCH_BATCH_MAX)):
-            replies = await self._cluster.call_all_members(
-                GetHostCertificates(batch), FETCH_TIMEOUT_S, member
-            )
+            replies = await self._cluster.ask_others(GetHostCertificates(batch), FETCH_TIMEOUT_S, member)
             if member not in replies.received:
                 return False
             files = replies.received[member].encrypted

@@ -86,7 +86,7 @@ class MonitorHost(MemberState, Protocol):
     def update_peer_connections(self) -> bool:
         """Maintain connections to all other members. Return False if no members are known yet."""
 
-    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
+    async def ask_others(self, request: Call[R], seconds: float) -> Replies[R]:
         """Send a request to all other members concurrently, with a timeout of `seconds`."""
 
 
@@ -141,7 +141,7 @@ class MemberMonitor:
 
     async def poll_members(self) -> None:
         """Refresh `reports` from all other members."""
-        self.reports = (await self._cluster.call_all_members(GetStatus(), POLL_INTERVAL_S)).received
+        self.reports = (await self._cluster.ask_others(GetStatus(), POLL_INTERVAL_S)).received
         self.admin_addresses = {name: each.instance.admin_addresses for name, each in self.reports.items()}
         self.relay_addresses = {name: each.instance.relay_addresses for name, each in self.reports.items()}
         # A member that does not respond may still serve clients, so its last report is kept.

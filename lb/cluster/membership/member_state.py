@@ -1,8 +1,8 @@
-"""The part of `ClusterMember` that all of its collaborators use: bootstrapping and the monitor."""
+"""The parts of `ClusterMember` that bootstrapping, the monitor and the admin API use."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -10,6 +10,7 @@ from lb.cluster.log.last_known_good import ActiveRegistry
 from lb.cluster.log.replica import Replica
 from lb.cluster.membership.member_identity import IdentityAndLogFiles
 from lb.cluster.transport.peers import PeerTransport
+from lb.cluster.transport.rpc import Call, R, Replies
 from lb.config.sections.schema import Cluster
 from lb.registry import Registry
 
@@ -20,6 +21,16 @@ class HaltReason:
 
     state: str
     detail: str
+
+
+class LocalMember(Protocol):
+    """What the admin API may do with this instance's member. `ClusterMember` documents the methods."""
+
+    async def ask_all(self, request: Call[R], own: Awaitable[R], seconds: float = ...) -> Replies[R]:
+        """Ask every member, including this instance, whose reply is `own`."""
+
+    async def ask_others(self, request: Call[R], seconds: float) -> Replies[R]:
+        """Ask every other member."""
 
 
 class MemberState(Protocol):

@@ -26,13 +26,14 @@ from lb.cluster.log.status import Role as RoleName
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership import calls
 from lb.cluster.membership.member_identity import MemberStage
+from lb.cluster.membership.member_state import LocalMember
 from lb.cluster.membership.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
 from lb.cluster.operations import recovery
 from lb.cluster.operations.host_restorer import HostRestorer
 from lb.cluster.operations.leader_rpc import LeaderRpc
 from lb.cluster.operations.migration import migrate_registry
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
-from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
+from lb.cluster.transport.rpc import RpcHandler
 from lb.config.values.value_types import NAME
 from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
@@ -58,6 +59,7 @@ class ClusterOperations(LeaderRpc):
 
     def __init__(self, cluster: ClusterMember) -> None:
         super().__init__(cluster)
+        self.member: LocalMember = cluster
         self._loop = asyncio.get_running_loop()
         self._current_at = -math.inf
         self.host_restorer = HostRestorer(cluster, Path(cluster.files.log_path).parent)
@@ -331,9 +333,6 @@ class ClusterOperations(LeaderRpc):
                 "external store",
                 "see docs/how-to/external-stores.md for what to do instead",
             )
-
-    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
-        return await self._cluster.call_all_members(request, seconds)
 
     def backup(self) -> JsonDict:
         return to_dict(self._cluster.registry)
