@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from contextlib import suppress
 from typing import Any, Final
@@ -52,8 +51,7 @@ from lb.support.wall_clock import wall_time
 COUNTERS_TTL_S = 5.0
 COUNTERS_TTL_MAX_S = 60.0
 COUNTERS_FRACTION = 0.01  # Maximum fraction of time spent summing counters for write responses.
-POLL_S = 0.02  # Polling interval while waiting for a configured upstream to be registered.
-POLLS_MAX = 100
+UPSTREAM_TIMEOUT_S = 2.0  # How long a write waits for a configured upstream to be registered.
 ATOMIC_HOSTS_MAX = 20_000  # Restoring more host names in one write would stall the members for too long.
 
 
@@ -190,12 +188,13 @@ class RegistryWriter:
         race with them.
         """
         instance = self._instance
-        for _ in range(POLLS_MAX):
+
+        def can_proceed() -> bool:
             if upstream not in instance.config.upstream or upstream in instance.store.registry.upstreams:
-                return
-            if not instance.cluster.status().quorum:
-                return  # `propose` reports the missing quorum.
-            await asyncio.sleep(POLL_S)
+                return True
+            return not instance.cluster.status().quorum  # `propose` reports the missing quorum.
+
+        await instance.cluster.member.wait_until(can_proceed, UPSTREAM_TIMEOUT_S)
 
 
 def request_actor(request: web.Request, instance: ControllerApi) -> Actor:

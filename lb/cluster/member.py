@@ -55,6 +55,7 @@ from lb.registry import FEATURE_LEVEL, Command, Member, Registry, Reply, require
 from lb.storage.wal import CorruptLog
 from lb.support.json_types import JsonDict
 from lb.support.tasks import RestartingTasks
+from lb.support.waiters import Waiters
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +111,7 @@ class ClusterMember:
         self._store = _store_settings(config())
         self._leader = NO_MEMBER
         self._promotion_deadline = asyncio.get_running_loop().time() + PROMOTION_WAIT_S
-        self._wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters = Waiters()
         self._on_change: list[OnChange] = []
         self._on_applied: list[OnApplied] = []
         self._handlers: list[RpcHandler] = []
@@ -306,19 +307,10 @@ class ClusterMember:
         """
         Wait up to `seconds` for `condition`, and return whether it became true.
 
-        The condition is checked when a replica starts, entries are applied or the leader changes.
+        The condition is checked when a replica starts or halts, the registry changes, entries are
+        applied or the leader changes.
         """
-        deadline = self._loop.time() + seconds
-        while not condition():
-            remaining = deadline - self._loop.time()
-            if remaining <= 0:
-                return False
-            await asyncio.wait({self._wakeup}, timeout=remaining)
-        return True
-
-    def _wake_waiters(self) -> None:
-        wakeup, self._wakeup = self._wakeup, self._loop.create_future()
-        wakeup.set_result(None)
+        return await self._waiters.wait_until(condition, seconds)
 
     async def stop_replica(self) -> None:
         """Stop the replica and its leader tasks."""
@@ -428,7 +420,6 @@ class ClusterMember:
         self._update_active_registry()
         self.bootstrap.warn_if_election_differs()
         self._on_membership_change()
-        self._wake_waiters()
         self._loop.call_soon(self._notify_subscribers)
 
     def on_store_diverged(self, reason: str) -> None:
@@ -663,7 +654,6 @@ class ClusterMember:
         self._update_active_registry()
         if self.leader_tasks is not None:
             self.leader_tasks.on_registry_change(applied)
-        self._wake_waiters()
         changed = [each for each in applied if each.changed]
         if changed:
             # Schedule each callback separately, so that a subscriber that fails cannot prevent
@@ -671,6 +661,7 @@ class ClusterMember:
             for on_applied in self._on_applied:
                 self._loop.call_soon(on_applied, changed)
             self._loop.call_soon(self._notify_of_applied_changes, changed)
+        self._waiters.notify()  # Last, so that the waiting tasks see the effects of those callbacks.
 
     def _notify_of_applied_changes(self, changed: Sequence[AppliedEntry]) -> None:
         for each in changed:
@@ -696,13 +687,14 @@ class ClusterMember:
             self.active.update(self.replica.registry, self.replica.applied_position)
 
     def _notify_subscribers(self) -> None:
+        self._waiters.notify()
         for on_change in self._on_change:
             on_change(self.active.registry)
 
     def _on_role_change(self, soft: SoftState) -> None:
         before, self._leader = self._leader, soft.leader
         self.leader_logger.on_leader_change(before, soft.leader)
-        self._wake_waiters()
+        self._waiters.notify()
 
     def _on_halted(self, reason: str, hint: str) -> None:
         self._leader = NO_MEMBER

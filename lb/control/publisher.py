@@ -29,6 +29,7 @@ from lb.ipc.runtime_hosts import HOSTS
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.registry import TABLES, Registry
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.waiters import Waiters
 from lb.support.wall_clock import wall_time
 
 UNACKED_MAX = 2  # Maximum unacknowledged config snapshots per worker.
@@ -94,7 +95,7 @@ class SnapshotPublisher:
         self._history: deque[tuple[float, ConfigSnapshot]] = deque(maxlen=HISTORY_MAX)
         self._registry: Registry | None = None  # The registry of the latest config snapshot.
         self._workers: dict[int, _WorkerState] = {}
-        self._waiters: set[tuple[Callable[[], bool], asyncio.Future[None]]] = set()
+        self._waiters = Waiters()
         self._timer: asyncio.TimerHandle | None = None
         self._next_at = float("-inf")
         self._closed = False
@@ -127,7 +128,7 @@ class SnapshotPublisher:
 
     async def wait_acked(self, number: int, seconds: float) -> set[int]:
         """Wait up to `seconds` for workers to apply `number`. Return the slots still behind."""
-        await self._wait_until(lambda: not self.lagging_worker_slots(number), seconds)
+        await self._waiters.wait_until(lambda: not self.lagging_worker_slots(number), seconds)
         return self.lagging_worker_slots(number)
 
     async def wait_routed(self, revision: int, seconds: float) -> bool:
@@ -155,20 +156,20 @@ class SnapshotPublisher:
         def confirmed() -> bool:
             return applied() and all(slot in self._workers for slot in self._running())
 
-        if len(self._waiters) >= WAITERS_MAX:
+        if self._waiters.count >= WAITERS_MAX:
             return confirmed()
-        return await self._wait_until(confirmed, seconds)
+        return await self._waiters.wait_until(confirmed, seconds)
 
     # Updates
 
     def on_saved(self, number: int) -> None:
         """Record that the supervisor holds config snapshot `number`."""
         self._saved_number = number
-        self._wake_waiters()
+        self._waiters.notify()
 
     def on_running_workers_change(self) -> None:
         """Stop waiting for any worker process that has exited."""
-        self._wake_waiters()
+        self._waiters.notify()
 
     def schedule_publish(self) -> None:
         """Schedule a new config snapshot, because one of its inputs has changed."""
@@ -190,7 +191,7 @@ class SnapshotPublisher:
         ):
             return False
         self._snapshot = replace(self._snapshot, revision=registry.revision)
-        self._wake_waiters()
+        self._waiters.notify()
         return True
 
     def publish(self) -> ConfigSnapshot:
@@ -263,7 +264,7 @@ class SnapshotPublisher:
     def detach(self, slot: int) -> None:
         """Stop waiting for a worker that has exited or whose link has closed."""
         if self._workers.pop(slot, None) is not None:
-            self._wake_waiters()
+            self._waiters.notify()
 
     def on_ack(self, slot: int, number: int) -> None:
         """Handle a worker's acknowledgement that it has applied config snapshot `number`."""
@@ -274,15 +275,13 @@ class SnapshotPublisher:
             worker.acked_number, worker.acked_revision = worker.unacked.popleft()
         if self._snapshot is not None:
             self._send_delta(worker, self._snapshot)
-        self._wake_waiters()
+        self._waiters.notify()
 
     def close(self) -> None:
         """Stop publishing, and wake all waiters even if their condition is not met."""
         self._closed = True
         self._stop_timer()
-        for _, future in self._waiters:
-            if not future.done():
-                future.set_result(None)
+        self._waiters.close()
 
     # Internals
 
@@ -321,25 +320,6 @@ class SnapshotPublisher:
         worker.sent_hosts = snapshot.hosts
         worker.sent_number = snapshot.number
         worker.unacked.append((snapshot.number, snapshot.revision))
-
-    async def _wait_until(self, predicate: Callable[[], bool], seconds: float) -> bool:
-        if predicate() or self._closed:
-            return predicate()
-        waiter = (predicate, asyncio.get_running_loop().create_future())
-        self._waiters.add(waiter)
-        try:
-            async with asyncio.timeout(seconds):
-                await waiter[1]
-        except TimeoutError:
-            return predicate()
-        finally:
-            self._waiters.discard(waiter)
-        return predicate()
-
-    def _wake_waiters(self) -> None:
-        for predicate, future in self._waiters:
-            if not future.done() and predicate():
-                future.set_result(None)
 
 
 def _send_changed_parts(send: SendFrame, sent: Mapping[str, bytes], parts: Mapping[str, bytes]) -> None:

@@ -47,11 +47,11 @@ from lb.registry import (
 )
 from lb.registry.rollouts import REASON_LENGTH_MAX, VOTE_TIMEOUT_S, pending_rollout_id
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
+from lb.support.waiters import Waiters
 
 log = logging.getLogger(__name__)
 
 PRECHECK_S = 0.3  # Time to reject a clearly invalid config before offering it to others.
-POLL_S = 0.05  # Polling interval while waiting for a rollout to be applied.
 RETRY_S = 0.5  # Retry delay if the cluster cannot commit a proposal now.
 ERROR_RETRY_S = 10.0  # Retry delay after other errors, such as a full disk.
 DECIDE_TIMEOUT_S = VOTE_TIMEOUT_S + 10.0  # Allows for a leader change.
@@ -124,12 +124,13 @@ class RolloutManager:
         self._problem: RolloutApplyFailure | None = None
         self._seen: tuple[Rollout, ...] | None = None
         self._wakeup = asyncio.Event()
-        self._applied: asyncio.Future[None] = self._loop.create_future()
+        self._waiters = Waiters()  # The callers of `wait_applied`.
 
     # --- Following the cluster ----------------------------------------------------------------
 
     def on_registry_change(self, registry: Registry) -> None:
         """Wake `run` if the rollouts have changed. Most registry changes do not affect them."""
+        self._waiters.notify()  # They also wait for a revision.
         if registry.rollouts is not self._seen:
             self._seen = registry.rollouts
             self._wakeup.set()
@@ -148,6 +149,7 @@ class RolloutManager:
                 except (AccordError, OSError) as error:
                     log.error("cannot process cluster-wide config rollouts now: %s", error)
                     self._loop.call_later(ERROR_RETRY_S, self._wakeup.set)
+                self._waiters.notify()  # A reload may have applied the decision meanwhile.
                 await self._wakeup.wait()
         finally:
             for ready in self._prepared.values():
@@ -223,8 +225,7 @@ class RolloutManager:
                 await self._revert_to_file(registry)
         finally:
             self._applying = False
-            settled, self._applied = self._applied, self._loop.create_future()
-            settled.set_result(None)
+            self._waiters.notify()
 
     async def _apply_rollout(self, rollout: Rollout) -> None:
         """Apply a rollout. If that fails, store it anyway for the next reload."""
@@ -402,9 +403,8 @@ class RolloutManager:
 
     async def wait_applied(self, request: WaitForRollout) -> ActiveRollout:
         """Return this instance's rollout state once it has applied the decision or failed to."""
-        until = self._loop.time() + min(request.timeout_s, APPLY_TIMEOUT_S)
-        while not self._has_handled_decision(request.revision) and (left := until - self._loop.time()) > 0:
-            await asyncio.wait({self._applied}, timeout=min(left, POLL_S))
+        seconds = min(request.timeout_s, APPLY_TIMEOUT_S)
+        await self._waiters.wait_until(lambda: self._has_handled_decision(request.revision), seconds)
         return ActiveRollout(self._active_rollout_id, self.problem)
 
     def _has_handled_decision(self, revision: int) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 
 from harness.admin_api import APP, FIRST, SECOND, AdminHarness
+from harness.waiting import async_until
 from lb.admin import writes
 from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.writes import parse_if_match
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.registry import Command, RefusalCode, Registry, Reply
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -38,9 +40,15 @@ def test_first_write_waits_for_the_config_file_to_be_applied(admin_api: AdminHar
     store = admin_api.instance.memory_store
     known, registry = store.registry, replace(store.registry, upstreams={})
     store.registry = registry
-    threading.Timer(0.2, lambda: setattr(store, "registry", known)).start()
 
-    assert admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 201
+    async def apply_file_once_a_write_waits() -> None:
+        await async_until(lambda: admin_api.instance.cluster.waiters.count == 1)
+        store.notify_applied(AppliedEntry(0, 1, known, True))
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(admin_api.ask, "PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})
+        admin_api.run(apply_file_once_a_write_waits())
+        assert writing.result().status == 201
 
     store.registry, admin_api.instance.cluster.quorum = registry, False
     assert admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 404

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from lb.config.sections.schema import Upstream
-from lb.control.rollouts import RolloutManager
+from lb.control.rollouts import APPLY_TIMEOUT_S, ActiveRollout, RolloutManager, WaitForRollout
 from lb.registry import Actor, Command, ProposeRollout, Registry, Reply, apply
 from lb.registry.values import BACKENDS_MAX
 
@@ -64,6 +65,22 @@ class Parser:
         upstream = Upstream().model_copy(update={"backends": backends})
         config = SimpleNamespace(upstream={"app": upstream}, serial=None)
         return SimpleNamespace(config=config, rollout=None)
+
+
+async def test_wait_for_a_revision_ends_when_the_registry_reaches_it(tmp_path: Path) -> None:
+    cluster = SingleMemberCluster()
+    parts: Any = (cluster, Reloader(tmp_path), Parser(), lambda: 1.0, lambda *_: None)
+    rollouts = RolloutManager(*parts)
+    rollouts.on_registry_change(cluster.registry)
+    revision = cluster.registry.revision + 1
+    waiting = asyncio.create_task(rollouts.wait_applied(WaitForRollout(revision, APPLY_TIMEOUT_S)))
+    await asyncio.sleep(0)
+    assert not waiting.done()
+
+    cluster.registry = replace(cluster.registry, revision=revision)
+    rollouts.on_registry_change(cluster.registry)
+
+    assert await asyncio.wait_for(waiting, APPLY_TIMEOUT_S / 2) == ActiveRollout(0, "")
 
 
 def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(tmp_path: Path) -> None:

@@ -55,6 +55,7 @@ from lb.registry import (
     encode_command,
     to_dict,
 )
+from lb.support.waiters import Waiters
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 
@@ -134,6 +135,8 @@ class FakeCluster(ClusterOperations):
     def __init__(self, store: MemoryStore) -> None:
         self._kept = store
         self.member = self
+        self.waiters = Waiters()
+        store.subscribe(lambda _: self.waiters.notify())
         self.leader = "a"
         self.quorum = True
         self.members = [MemberStatus("a", "127.0.0.1:9901", "voter", 1, 7, 0, 0, live=True)]
@@ -205,6 +208,9 @@ class FakeCluster(ClusterOperations):
         if lock is None or lock.token != token:
             raise RefusedError("lock-lost", f"fencing token {token} is not valid for lock {name}")
         return Done()
+
+    async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        return await self.waiters.wait_until(condition, seconds)
 
     async def ask_all(self, request: Call[R], own: Awaitable[R], seconds: float = 1.0) -> Replies[R]:
         reply, others = await asyncio.gather(own, self.ask_others(request, seconds))

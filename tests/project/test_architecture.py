@@ -437,6 +437,11 @@ MECHANISMS: dict[str, tuple[str, set[str]]] = {
         r"\[:(80|QUOTED_LENGTH_MAX)\]",
         {"lb/support/error_text.py"},
     ),
+    "lb.support.waiters": (
+        r"(if|while) (not )?(condition|predicate)\(\)|async def _wait_(until|for)\("
+        r"|, self\._loop\.create_future\(\)",
+        {"lb/support/waiters.py"},
+    ),
     "lb.storage.atomic_file": (r"os\.replace\(|mkstemp\(", {"lb/storage/atomic_file.py"}),
     # Only the member creates `Replies`, and nobody else merges its own reply with those of the others.
     "lb.cluster.member.ClusterMember.ask_all": (

@@ -32,6 +32,9 @@ class LocalMember(Protocol):
     async def ask_others(self, request: Call[R], seconds: float) -> Replies[R]:
         """Ask every other member."""
 
+    async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Wait for a condition on the registry or the leader, and return whether it became true."""
+
 
 class MemberState(Protocol):
     """The current state of this instance's cluster membership."""

@@ -41,6 +41,7 @@ from lb.raft.messages import NO_MEMBER
 from lb.registry import Actor, Command
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
 from lb.support.tasks import RestartingTasks
+from lb.support.waiters import Waiters
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +87,8 @@ class PrimaryAgreement:
         self._verdict, self._verdict_at = Verdict(), -inf
         self._arbiter: tuple[Replica, int, Arbiter] | None = None  # With its log and its term.
         self._failing_since = inf  # When the first of the current run of failed commits began.
-        self._report_due, self._decision_due, self._has_views = (asyncio.Event() for _ in range(3))
+        self._is_report_due = self._is_decision_due = False
+        self._waiters = Waiters()
         self._tasks = RestartingTasks()
 
     def start(self) -> None:
@@ -117,16 +119,13 @@ class PrimaryAgreement:
         """Set this member's views, by upstream. Call this also when the records have changed."""
         if views != self._views or (not views and self._member.registry.primaries):
             self._views = views
-            self._report_due.set()
-        if views:
-            self._has_views.set()
-        else:
-            self._has_views.clear()
+            self._is_report_due = True
+            self._waiters.notify()
 
     # On every member
 
     async def _lease_loop(self) -> None:
-        while await self._has_views.wait():
+        while await self._waiters.wait_until(lambda: bool(self._views), None):
             started = monotonic()
             with suppress(*PROPOSAL_ERRORS):
                 replica = self._member.require_replica()
@@ -139,7 +138,11 @@ class PrimaryAgreement:
     async def _report_loop(self) -> None:
         while True:
             is_active = bool(self._views or self._member.registry.primaries)
-            await _wait_for(self._report_due, REPORT_INTERVAL_S if is_active else None)
+            await asyncio.sleep(PAUSE_S)
+            await self._waiters.wait_until(
+                lambda: self._is_report_due, REPORT_INTERVAL_S if is_active else None
+            )
+            self._is_report_due = False
             with suppress(NoQuorum, PeerRefused, PeerTimeout, PeerUnreachable):
                 self._verdict, self._verdict_at = await self._send_report(), monotonic()
 
@@ -169,7 +172,8 @@ class PrimaryAgreement:
         replica, _, arbiter = self._require_arbiter()
         now, members = monotonic(), _members_of(replica)
         arbiter.on_report(member, views, now)
-        self._decision_due.set()
+        self._is_decision_due = True
+        self._waiters.notify()
         counted = {name: arbiter.views_of(name, members, now) for name in views}
         return Verdict(
             {name: tuple(candidates(each)) for name, each in counted.items()},
@@ -185,7 +189,11 @@ class PrimaryAgreement:
         while True:
             rows = self._member.registry.primaries.values()
             is_switching = self._arbiter is not None and any(row.endpoint and not row.open for row in rows)
-            await _wait_for(self._decision_due, DECIDE_INTERVAL_S if is_switching else None)
+            await asyncio.sleep(PAUSE_S)
+            await self._waiters.wait_until(
+                lambda: self._is_decision_due, DECIDE_INTERVAL_S if is_switching else None
+            )
+            self._is_decision_due = False
             try:
                 replica, term, arbiter = self._require_arbiter()
             except NoQuorum:
@@ -221,12 +229,3 @@ def _members_of(replica: Replica) -> Members:
     voters = replica.status().conf.voters
     # With an external store, the store orders the decisions, however few instances are left.
     return Members(replica.registry.members, voters, len(voters) // 2 + 1 if replica.has_embedded_log else 1)
-
-
-async def _wait_for(event: asyncio.Event, seconds: float | None) -> None:
-    """Wait until `event` is set or `seconds` have passed, and clear it."""
-    await asyncio.sleep(PAUSE_S)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    event.clear()
