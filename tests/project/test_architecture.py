@@ -440,12 +440,19 @@ MECHANISMS: dict[str, tuple[str, set[str]]] = {
     "lb.support.waiters": (
         r"(if|while) (not )?(condition|predicate)\(\)|async def _wait_(until|for)\("
         r"|, self\._loop\.create_future\(\)",
-        {"lb/support/waiters.py"},
+        {
+            "lb/support/waiters.py",
+            "lb/cli/toolkit/polling.py",  # It waits for another process, without an event loop.
+            # The replicas and the leader's tasks keep their own wake-up futures.
+            "lb/cluster/embedded/raft_replica.py",
+            "lb/cluster/membership/leader_tasks.py",
+            "lb/cluster/stores/journal_replica.py",
+        },
     ),
     "lb.storage.atomic_file": (r"os\.replace\(|mkstemp\(", {"lb/storage/atomic_file.py"}),
-    # Only the member creates `Replies`, and nobody else merges its own reply with those of the others.
+    # The signs are a reply that is merged with those of the others, or an added unresponsive member.
     "lb.cluster.member.ClusterMember.ask_all": (
-        r"= Replies\(|return Replies\(|\*\*\w+\.received|gather\([^)]*(\)[^)]*)?ask_others",
+        r"errors\.setdefault\(|\*\*\w+\.received|gather\([^)]*(\)[^)]*)?ask_others",
         {"lb/cluster/member.py"},
     ),
     "lb.errors.ExistsError": (r"class ExistsError", {"lb/errors.py"}),
