@@ -9,7 +9,7 @@ import pytest
 
 from harness.admin_api import APP, FIRST, AdminHarness
 from harness.peer_reports import status_report
-from lb.admin.endpoints import reads
+from lb.admin import views
 from lb.admin.peers import peer_calls
 from lb.admin.peers.peer_calls import GetBackendViews, Routed, WaitRouted, config_hash, local_backend_views
 from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome
@@ -55,7 +55,7 @@ def test_a_consistent_read_is_confirmed_first(admin_api: AdminHarness, path: str
 
 
 def test_consistent_read_times_out(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "CONFIRM_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(views, "CONFIRM_TIMEOUT_S", 0.05)
     admin_api.instance.cluster.hangs = True
 
     assert admin_api.get(f"{APP}?consistent=true").code == "no-quorum"
