@@ -33,7 +33,9 @@ from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal_replay import JournalState
 from lb.cluster.stores.journal_replica import JournalReplica
 from lb.config.sections.cluster import Cluster
-from lb.registry import Actor, ApplyFile, BackendFields, FileBackend, PutBackend, Registry
+from lb.registry.commands import ApplyFile, BackendFields, PutBackend
+from lb.registry.state import Registry
+from lb.registry.values import Actor, FileBackend
 
 PROCESSES = 4
 BY = Actor(member="bench", source="api")

@@ -35,7 +35,8 @@ from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import Health
 from lb.proxy.server import ProxyServer
 from lb.proxy.worker import GC_AFTER_OBJECTS
-from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
+from lb.registry.state import Registry
+from lb.registry.values import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 from lb.telemetry.metrics import MetricsWriter, create_metrics_memory
 
 LIVE_MS: Final = 20.0

@@ -22,7 +22,8 @@ from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.worker_messages import Row, WorkerQuery
-from lb.registry import Actor, BackendEntry, ProposeRollout, Rollout
+from lb.registry.rollouts import ProposeRollout
+from lb.registry.values import Actor, BackendEntry, Rollout
 from lb.support.gc_control import gc_young_only
 from lb.telemetry.metrics import MetricsSnapshot
 

@@ -16,8 +16,9 @@ from lb.admin.stats.recent_stats import TrafficStats
 from lb.cluster.log.status import ClusterStatus
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.ipc.build_id import BUILD_ID, is_compiled
-from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
 from lb.registry.deploys import Deploy
+from lb.registry.serialize import to_full_dict
+from lb.registry.values import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 

@@ -72,8 +72,8 @@ from lb.config.files.certificates import CertKeyPair, format_utc_minute
 from lb.config.sections.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
 from lb.config.sections.schema import Config
 from lb.errors import OperatorError, error_reason
-from lb.registry import AcquireLock, Actor, Lock, ReleaseLock
-from lb.registry.locks import acme_lock_name
+from lb.registry.locks import AcquireLock, ReleaseLock, acme_lock_name
+from lb.registry.values import Actor, Lock
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.aligned_timers import sleep_aligned

@@ -51,7 +51,9 @@ from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError, StartError
 from lb.ipc.build_id import BUILD_ID
 from lb.raft.messages import NO_MEMBER, SoftState
-from lb.registry import FEATURE_LEVEL, Command, Member, Registry, Reply, required_feature_level
+from lb.registry.commands import Command, Reply, required_feature_level
+from lb.registry.state import Registry
+from lb.registry.values import FEATURE_LEVEL, Member
 from lb.storage.wal import CorruptLog
 from lb.support.json_types import JsonDict
 from lb.support.tasks import RestartingTasks

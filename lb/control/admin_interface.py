@@ -28,8 +28,8 @@ from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.purge_history import Scope
 from lb.ipc.worker_messages import Row, WorkerQuery
-from lb.registry import Actor, BackendEntry
 from lb.registry.describe import summarize_changes
+from lb.registry.values import Actor, BackendEntry
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 

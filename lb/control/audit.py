@@ -14,8 +14,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.cluster.log.state_machine import AppliedEntry
-from lb.registry import Actor, ApplyFile, Outcome
+from lb.registry.commands import ApplyFile, Outcome
 from lb.registry.describe import format_time
+from lb.registry.values import Actor
 from lb.telemetry.daemon_log import MultiLineMessage
 
 LINE_MAX: Final = 2_000  # Maximum characters per line.

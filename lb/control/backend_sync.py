@@ -32,21 +32,11 @@ from lb.config.sections.schema import Config, Upstream
 from lb.config.values.section import cached_per_section
 from lb.errors import StartError, error_reason
 from lb.model import State
-from lb.registry import (
-    Actor,
-    ApplyFile,
-    DeclaredBackends,
-    FileBackend,
-    Outcome,
-    Registry,
-    RemoveUpstream,
-    Reply,
-    SyncFile,
-    apply,
-    backends_by_key,
-    from_dict,
-    to_dict,
-)
+from lb.registry.commands import ApplyFile, Outcome, RemoveUpstream, Reply, SyncFile
+from lb.registry.serialize import from_dict, to_dict
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, DeclaredBackends, FileBackend, backends_by_key
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass

@@ -24,25 +24,18 @@ from lb.admin.controller_api import ControllerApi
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.control.audit import BATCH_THRESHOLD, created_upstream_from_file
 from lb.errors import error_reason
-from lb.registry import (
-    AcquireLock,
-    Actor,
-    BlockClient,
-    Command,
-    EndLocks,
-    PurgeCache,
-    RecordHostOrders,
-    Registry,
-    ReleaseLock,
-    RenewLease,
-    Reply,
-    Rollout,
-    SetSplits,
-    to_full_dict,
-)
+from lb.registry.client_blocks import BlockClient
+from lb.registry.commands import Command, RenewLease, Reply
 from lb.registry.deploys import DeployCommand
 from lb.registry.describe import summarize_changes
+from lb.registry.host_commands import RecordHostOrders
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.purges import PurgeCache
+from lb.registry.serialize import to_full_dict
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry
+from lb.registry.values import Actor, Rollout
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_bytes import dumps_to_keep

@@ -56,7 +56,7 @@ from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import ConfigSnapshot
-from lb.registry import Actor
+from lb.registry.values import Actor
 from lb.support.gc_control import gc_paused
 from lb.support.linux import malloc_trim
 from lb.support.reclaim import reclaim_periodically

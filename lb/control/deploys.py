@@ -13,8 +13,8 @@ from lb.admin.peers.deploy_reports import DeployView, view_deploys
 from lb.balance.canary_analysis import Analysis
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.cluster.member import ClusterMember
-from lb.registry import Actor
 from lb.registry.deploys import AdvanceDeploy, DeployStage, StepResult
+from lb.registry.values import Actor
 from lb.support.wall_clock import wall_time
 
 log = logging.getLogger(__name__)

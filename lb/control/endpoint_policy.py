@@ -11,7 +11,7 @@ from lb.discovery.admin_address_guard import AdminEndpointTracker
 from lb.discovery.endpoint_guard import EndpointGuard, GuardInputs
 from lb.discovery.resolver import Resolver, names_to_resolve
 from lb.ipc.backend_endpoints import EndpointDenial, Withheld, declared_backend, explain_endpoint_denial
-from lb.registry import BackendEntry
+from lb.registry.values import BackendEntry
 from lb.support.aligned_timers import sleep_aligned
 
 

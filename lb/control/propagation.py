@@ -12,7 +12,8 @@ from lb.control.components import (
 )
 from lb.control.saved_state import save_state
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotInputs
-from lb.registry import Registry, UpstreamEntry
+from lb.registry.state import Registry
+from lb.registry.values import UpstreamEntry
 
 
 class ChangePropagator:

@@ -27,7 +27,7 @@ from lb.ipc.config_snapshot import (
 from lb.ipc.message import Message
 from lb.ipc.runtime_hosts import HOSTS
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
-from lb.registry import TABLES, Registry
+from lb.registry.state import TABLES, Registry
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.waiters import Waiters
 from lb.support.wall_clock import wall_time

@@ -46,7 +46,10 @@ from lb.control.upstream_eviction import QueryMembers, evict_upstreams, plan_evi
 from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError
 from lb.net.quic_steering import udp_addresses
-from lb.registry import Actor, ApplyFile, Registry, RemoveUpstream, to_full_dict
+from lb.registry.commands import ApplyFile, RemoveUpstream
+from lb.registry.serialize import to_full_dict
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 
 log = logging.getLogger(__name__)
 

@@ -35,17 +35,17 @@ from lb.control.backend_sync import FileUpstreams
 from lb.control.parser_client import ParserClient
 from lb.control.reloader import Reloader
 from lb.errors import AccordError, error_reason
-from lb.registry import (
-    Actor,
+from lb.registry.rollouts import (
+    REASON_LENGTH_MAX,
+    VOTE_TIMEOUT_S,
     EndRollout,
     ProposeRollout,
-    Registry,
-    Rollout,
-    RolloutState,
     VoteOnRollout,
-    apply,
+    pending_rollout_id,
 )
-from lb.registry.rollouts import REASON_LENGTH_MAX, VOTE_TIMEOUT_S, pending_rollout_id
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, Rollout, RolloutState
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.waiters import Waiters
 

@@ -15,8 +15,8 @@ from lb.cluster.log.registry_store import RegistryStore
 from lb.config.load import LoadedConfig
 from lb.config.sections.schema import Config
 from lb.errors import AccordError
-from lb.registry import Actor, SetSplits, Split
-from lb.registry.splits import ROUTES_MAX
+from lb.registry.splits import ROUTES_MAX, SetSplits, Split
+from lb.registry.values import Actor
 
 
 def superseded_splits(before: Config, after: Config, splits: Mapping[str, Split]) -> Iterator[str]:

@@ -23,7 +23,7 @@ from lb.telemetry.metrics import MetricsSnapshot, OwnerKey
 if TYPE_CHECKING:
     from lb.config.sections.schema import Config
     from lb.ipc.child_runtime import SupervisorLink
-    from lb.registry import Registry
+    from lb.registry.state import Registry
 
 BIND_TIMEOUT_S = 10.0  # The supervisor retries for 2 s; the rest allows for its other work.
 UPGRADE_TIMEOUT_S = 100.0  # The supervisor's own timeout is shorter.

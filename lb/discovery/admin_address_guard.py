@@ -23,7 +23,7 @@ from lb.support.host_port import join_host_port, split_host_port
 
 if TYPE_CHECKING:
     from lb.config.sections.schema import Config
-    from lb.registry import Member
+    from lb.registry.values import Member
 
 ReportedAddresses = Mapping[str, Sequence[str]]  # The other members' listen addresses, by member name.
 

@@ -18,8 +18,8 @@ from lb.config.sections.routes import Route
 from lb.config.sections.schema import Config
 from lb.discovery.endpoint_aliases import Aliases
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.registry import BackendEntry
 from lb.registry.commands import LEASE_ACTOR
+from lb.registry.values import BackendEntry
 
 
 class Reservation(NamedTuple):

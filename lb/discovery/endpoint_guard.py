@@ -41,7 +41,8 @@ from lb.ipc.backend_endpoints import (
 )
 from lb.ipc.dial_policy import endpoint_ip, is_endpoint_allowed
 from lb.net.listen_table import UNIX_PREFIX
-from lb.registry import BackendEntry, Registry, UpstreamEntry
+from lb.registry.state import Registry
+from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.host_port import join_host_port
 
 # The built-in plugins whose `url` is a service that is not meant for clients.

@@ -29,7 +29,7 @@ from lb.ipc.backend_endpoints import (
 )
 from lb.model import HTTPS
 from lb.net.ip import unmap_ipv4
-from lb.registry import Registry
+from lb.registry.state import Registry
 from lb.support.host_port import join_host_port, split_host_port
 
 log = logging.getLogger(__name__)

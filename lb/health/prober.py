@@ -41,7 +41,7 @@ from lb.model import (
 )
 from lb.net.proxy_protocol import encode_proxy_header
 from lb.net.tls import HTTP2
-from lb.registry import UpstreamEntry
+from lb.registry.values import UpstreamEntry
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)

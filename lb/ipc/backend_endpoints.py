@@ -19,8 +19,7 @@ from lb.support.reclaim import shrinking_cache
 
 if TYPE_CHECKING:
     from lb.config.sections import schema
-    from lb.registry import BackendEntry, UpstreamEntry
-    from lb.registry.values import FileBackend
+    from lb.registry.values import BackendEntry, FileBackend, UpstreamEntry
 
 SRV: Final = "srv://"  # The prefix of a service that is discovered through DNS SRV records.
 KUBERNETES: Final = "kubernetes://"  # The prefix of a Kubernetes service.

@@ -79,7 +79,8 @@ from lb.support.typed_json import from_json
 
 if TYPE_CHECKING:
     from lb.config.sections import schema
-    from lb.registry import Block, Registry
+    from lb.registry.client_blocks import Block
+    from lb.registry.state import Registry
 
 FORMAT = 2  # An upgrade passes a snapshot on, so increment `handover.PROTOCOL` together with this.
 MAGIC = b"ACCE"

@@ -11,7 +11,7 @@ from lb.balance.canary_analysis import groups_for_percentage, slow_threshold
 from lb.support.typed_json import from_json
 
 if TYPE_CHECKING:
-    from lb.registry import Registry
+    from lb.registry.state import Registry
 
 
 @dataclass(frozen=True, slots=True)

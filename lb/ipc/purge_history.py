@@ -17,7 +17,7 @@ from lb.model import PURGES_MAX
 from lb.support.json_bytes import dumps_to_keep
 
 if TYPE_CHECKING:
-    from lb.registry import Purge
+    from lb.registry.purges import Purge
 
 Scope = tuple[str, str, str, str]  # The tag, host, path and route. An empty filter matches everything.
 

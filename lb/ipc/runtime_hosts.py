@@ -15,7 +15,7 @@ from lb.support.json_bytes import dumps_to_keep
 
 if TYPE_CHECKING:
     from lb.config.sections import schema
-    from lb.registry import HostTable
+    from lb.registry.hosts import HostTable
 
 HOSTS: Final = "hosts/"  # Followed by the index of a shard.
 

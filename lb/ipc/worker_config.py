@@ -23,7 +23,7 @@ from lb.model import WorkerConfig
 
 if TYPE_CHECKING:
     from lb.config.sections import schema
-    from lb.registry import Split
+    from lb.registry.splits import Split
 
 
 # Replaces the digest of a CA bundle that could not be read. No certificate is then trusted.

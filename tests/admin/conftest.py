@@ -15,7 +15,7 @@ import pytest
 from harness.admin_api import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 from lb.config.sections.admin import ROLES, Token
 from lb.config.sections.schema import Config
-from lb.registry import to_full_dict
+from lb.registry.serialize import to_full_dict
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from lb.admin.explain.plugin_dry_run import DryRunResult
 from lb.config.sections.schema import Config
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Health
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 pytestmark = pytest.mark.core
 

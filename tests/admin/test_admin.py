@@ -33,7 +33,8 @@ from lb.admin.views import upstream_entry
 from lb.config.sections.schema import Admin
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.model import Health
-from lb.registry import Actor, PutBackend
+from lb.registry.commands import PutBackend
+from lb.registry.values import Actor
 
 pytestmark = pytest.mark.core
 

@@ -18,7 +18,8 @@ from lb.config.plugins.discovery import discover_plugins
 from lb.config.plugins.plugin_settings import annotated_setting_paths
 from lb.config.validation.privileged_settings import find_settings_requiring_token
 from lb.plugin.loader import load_plugin_class
-from lb.registry import Actor, BackendFields, PatchBackend
+from lb.registry.commands import BackendFields, PatchBackend
+from lb.registry.values import Actor
 
 pytestmark = pytest.mark.core
 

@@ -18,7 +18,7 @@ from lb.admin.framework.middleware import BODY_BYTES_MAX
 from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.log.status import ClusterStatus, MemberStatus
 from lb.cluster.operations.operations import _describe_unavailable_voters
-from lb.registry import Restore
+from lb.registry.commands import Restore
 
 pytestmark = pytest.mark.core
 

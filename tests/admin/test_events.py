@@ -22,20 +22,11 @@ from lb.admin.endpoints import events
 from lb.admin.endpoints.events import CLOSE_DETAILS, EventLog, event_dict
 from lb.cluster.log.registry_store import NoQuorum
 from lb.cluster.log.state_machine import AppliedEntry
-from lb.registry import (
-    Actor,
-    FileBackend,
-    Member,
-    Outcome,
-    ProposeRollout,
-    PutBackend,
-    Registry,
-    RemoveBackend,
-    Reply,
-    SyncFile,
-    apply_member_change,
-    encode_member_context,
-)
+from lb.registry.commands import Outcome, PutBackend, RemoveBackend, Reply, SyncFile
+from lb.registry.members import apply_member_change, encode_member_context
+from lb.registry.rollouts import ProposeRollout
+from lb.registry.state import Registry
+from lb.registry.values import Actor, FileBackend, Member
 
 pytestmark = pytest.mark.core
 

@@ -11,7 +11,7 @@ from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.slowdowns import full_queues, slow_backends, slow_instances
 from lb.admin.stats.traffic_rates import SUMMED_COLUMNS, HistoryReport, merge_histories
 from lb.cluster.transport.rpc import Replies
-from lb.registry import Actor, BackendEntry, ChangeStamp, UpstreamEntry
+from lb.registry.values import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 from lb.telemetry.metric_names import FAMILIES
 from lb.telemetry.metrics import SUM, MetricsSnapshot, MetricsWriter, create_metrics_memory
 

@@ -12,17 +12,10 @@ from harness.admin_api import AdminHarness
 from lb.admin.peers.peer_calls import config_hash
 from lb.cluster.log.registry_store import NoQuorum
 from lb.config.load import ConfigErrors, load
-from lb.registry import (
-    Command,
-    Host,
-    HostFailure,
-    HostOrder,
-    HostState,
-    HostTable,
-    RecordHostOrders,
-    Reply,
-    to_dict,
-)
+from lb.registry.commands import Command, Reply
+from lb.registry.host_commands import HostOrder, RecordHostOrders
+from lb.registry.hosts import Host, HostFailure, HostState, HostTable
+from lb.registry.serialize import to_dict
 from lb.storage.data_format import DATA_FORMAT
 from lb.support.wall_clock import wall_time
 from registry.harness import BY

@@ -13,9 +13,9 @@ import pytest
 from harness.admin_api import AdminHarness, AdminResponse
 from harness.waiting import until
 from lb.cluster.membership.calls import RenewLock
-from lb.registry import AcquireLock, Actor, EndLocks
 from lb.registry.idempotency import IdempotencyCache
-from lb.registry.locks import acme_lock_name
+from lb.registry.locks import AcquireLock, EndLocks, acme_lock_name
+from lb.registry.values import Actor
 
 pytestmark = pytest.mark.core
 

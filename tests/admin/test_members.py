@@ -16,7 +16,8 @@ from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.membership.calls import GetStatus
 from lb.config.load import load
 from lb.model import Health
-from lb.registry import Command, Registry, RemoveUpstream, Reply
+from lb.registry.commands import Command, RemoveUpstream, Reply
+from lb.registry.state import Registry
 from lb.telemetry.metrics import MetricsSnapshot
 
 pytestmark = pytest.mark.core

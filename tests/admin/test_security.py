@@ -35,7 +35,8 @@ from lb.admin.framework.operation_decorator import (
 )
 from lb.admin.server import AdminServer, all_operations
 from lb.config.sections.admin import ROLES, Token
-from lb.registry import Actor, BackendFields, PutBackend
+from lb.registry.commands import BackendFields, PutBackend
+from lb.registry.values import Actor
 
 pytestmark = pytest.mark.core
 

@@ -16,7 +16,8 @@ from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.writes import parse_if_match
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.cluster.log.state_machine import AppliedEntry
-from lb.registry import Command, RefusalCode, Registry, Reply
+from lb.registry.commands import Command, RefusalCode, Reply
+from lb.registry.state import Registry
 from lb.telemetry.metrics import MetricsSnapshot
 
 pytestmark = pytest.mark.core

@@ -28,7 +28,9 @@ from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import Replies
 from lb.config.files.certificates import CertKeyPair
 from lb.config.sections.schema import Config
-from lb.registry import AcquireLock, Actor, Lock, LockRequest, Outcome, Refusal, RefusalCode, Reply
+from lb.registry.commands import Outcome, Refusal, RefusalCode, Reply
+from lb.registry.locks import AcquireLock
+from lb.registry.values import Actor, Lock, LockRequest
 from lb.support.wall_clock import wall_time
 
 NOW, DAY = 1_764_000_000.0, 86_400.0

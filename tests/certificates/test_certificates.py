@@ -25,7 +25,7 @@ from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBu
 from lb.ipc.snapshot_files import SnapshotFiles, read_snapshot
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates
 from lb.model import CertificateRef, ListenerTls
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 CA = trustme.CA()
 CERT = CA.issue_cert("a.example", "*.b.example")

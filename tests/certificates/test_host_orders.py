@@ -31,20 +31,12 @@ from lb.cluster.log.registry_store import NoQuorum
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.acme import Acme
 from lb.discovery.dns import DnsAnswer, NoSuchNameError
-from lb.registry import (
-    Actor,
-    ChangeStamp,
-    Command,
-    HostFailure,
-    HostState,
-    Member,
-    PutHosts,
-    Registry,
-    RemoveHosts,
-    Reply,
-    RetryHosts,
-    apply,
-)
+from lb.registry.commands import Command, Reply
+from lb.registry.host_commands import PutHosts, RemoveHosts, RetryHosts
+from lb.registry.hosts import HostFailure, HostState
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, ChangeStamp, Member
 from lb.support.host_shards import certificate_path, shard_of
 from lb.support.wall_clock import wall_time
 

@@ -17,7 +17,8 @@ from harness.fake_admin import fake_admin
 from lb.cli.cluster import lock
 from lb.cli.root import lb
 from lb.cluster.log.registry_store import NoQuorum
-from lb.registry import AcquireLock, Actor
+from lb.registry.locks import AcquireLock
+from lb.registry.values import Actor
 
 NAME = "nightly"
 

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 from harness.admin_api import AdminHarness, admin_harness_in
 from lb.cli.root import lb
 from lb.model import State
-from lb.registry import Actor, BackendFields, PatchBackend
+from lb.registry.commands import BackendFields, PatchBackend
+from lb.registry.values import Actor
 from lb.support.wall_clock import wall_time
 
 ONE, TWO = "127.0.0.1:9001", "127.0.0.1:9002"

@@ -16,7 +16,10 @@ from lb.cluster.stores.journal import (
     StoreUnavailable,
 )
 from lb.cluster.stores.journal_replay import JournalState
-from lb.registry import Command, Registry, Reply, apply, registry_from_dict, to_dict
+from lb.registry.commands import Command, Reply
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict
+from lb.registry.state_machine import apply
 from lb.storage.atomic_file import AtomicFileIo, decode_checksummed, encode_checksummed
 from simulator.virtual_loop import pass_time
 

@@ -22,7 +22,8 @@ from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIde
 from lb.cluster.operations import recovery
 from lb.cluster.operations.operations import ClusterOperations
 from lb.errors import StartError
-from lb.registry import ChangeStamp, Member, Registry
+from lb.registry.state import Registry
+from lb.registry.values import ChangeStamp, Member
 from lb.storage.data_dir import lock_data_dir
 
 

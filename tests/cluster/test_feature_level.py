@@ -14,7 +14,9 @@ from harness.peer_reports import status_report
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership.member_monitor import MemberMonitor
-from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Command, Member, Registry
+from lb.registry.commands import Command
+from lb.registry.state import Registry
+from lb.registry.values import FEATURE_LEVEL, Actor, ChangeStamp, Member
 from simulator.virtual_loop import run_virtually
 
 BY = Actor(member="c", source="api")

@@ -13,18 +13,11 @@ from harness.waiting import async_until
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome
 from lb.cluster.operations import host_restorer
 from lb.cluster.operations.host_restorer import PENDING_RESTORE_FILE, HostRestorer
-from lb.registry import (
-    Command,
-    Host,
-    HostTable,
-    PutHosts,
-    RemoveHosts,
-    Reply,
-    Restore,
-    RestoreHosts,
-    split_restore,
-    to_dict,
-)
+from lb.registry.commands import Command, Reply, Restore
+from lb.registry.host_commands import PutHosts, RemoveHosts, RestoreHosts
+from lb.registry.hosts import Host, HostTable
+from lb.registry.restore import split_restore
+from lb.registry.serialize import to_dict
 from registry.harness import BY
 
 

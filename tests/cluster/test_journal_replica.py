@@ -23,7 +23,12 @@ from lb.raft.codec import encode
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry as LogEntry
 from lb.raft.messages import EntryKind, Message, MessageType
-from lb.registry import Actor, ApplyFile, BumpRevision, Registry, encode_command, encode_member_context
+from lb.registry.codec import encode_command
+from lb.registry.commands import ApplyFile
+from lb.registry.members import encode_member_context
+from lb.registry.revision_bump import BumpRevision
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
 
 BY = Actor(member="a", source="api")

@@ -12,7 +12,7 @@ import pytest
 
 from lb.cluster.log import last_known_good
 from lb.cluster.log.last_known_good import LAST_GOOD_FILE, LastGoodFile
-from lb.registry import Registry
+from lb.registry.state import Registry
 from lb.storage.atomic_file import AtomicFileIo
 
 

@@ -21,25 +21,27 @@ from lb.cluster.membership.leader_tasks import LeaderTasks, MemberReport
 from lb.model import State
 from lb.raft.membership import MemberChange
 from lb.raft.messages import ConfState
-from lb.registry import (
-    FEATURE_LEVEL,
-    Actor,
-    BackendEntry,
+from lb.registry.commands import (
     BackendFields,
-    ChangeStamp,
     Command,
     EndOverrides,
     ExpireLeases,
-    Lock,
-    LockRequest,
-    Member,
     Outcome,
     PatchBackend,
     RaiseFeatureLevel,
-    Registry,
     Reply,
+)
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import (
+    FEATURE_LEVEL,
+    Actor,
+    BackendEntry,
+    ChangeStamp,
+    Lock,
+    LockRequest,
+    Member,
     UpstreamEntry,
-    apply,
 )
 from simulator.virtual_loop import pass_time, run_virtually
 

@@ -45,20 +45,11 @@ from lb.cluster.operations.operations import ClusterOperations
 from lb.cluster.transport.rpc import Replies
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
-from lb.registry import (
-    FEATURE_LEVEL,
-    AcquireLock,
-    Actor,
-    ApplyFile,
-    BackendFields,
-    ChangeStamp,
-    FileBackend,
-    Member,
-    MigrateRegistry,
-    PutBackend,
-    Registry,
-    Restore,
-)
+from lb.registry.commands import ApplyFile, BackendFields, PutBackend, Restore
+from lb.registry.locks import AcquireLock
+from lb.registry.migration import MigrateRegistry
+from lb.registry.state import Registry
+from lb.registry.values import FEATURE_LEVEL, Actor, ChangeStamp, FileBackend, Member
 from lb.support.tasks import RestartingTasks
 
 BY = Actor(member="a", source="api")

@@ -37,17 +37,12 @@ from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.raft.codec import encode
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry, EntryKind, Message, MessageType
-from lb.registry import (
-    Actor,
-    ChangeStamp,
-    Command,
-    Member,
-    MoveMember,
-    Registry,
-    VoteOnRollout,
-    encode_member_context,
-)
 from lb.registry.codec import encode_command
+from lb.registry.commands import Command, MoveMember
+from lb.registry.members import encode_member_context
+from lb.registry.rollouts import VoteOnRollout
+from lb.registry.state import Registry
+from lb.registry.values import Actor, ChangeStamp, Member
 
 INVENTED_ID = 4242
 UNUSED_ADDRESS = "127.0.0.1:1"

@@ -21,7 +21,7 @@ from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerTransport, 
 from lb.raft.log import MemoryLog
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Message, MessageType
 from lb.raft.node import Config, Node
-from lb.registry import Actor, ChangeStamp, Member
+from lb.registry.values import Actor, ChangeStamp, Member
 
 
 def test_conflicting_commit_is_reported_and_halts_if_a_majority_differs() -> None:

@@ -22,33 +22,28 @@ from lb.ipc.config_snapshot import _encode_blocks
 from lb.ipc.deploy_plans import deploy_plans
 from lb.net.cidr import Networks
 from lb.raft.membership import MemberChange
-from lb.registry import (
-    RESTORED_TABLES,
-    Actor,
-    Block,
-    BumpRevision,
-    ChangeStamp,
+from lb.registry.client_blocks import Block
+from lb.registry.codec import JSON, decode_command, encode_command
+from lb.registry.commands import (
+    COMMANDS,
     Command,
     EndOverrides,
-    EndRollout,
     ExpireLeases,
-    LeaderTimers,
     RefusalCode,
-    Registry,
     Restore,
-    apply,
     command_to_dict,
-    decode_command,
-    encode_command,
-    encode_member_context,
-    state_hash,
-    to_dict,
 )
-from lb.registry.codec import JSON
-from lb.registry.commands import COMMANDS
 from lb.registry.describe import format_time
+from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.members import encode_member_context
 from lb.registry.restore import restorable_parts
+from lb.registry.revision_bump import BumpRevision
+from lb.registry.rollouts import EndRollout
+from lb.registry.serialize import to_dict
+from lb.registry.state import RESTORED_TABLES, Registry, state_hash
+from lb.registry.state_machine import apply
 from lb.registry.timed_changes import iter_overrides
+from lb.registry.values import Actor, ChangeStamp
 from registry.harness import BY, first_file, json_round_trip
 from registry.mutations import ABOUT, TERM, history, mutations
 

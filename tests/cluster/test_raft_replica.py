@@ -17,19 +17,10 @@ from lb.cluster.log.state_machine import AppliedEntry
 from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.raft.membership import MemberChange
 from lb.raft.messages import NO_MEMBER, SoftState
-from lb.registry import (
-    Actor,
-    ApplyFile,
-    BackendFields,
-    ChangeStamp,
-    Command,
-    FileBackend,
-    Member,
-    PutBackend,
-    Registry,
-    encode_member_context,
-    state_hash,
-)
+from lb.registry.commands import ApplyFile, BackendFields, Command, PutBackend
+from lb.registry.members import encode_member_context
+from lb.registry.state import Registry, state_hash
+from lb.registry.values import Actor, ChangeStamp, FileBackend, Member
 
 GROUP = "0123456789abcdef" * 2
 SECONDS_MAX = 30.0

@@ -27,7 +27,9 @@ from lb.raft.messages import (
     SnapMeta,
     Snapshot,
 )
-from lb.registry import Actor, BackendFields, PatchBackend, Registry
+from lb.registry.commands import BackendFields, PatchBackend
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 from lb.storage.log_store import DiskFullError, LogStore, PreallocSizes
 
 

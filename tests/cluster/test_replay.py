@@ -17,8 +17,11 @@ from lb.cluster.stores.journal_replay import (
 )
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import NO_MEMBER
-from lb.registry import Actor, ApplyFile, Registry, encode_member_context
 from lb.registry.codec import encode_command
+from lb.registry.commands import ApplyFile
+from lb.registry.members import encode_member_context
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 
 BY = Actor(member="a", source="api")
 

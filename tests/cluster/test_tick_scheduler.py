@@ -16,7 +16,8 @@ from lb.cluster.log.replica import ELECTION_TICKS, TICK_S
 from lb.raft.membership import MemberChange
 from lb.raft.messages import MessageType, Role
 from lb.raft.node import Node
-from lb.registry import Actor, encode_member_context
+from lb.registry.members import encode_member_context
+from lb.registry.values import Actor
 
 
 async def passed(seconds: float) -> None:

@@ -26,8 +26,8 @@ from lb.cluster.log.state_machine import AppliedEntry
 from lb.config.display.key_docs import describe_key, list_keys
 from lb.errors import ExitCode
 from lb.raft.membership import MemberChange
-from lb.registry import RaiseFeatureLevel, Registry
-from lb.registry.commands import COMMANDS
+from lb.registry.commands import COMMANDS, RaiseFeatureLevel
+from lb.registry.state import Registry
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES
 

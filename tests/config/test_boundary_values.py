@@ -44,7 +44,7 @@ from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotI
 from lb.model import Endpoint
 from lb.net.tls import client_context
 from lb.plugin.loader import dry_run_plugin, load_plugin_class
-from lb.registry import Registry
+from lb.registry.state import Registry
 from lb.testing import call
 
 LONG = "a" * 300

@@ -17,7 +17,8 @@ from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.proxy.prepared_config import PreparedConfig
-from lb.registry import Actor, ChangeStamp, Split
+from lb.registry.splits import Split
+from lb.registry.values import Actor, ChangeStamp
 
 OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'
 SHOP = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:8000"\n'

@@ -16,7 +16,8 @@ from lb.config.sections.schema import Config
 from lb.config.source.rollout import StoredRollout, describe_toml_error, inline_includes, strip_local_sections
 from lb.config.validation.privileged_settings import find_settings_requiring_token
 from lb.config.values.secrets import DUMP_PLAINTEXT
-from lb.registry import Actor, ChangeStamp, Split
+from lb.registry.splits import Split
+from lb.registry.values import Actor, ChangeStamp
 
 SHOP = '[site.shop]\nhost = "example.com"\nbackends = "127.0.0.1:8000"\n'
 PLAIN = f"{SHOP}tls = false\n"

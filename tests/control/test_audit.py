@@ -13,51 +13,27 @@ from lb.control.audit import BATCH_THRESHOLD, LINE_MAX, format_audit_line, write
 from lb.model import State
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry, EntryKind
-from lb.registry import (
-    AcquireLock,
-    Actor,
+from lb.registry.client_blocks import BlockClient
+from lb.registry.codec import encode_command
+from lb.registry.commands import (
+    COMMANDS,
     ApplyFile,
     BackendFields,
-    BlockClient,
-    BumpRevision,
     Command,
-    DeclaredBackends,
-    EndLocks,
     EndOverrides,
-    EndRollout,
     ExpireLeases,
-    FileBackend,
-    HostFailure,
-    HostOrder,
-    HostState,
-    MigrateRegistry,
     MoveMember,
     PatchBackend,
     PatchUpstream,
-    ProposeRollout,
-    PurgeCache,
     PutBackend,
-    PutHosts,
     RaiseFeatureLevel,
-    RecordHostOrders,
-    Registry,
-    ReleaseLock,
     RemoveBackend,
-    RemoveHosts,
     RemoveUpstream,
     RenewLease,
     Restore,
-    RestoreHosts,
-    RetryHosts,
     SetElection,
-    SetSplits,
     SyncFile,
-    VoteOnRollout,
-    encode_member_context,
-    to_dict,
 )
-from lb.registry.codec import encode_command
-from lb.registry.commands import COMMANDS
 from lb.registry.deploys import (
     AbortDeploy,
     AdvanceDeploy,
@@ -67,9 +43,28 @@ from lb.registry.deploys import (
     StartDeploy,
 )
 from lb.registry.host_backends import VACANT_S, ExpireHosts
-from lb.registry.host_commands import SavedHost
+from lb.registry.host_commands import (
+    HostOrder,
+    PutHosts,
+    RecordHostOrders,
+    RemoveHosts,
+    RestoreHosts,
+    RetryHosts,
+    SavedHost,
+)
+from lb.registry.hosts import HostFailure, HostState
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.members import encode_member_context
+from lb.registry.migration import MigrateRegistry
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
+from lb.registry.purges import PurgeCache
+from lb.registry.revision_bump import BumpRevision
+from lb.registry.rollouts import EndRollout, ProposeRollout, VoteOnRollout
+from lb.registry.serialize import to_dict
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry
+from lb.registry.values import Actor, DeclaredBackends, FileBackend
 from lb.telemetry.daemon_log import FIELDS, MultiLineMessage
 from registry.harness import intents_due
 

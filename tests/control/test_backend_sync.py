@@ -28,21 +28,20 @@ from lb.control.backend_sync import (
 )
 from lb.errors import AccordError, StartError
 from lb.model import State
-from lb.registry import (
-    Actor,
+from lb.registry.commands import (
     ApplyFile,
     BackendFields,
     Command,
-    FileBackend,
     Outcome,
     PatchBackend,
     PutBackend,
     RefusalCode,
-    Registry,
     RemoveBackend,
     Reply,
-    apply,
 )
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, FileBackend
 from lb.storage.atomic_file import AtomicFileIo, encode_checksummed
 
 BY = Actor(member="a", source="file")

@@ -15,21 +15,20 @@ from lb.cluster.log.state_machine import AppliedEntry
 from lb.control import change_history
 from lb.control.change_history import CHANGES_FILE, ChangeHistory, InstanceStateSample, describe_state_changes
 from lb.model import State
-from lb.registry import (
-    Actor,
+from lb.registry.client_blocks import BlockClient
+from lb.registry.commands import (
     BackendFields,
-    BlockClient,
     Command,
     PatchBackend,
     PatchUpstream,
     PutBackend,
-    Registry,
     RemoveBackend,
-    SetSplits,
-    UpstreamEntry,
-    apply,
 )
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, UpstreamEntry
 
 OPS = Actor(token="ops", member="a", note="new kernel")
 AT = 1_800_000_000.0

@@ -18,7 +18,9 @@ from lb.health.prober import Prober
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.ipc.purge_history import PurgeHistory
 from lb.ipc.supervisor_messages import MetricsMemory
-from lb.registry import Actor, BackendFields, PutBackend, Registry
+from lb.registry.commands import BackendFields, PutBackend
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 from lb.telemetry.metrics import create_metrics_memory
 
 CONFIG = '[upstream.app]\nbackends = []\nhealth = { type = "tcp" }\n'

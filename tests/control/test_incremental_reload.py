@@ -34,7 +34,7 @@ from lb.control.parser_process import (
 from lb.health.prober import ProbeTargetCollector
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.ipc.message import encode_message
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 MAIN = 'include = "conf.d/*.toml"\n[listener.web]\naddress = "127.0.0.1:8080"\nupstream = "app"\n'
 APP = '[upstream.app]\nbackends = "10.0.0.1:80"\n[upstream.other]\nbackends = "10.0.0.2:80"\n'

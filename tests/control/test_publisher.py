@@ -21,7 +21,7 @@ from lb.ipc.config_snapshot import (
 from lb.ipc.message import Message
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.model import Health
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 Test = Callable[[], Coroutine[Any, Any, None]]
 

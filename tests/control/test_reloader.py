@@ -34,8 +34,9 @@ from lb.errors import OperatorError, StartError
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.ipc.message import Message
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
-from lb.registry import Actor, Command, PatchBackend, PutBackend, Reply, upstream_edit
-from lb.registry.commands import BackendFields
+from lb.registry import upstream_edit
+from lb.registry.commands import BackendFields, Command, PatchBackend, PutBackend, Reply
+from lb.registry.values import Actor
 
 FILE = """
 [listener.web]

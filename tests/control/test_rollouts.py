@@ -11,8 +11,11 @@ from typing import Any
 
 from lb.config.sections.schema import Upstream
 from lb.control.rollouts import APPLY_TIMEOUT_S, ActiveRollout, RolloutManager, WaitForRollout
-from lb.registry import Actor, Command, ProposeRollout, Registry, Reply, apply
-from lb.registry.values import BACKENDS_MAX
+from lb.registry.commands import Command, Reply
+from lb.registry.rollouts import ProposeRollout
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import BACKENDS_MAX, Actor
 
 WAIT_TIMEOUT_S = 60.0
 

@@ -10,7 +10,8 @@ import pytest
 from config.harness import ConfigDir
 from harness.admin_api import MemoryStore
 from lb.control.split_reset import latest_mtime, reset_superseded_splits
-from lb.registry import Actor, SetSplits
+from lb.registry.splits import SetSplits
+from lb.registry.values import Actor
 
 FILE = """
 [listener.web]

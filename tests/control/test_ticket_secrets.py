@@ -13,7 +13,7 @@ from lb.control.publisher import SnapshotPublisher
 from lb.control.ticket_secrets import ROTATE_S, TicketSecretRotator, rotate_if_due
 from lb.ipc.config_snapshot import TICKETS, SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.model import TicketSecrets
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,17 @@ from lb.discovery.endpoint_guard import EndpointGuard, GuardInputs
 from lb.health.prober import ProbeTargetCollector
 from lb.ipc.backend_endpoints import Resolved, backend_rows, explain_endpoint_denial
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
-from lb.registry import Actor, BackendEntry, ChangeStamp, Member, Registry, UpstreamEntry
 from lb.registry.commands import LEASE_ACTOR
-from lb.registry.values import AppliedConfig, FileBackend
+from lb.registry.state import Registry
+from lb.registry.values import (
+    Actor,
+    AppliedConfig,
+    BackendEntry,
+    ChangeStamp,
+    FileBackend,
+    Member,
+    UpstreamEntry,
+)
 
 ANYWHERE = ("0.0.0.0/0", "::/0", "unix")
 OWN_IP = "10.9.9.9"

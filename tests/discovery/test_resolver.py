@@ -13,7 +13,7 @@ from lb.discovery import resolver as resolving
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.discovery.resolver import ADDRESSES_MAX, Resolver, names_to_resolve
 from lb.errors import OperatorError
-from lb.registry import Registry
+from lb.registry.state import Registry
 from simulator.virtual_loop import VirtualLoop
 
 LOOP_FACTORY = VirtualLoop  # With real time, a retry could overtake an assertion on a busy machine.

@@ -38,23 +38,13 @@ from lb.ipc.backend_endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
 from lb.ipc.worker_messages import ClientsQuery, RequestListQuery, RequestsQuery, WorkerQuery
 from lb.model import Health
-from lb.registry import (
-    Actor,
-    ApplyFile,
-    BackendEntry,
-    Command,
-    DeclaredBackends,
-    EndRollout,
-    FileBackend,
-    ProposeRollout,
-    Registry,
-    Reply,
-    Rollout,
-    VoteOnRollout,
-    apply,
-    encode_command,
-    to_dict,
-)
+from lb.registry.codec import encode_command
+from lb.registry.commands import ApplyFile, Command, Reply
+from lb.registry.rollouts import EndRollout, ProposeRollout, VoteOnRollout
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, BackendEntry, DeclaredBackends, FileBackend, Rollout
 from lb.support.waiters import Waiters
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from lb.registry import FEATURE_LEVEL, AcquireLock, EndLocks, ReleaseLock
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
+from lb.registry.values import FEATURE_LEVEL
 
 NEXT = FEATURE_LEVEL + 1
 

@@ -23,7 +23,7 @@ from lb.config.validation.privileged_settings import find_settings_requiring_tok
 from lb.control.parser_process import config_to_dict
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import CheckStatus, Prober, ProbeTargetCollector
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 SECRET = "correct-horse-battery-staple"
 UPSTREAM = '[listener.web]\naddress = ":8080"\n[upstream.db]\nbackends = ["10.0.0.5:80"]\n'

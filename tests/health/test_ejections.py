@@ -14,7 +14,7 @@ from lb.health import ejections
 from lb.health.ejections import OutlierEjector, ejection_pools
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.model import Health
-from lb.registry import Registry
+from lb.registry.state import Registry
 from lb.support.typed_json import from_json
 
 

@@ -26,7 +26,8 @@ from lb.ipc.backend_endpoints import Resolved
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates
 from lb.model import Health
-from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
+from lb.registry.state import Registry
+from lb.registry.values import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 from lb.support.gc_control import gc_paused
 
 GOOD = ProbeResult(True, "status 200")

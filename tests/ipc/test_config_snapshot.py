@@ -28,7 +28,8 @@ from lb.ipc.config_snapshot import (
 from lb.ipc.worker_config import LoadedCertificates
 from lb.model import CertificateRef, Endpoint, Health, Respond, State, WorkerConfig, endpoint_authority
 from lb.proxy.prepared_config import PreparedConfig
-from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
+from lb.registry.state import Registry
+from lb.registry.values import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 
 STATUSES = b'{"app":{"10.0.0.1:80":"healthy","10.0.0.2:80":"checking"}}'
 

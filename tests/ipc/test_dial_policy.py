@@ -11,7 +11,7 @@ from lb.discovery.admin_address_guard import AdminEndpoints, AdminEndpointTracke
 from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints, explain_endpoint_denial
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.proxy.own_sockets import CONTROL, OwnSockets
-from lb.registry import Actor, BackendEntry, ChangeStamp, Member
+from lb.registry.values import Actor, BackendEntry, ChangeStamp, Member
 
 NEAR = [
     "127.0.0.1:80",

@@ -7,7 +7,8 @@ import pytest
 from lb.ipc.purge_history import PurgeHistory, decode_purges
 from lb.model import PURGES_MAX
 from lb.proxy.cache.purges import PurgeLog, PurgeScope
-from lb.registry import Actor, ChangeStamp, Purge
+from lb.registry.purges import Purge
+from lb.registry.values import Actor, ChangeStamp
 
 ANSWER = (("product-17", "shelf"), "shop.example", "/catalogue/17", "shop")
 

@@ -6,27 +6,24 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from lb.registry import (
-    Actor,
+from lb.registry.commands import (
     ApplyFile,
     BackendFields,
     Command,
-    FileBackend,
     Outcome,
     PatchBackend,
     PatchUpstream,
     PutBackend,
     RefusalCode,
-    Registry,
     RemoveBackend,
     Reply,
-    UpstreamEntry,
-    apply,
-    registry_from_dict,
-    to_dict,
 )
 from lb.registry.revision_bump import REVISION_BUMP
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict
+from lb.registry.state_machine import apply
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
+from lb.registry.values import Actor, FileBackend, UpstreamEntry
 
 A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"
 BY = Actor(token="ops", member="a", source="api", note="why not")

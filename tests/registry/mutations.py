@@ -8,45 +8,19 @@ from math import inf, nan
 from typing import Any
 
 from lb.model import State
-from lb.registry import (
-    AcquireLock,
+from lb.registry.client_blocks import BlockClient
+from lb.registry.commands import (
     ApplyFile,
     BackendFields,
-    BlockClient,
-    BumpRevision,
     Command,
-    DeclaredBackends,
-    EndLocks,
     EndOverrides,
-    EndRollout,
     ExpireLeases,
-    ExpireRollout,
-    FileBackend,
-    HostFailure,
-    HostOrder,
-    HostState,
-    MigrateRegistry,
     MoveMember,
-    ProposeRollout,
-    PurgeCache,
-    PutHosts,
     RaiseFeatureLevel,
-    RecordHostOrders,
-    Registry,
-    ReleaseLock,
-    RemoveHosts,
     RemoveUpstream,
     RenewLease,
-    RestoreHosts,
-    RetryHosts,
-    RolloutState,
     SetElection,
-    SetSplits,
     SyncFile,
-    VoteOnRollout,
-    apply,
-    apply_member_change,
-    encode_member_context,
 )
 from lb.registry.deploys import (
     AbortDeploy,
@@ -59,9 +33,28 @@ from lb.registry.deploys import (
     VersionFigures,
 )
 from lb.registry.host_backends import VACANT_S, ExpireHosts
-from lb.registry.host_commands import SavedHost
+from lb.registry.host_commands import (
+    HostOrder,
+    PutHosts,
+    RecordHostOrders,
+    RemoveHosts,
+    RestoreHosts,
+    RetryHosts,
+    SavedHost,
+)
+from lb.registry.hosts import HostFailure, HostState
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.members import apply_member_change, encode_member_context
+from lb.registry.migration import MigrateRegistry
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
+from lb.registry.purges import PurgeCache
+from lb.registry.revision_bump import BumpRevision
+from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import DeclaredBackends, FileBackend, RolloutState
 from registry.harness import BASE, BY, A, B, C, edit, first_file, patch, put, remove
 from registry.test_hosts import ISSUED
 

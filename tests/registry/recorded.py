@@ -16,28 +16,17 @@ from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 from lb.control.backend_sync import AppliedRecord
-from lb.registry import (
-    AcquireLock,
-    Actor,
-    BackendFields,
-    BlockClient,
-    Command,
-    Host,
-    HostCertificate,
-    HostFailure,
-    HostTable,
-    Registry,
-    SetSplits,
-    apply,
-    command_from_dict,
-    command_to_dict,
-    state_hash,
-    to_dict,
-    to_full_dict,
-)
-from lb.registry.commands import COMMANDS
+from lb.registry.client_blocks import BlockClient
+from lb.registry.commands import COMMANDS, BackendFields, Command, command_from_dict, command_to_dict
+from lb.registry.hosts import Host, HostCertificate, HostFailure, HostTable
 from lb.registry.idempotency import IdempotencyCache, RecordedResult
+from lb.registry.locks import AcquireLock
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.serialize import to_dict, to_full_dict
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry, state_hash
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 from registry.harness import A, B, first_file, json_round_trip, patch, put, remove
 
 FILE = Path(__file__).with_name("recorded.json")

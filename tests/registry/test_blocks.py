@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lb.registry import Actor, BlockClient, Registry
-from lb.registry.client_blocks import BLOCK_MAX_S, BLOCKS_MAX
+from lb.registry.client_blocks import BLOCK_MAX_S, BLOCKS_MAX, BlockClient
 from lb.registry.commands import RefusalCode
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 from registry.harness import apply_accepted, refusal_code, refusal_code_fast
 
 BY = Actor(token="ops", member="a", note="scraper")

@@ -11,31 +11,28 @@ from typing import Any, ClassVar
 import pytest
 
 from harness.next_version import NEXT
-from lb.registry import (
-    AcquireLock,
+from lb.registry import codec
+from lb.registry.codec import UnknownCommandError, decode_command, encode_command
+from lb.registry.commands import COMMANDS as COMMANDS_KNOWN
+from lb.registry.commands import (
     BackendFields,
     Command,
-    EndLocks,
     ExpireLeases,
-    FileBackend,
-    PurgeCache,
     RaiseFeatureLevel,
-    ReleaseLock,
     RemoveUpstream,
     RenewLease,
     Restore,
-    SetSplits,
     SyncFile,
-    UnknownCommandError,
-    codec,
+    command_digest,
     command_to_dict,
-    decode_command,
-    encode_command,
+    field_requiring_feature_level,
     required_feature_level,
-    to_dict,
 )
-from lb.registry.commands import COMMANDS as COMMANDS_KNOWN
-from lb.registry.commands import command_digest, field_requiring_feature_level
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
+from lb.registry.purges import PurgeCache
+from lb.registry.serialize import to_dict
+from lb.registry.splits import SetSplits
+from lb.registry.values import FileBackend
 from lb.support.fast_dataclass import dataclass
 from registry.harness import BASE, BY, A, B, edit, first_file, patch, put, remove, with_backends
 

@@ -6,27 +6,22 @@ from dataclasses import replace
 
 import pytest
 
-from lb.registry import (
-    Actor,
+from lb.registry.commands import (
     ApplyFile,
     BackendFields,
     Command,
-    FileBackend,
     PatchUpstream,
     RefusalCode,
-    Registry,
     SyncFile,
-    UpstreamEntry,
-    apply,
     command_from_dict,
     command_to_dict,
-    registry_from_dict,
-    state_hash,
-    to_dict,
 )
 from lb.registry.idempotency import IdempotencyCache
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict, state_hash
+from lb.registry.state_machine import apply
 from lb.registry.validate import EDITS_MAX, LABELS_MAX, NOTE_LENGTH_MAX
-from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX
+from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX, Actor, FileBackend, UpstreamEntry
 from registry.harness import (
     BASE,
     A,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry import BackendFields, Command, RefusalCode, Registry, RemoveBackend, Restore, apply, to_dict
+from lb.registry.commands import BackendFields, Command, RefusalCode, RemoveBackend, Restore
 from lb.registry.deploys import (
     AbortDeploy,
     AdvanceDeploy,
@@ -17,6 +17,9 @@ from lb.registry.deploys import (
     PromoteDeploy,
     StartDeploy,
 )
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
 from registry.harness import BASE, BY, A, B, C, apply_accepted, patch, put, with_backends
 
 TERM = 3

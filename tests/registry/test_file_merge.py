@@ -15,19 +15,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lb.model import State
-from lb.registry import (
-    ApplyFile,
-    BackendChange,
-    BackendFields,
-    FileBackend,
-    Outcome,
-    RefusalCode,
-    Registry,
-    Source,
-    SyncFile,
-    backends_by_key,
-)
-from lb.registry.values import PAST_VIEWS_MAX
+from lb.registry.commands import ApplyFile, BackendChange, BackendFields, Outcome, RefusalCode, SyncFile
+from lb.registry.state import Registry
+from lb.registry.values import PAST_VIEWS_MAX, FileBackend, Source, backends_by_key
 from registry.harness import BASE, A, C, app, apply_accepted, patch, put, refusal_code, remove, run
 
 NEW = Registry("0" * 32)

@@ -8,27 +8,26 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry import (
-    Actor,
+from lb.registry import host_backends
+from lb.registry.commands import (
     ApplyFile,
     BackendFields,
     Command,
-    Host,
     PatchBackend,
     PatchUpstream,
     PutBackend,
-    PutHosts,
-    Registry,
     RemoveBackend,
-    RemoveHosts,
     RemoveUpstream,
     Restore,
-    apply,
-    host_backends,
-    split_restore,
-    to_dict,
 )
 from lb.registry.host_backends import VACANT_S, ExpireHosts, expired_hosts
+from lb.registry.host_commands import PutHosts, RemoveHosts
+from lb.registry.hosts import Host
+from lb.registry.restore import split_restore
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 
 BLOG, SHOP = "blog.example.org", "shop.example.org"
 ONE: dict[str, Any] = {"by": Actor(token="one"), "at": 100.0, "own_only": True, "site": "apps"}

@@ -10,32 +10,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.registry import (
-    Actor,
-    Command,
-    Host,
-    HostCertificate,
-    HostFailure,
+from lb.registry import host_commands
+from lb.registry.commands import Command, Outcome, RefusalCode, RefusalError, Restore
+from lb.registry.host_commands import (
     HostOrder,
-    HostState,
-    HostTable,
-    Outcome,
     PutHosts,
     RecordHostOrders,
-    RefusalCode,
-    Registry,
     RemoveHosts,
-    Restore,
     RetryHosts,
     diff_restored_hosts,
-    host_commands,
-    split_restore,
-    state_hash,
-    to_dict,
+    storable_reason,
 )
-from lb.registry.commands import RefusalError
-from lb.registry.host_commands import storable_reason
-from lb.registry.hosts import SHARD_HOSTS_MAX
+from lb.registry.hosts import SHARD_HOSTS_MAX, Host, HostCertificate, HostFailure, HostState, HostTable
+from lb.registry.restore import split_restore
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, state_hash
+from lb.registry.values import Actor
 from lb.support.host_shards import shard_of
 from registry.harness import BY, apply_accepted, json_round_trip, refusal_code_fast, run
 

@@ -11,21 +11,20 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry import (
-    Actor,
+from lb.registry.commands import (
     BackendChange,
     BackendFields,
     ExpireLeases,
     Outcome,
     RefusalCode,
-    Registry,
     RenewLease,
     Reply,
-    apply,
-    registry_from_dict,
-    to_dict,
 )
 from lb.registry.lease_expiry import PAST_EXPIRIES_MAX
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 from registry.harness import (
     BASE,
     A,

@@ -10,20 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.registry import (
-    AcquireLock,
-    Actor,
-    EndLocks,
-    LeaderTimers,
-    Outcome,
-    RefusalCode,
-    Registry,
-    ReleaseLock,
-    apply,
-)
 from lb.registry import locks as locks_module
-from lb.registry.expiry_timers import FIRST_RENEWAL_S, SCAN_INTERVAL_S, WAIT_GRACE_S
+from lb.registry.commands import Outcome, RefusalCode
+from lb.registry.expiry_timers import FIRST_RENEWAL_S, SCAN_INTERVAL_S, WAIT_GRACE_S, LeaderTimers
 from lb.registry.idempotency import IdempotencyCache
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 from registry.harness import apply_accepted, refusal_code, run
 
 BASE: dict[str, Any] = {"by": Actor(token="ops", member="a"), "at": 1_000.5}

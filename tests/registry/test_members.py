@@ -4,24 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from lb.registry import (
-    Actor,
-    ChangeStamp,
-    Member,
-    MoveMember,
-    Outcome,
-    RefusalCode,
-    Registry,
-    UnknownCommandError,
-    apply,
-    apply_member_change,
-    encode_member_context,
-    find_member,
-    registry_from_dict,
-    state_hash,
-    to_dict,
-)
-from lb.registry.values import REMOVED_MAX, digest
+from lb.registry.codec import UnknownCommandError
+from lb.registry.commands import MoveMember, Outcome, RefusalCode
+from lb.registry.members import apply_member_change, encode_member_context, find_member
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict, state_hash
+from lb.registry.state_machine import apply
+from lb.registry.values import REMOVED_MAX, Actor, ChangeStamp, Member, digest
 from registry.harness import BY, A, json_round_trip, with_backends
 
 ADDRESS = "10.0.0.1:9901"

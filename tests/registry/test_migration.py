@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from lb.registry import (
-    Actor,
-    ApplyFile,
-    MigrateRegistry,
-    Outcome,
-    Registry,
-    apply,
-    registry_from_dict,
-    to_dict,
-)
+from lb.registry.commands import ApplyFile, Outcome
+from lb.registry.migration import MigrateRegistry
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 
 BY = Actor(member="a", source="api")
 PLACE = "etcd://10.0.0.9"

@@ -6,8 +6,11 @@ from typing import Any
 
 import pytest
 
-from lb.registry import Actor, Command, Outcome, Registry, apply
+from lb.registry.commands import Command, Outcome
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 
 A, B = "10.0.0.1:5432", "10.0.0.2:5432"
 ABOUT: dict[str, Any] = {"upstream": "db", "by": Actor("ops", "a"), "at": 2_000.0}

@@ -10,54 +10,45 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.model import State
-from lb.registry import (
-    FEATURE_LEVEL,
-    AcquireLock,
-    Actor,
+from lb.registry.client_blocks import BlockClient
+from lb.registry.codec import decode_command, encode_command
+from lb.registry.commands import (
     ApplyFile,
     BackendFields,
-    BlockClient,
     Command,
-    DeclaredBackends,
-    EndLocks,
     EndOverrides,
-    EndRollout,
     ExpireLeases,
-    ExpireRollout,
-    FileBackend,
-    LeaderTimers,
     Outcome,
     PatchBackend,
     PatchUpstream,
-    ProposeRollout,
-    PurgeCache,
     PutBackend,
-    PutHosts,
     RaiseFeatureLevel,
-    Registry,
-    ReleaseLock,
     RemoveBackend,
-    RemoveHosts,
     RemoveUpstream,
     RenewLease,
     Restore,
-    RetryHosts,
-    RolloutState,
-    SetSplits,
     SyncFile,
-    UpstreamEntry,
-    VoteOnRollout,
-    apply,
-    apply_member_change,
-    decode_command,
-    encode_command,
-    encode_member_context,
-    registry_from_dict,
-    state_hash,
-    to_dict,
 )
+from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.host_commands import PutHosts, RemoveHosts, RetryHosts
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.members import apply_member_change, encode_member_context
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
+from lb.registry.purges import PurgeCache
+from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout
+from lb.registry.serialize import to_dict
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry, registry_from_dict, state_hash
+from lb.registry.state_machine import apply
+from lb.registry.values import (
+    FEATURE_LEVEL,
+    Actor,
+    DeclaredBackends,
+    FileBackend,
+    RolloutState,
+    UpstreamEntry,
+)
 from registry.harness import BASE, A, B, C, check, json_round_trip, put, with_backends
 
 KEYS = st.sampled_from([A, B, C, "blue", "green", "nowhere", ""])

@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 
 from lb.model import PURGES_MAX
-from lb.registry import Actor, PurgeCache, Registry, Restore, to_dict
-from lb.registry.commands import RefusalCode
-from lb.registry.purges import TAG_LENGTH_MAX, TAGS_MAX
+from lb.registry.commands import RefusalCode, Restore
+from lb.registry.purges import TAG_LENGTH_MAX, TAGS_MAX, PurgeCache
 from lb.registry.restore import restorable_parts
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 from registry.harness import apply_accepted, refusal_code
 
 BY = Actor(token="deploy", member="a")

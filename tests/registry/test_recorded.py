@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lb.registry import from_dict, to_dict
+from lb.registry.serialize import from_dict, to_dict
 from registry.harness import json_round_trip
 from registry.recorded import FILE, course, defaults, kinds, largest
 

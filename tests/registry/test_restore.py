@@ -11,40 +11,35 @@ import pytest
 
 from harness.next_version import NEXT, next_version
 from lb.model import State
-from lb.registry import (
-    AcquireLock,
+from lb.registry.client_blocks import BlockClient
+from lb.registry.commands import (
     BackendChange,
     BackendFields,
-    BlockClient,
-    BumpRevision,
-    ChangeStamp,
     EndOverrides,
-    MigrateRegistry,
     Outcome,
-    PurgeCache,
     PutBackend,
-    PutHosts,
     RaiseFeatureLevel,
     RefusalCode,
-    Registry,
     RemoveUpstream,
     Restore,
-    Rollout,
-    RolloutState,
     SetElection,
-    SetSplits,
     SyncFile,
-    apply,
-    apply_member_change,
-    encode_member_context,
-    to_dict,
 )
 from lb.registry.deploys import AbortDeploy, DeploySettings, StartDeploy
+from lb.registry.host_commands import PutHosts
 from lb.registry.idempotency import RESULTS_MAX, UNUSED_MAX, IdempotencyCache, RecordedResult
+from lb.registry.locks import AcquireLock
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.members import apply_member_change, encode_member_context
+from lb.registry.migration import MigrateRegistry
 from lb.registry.primaries import SetPrimary
-from lb.registry.revision_bump import REVISION_BUMP
-from lb.registry.values import PAST_VIEWS_MAX, Vote
+from lb.registry.purges import PurgeCache
+from lb.registry.revision_bump import REVISION_BUMP, BumpRevision
+from lb.registry.serialize import to_dict
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import PAST_VIEWS_MAX, ChangeStamp, Rollout, RolloutState, Vote
 from registry.harness import (
     BASE,
     BY,

@@ -10,27 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.model import State
-from lb.registry import (
-    Actor,
-    BackendFields,
-    Command,
-    DeclaredBackends,
-    EndRollout,
-    ExpireRollout,
-    FileBackend,
-    LeaderTimers,
-    Outcome,
-    ProposeRollout,
-    RefusalCode,
-    Registry,
-    Rollout,
-    RolloutState,
-    VoteOnRollout,
-    apply,
-    state_hash,
-)
-from lb.registry.rollouts import VOTE_TIMEOUT_S
-from lb.registry.values import ROLLOUTS_MAX
+from lb.registry.commands import BackendFields, Command, Outcome, RefusalCode
+from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.rollouts import VOTE_TIMEOUT_S, EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout
+from lb.registry.state import Registry, state_hash
+from lb.registry.state_machine import apply
+from lb.registry.values import ROLLOUTS_MAX, Actor, DeclaredBackends, FileBackend, Rollout, RolloutState
 from registry.harness import (
     A,
     B,

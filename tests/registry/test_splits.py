@@ -6,16 +6,12 @@ from typing import Any
 
 import pytest
 
-from lb.registry import (
-    Actor,
-    Outcome,
-    Registry,
-    SetSplits,
-    Shares,
-    apply,
-    splits,
-)
-from lb.registry.commands import RefusalCode
+from lb.registry import splits
+from lb.registry.commands import Outcome, RefusalCode
+from lb.registry.splits import SetSplits, Shares
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 from registry.harness import apply_accepted, refusal_code
 
 BY = Actor(token="deploy", member="a")

@@ -9,9 +9,12 @@ from typing import Any, ClassVar
 
 import pytest
 
-from lb.registry import TABLES, ChangeStamp, Outcome, RefusalCode, Registry, apply, from_dict, to_dict
-from lb.registry.commands import COMMANDS, Command, InvalidCommandError, RegistryView
+from lb.registry.commands import COMMANDS, Command, InvalidCommandError, Outcome, RefusalCode, RegistryView
+from lb.registry.serialize import from_dict, to_dict
+from lb.registry.state import TABLES, Registry
+from lb.registry.state_machine import apply
 from lb.registry.table import Row, Table, TableCommand
+from lb.registry.values import ChangeStamp
 from lb.support.fast_dataclass import dataclass
 from registry.harness import BY, json_round_trip, refusal_code_fast
 

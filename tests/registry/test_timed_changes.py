@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry import BackendEntry, BackendFields, EndOverrides, PatchBackend, RefusalCode, Registry
+from lb.registry.commands import BackendFields, EndOverrides, PatchBackend, RefusalCode
+from lb.registry.state import Registry
 from lb.registry.timed_changes import DUE_MAX, OverrideTimers, iter_overrides
+from lb.registry.values import BackendEntry
 from registry.harness import (
     A,
     B,

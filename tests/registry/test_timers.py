@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from lb.registry import BackendFields, LeaderTimers, Registry, RenewLease, apply
 from lb.registry import expiry_timers as clocks_module
+from lb.registry.commands import BackendFields, RenewLease
+from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
 from registry.harness import BASE, A, B, app, apply_accepted, first_file, put, remove, with_backends
 
 TTL = 15.0

@@ -7,19 +7,11 @@ from dataclasses import replace
 import pytest
 
 from lb.model import State
-from lb.registry import (
-    Actor,
-    BackendChange,
-    BackendFields,
-    Command,
-    Outcome,
-    RefusalCode,
-    Registry,
-    RemoveUpstream,
-    Source,
-    apply,
-)
+from lb.registry.commands import BackendChange, BackendFields, Command, Outcome, RefusalCode, RemoveUpstream
 from lb.registry.idempotency import RESULTS_MAX, RecordedResult
+from lb.registry.state import Registry
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, Source
 from registry.harness import (
     BASE,
     BY,

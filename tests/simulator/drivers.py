@@ -34,7 +34,9 @@ from lb.cluster.log.replica import ReplicaCallbacks
 from lb.cluster.log.state_machine import AppliedEntry, encode_state
 from lb.cluster.membership.leader_tasks import LeaderTasks, MemberReport
 from lb.raft.messages import ConfState, HardState, PersistRequest, SnapMeta, Snapshot
-from lb.registry import FEATURE_LEVEL, Actor, BackendFields, ExpireLeases, PutBackend, RenewLease, state_hash
+from lb.registry.commands import BackendFields, ExpireLeases, PutBackend, RenewLease
+from lb.registry.state import state_hash
+from lb.registry.values import FEATURE_LEVEL, Actor
 from lb.storage.log_store import LogStore, PreallocSizes
 from lb.storage.storage_thread import StorageThread
 from lb.storage.wal import LogIdentity

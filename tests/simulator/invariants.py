@@ -41,7 +41,7 @@ from simulator.shadow import EntryHistory, ShadowLog, TrackedEntry, ViolationErr
 
 if TYPE_CHECKING:
     from lb.raft.node import Node
-    from lb.registry import Registry
+    from lb.registry.state import Registry
     from simulator.disks import Contents
     from simulator.stats import RunCounters
 

@@ -18,20 +18,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from lb.raft.messages import Role
-from lb.registry import (
-    Actor,
+from lb.registry.commands import (
     BackendFields,
     Command,
     ExpireLeases,
     Outcome,
     PutBackend,
     RefusalCode,
-    Registry,
     RemoveBackend,
     RenewLease,
     Reply,
 )
 from lb.registry.expiry_timers import BATCH_WINDOW_S, LeaderTimers
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 from simulator.clients import CallFailure
 from simulator.machine import UPSTREAM, encode_for_registry
 from simulator.shadow import ViolationError

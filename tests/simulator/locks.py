@@ -26,20 +26,11 @@ from typing import TYPE_CHECKING
 from harness.next_version import NEXT
 from lb.cluster.log import feature_level
 from lb.raft.messages import Role
-from lb.registry import (
-    FEATURE_LEVEL,
-    AcquireLock,
-    Actor,
-    Command,
-    EndLocks,
-    Outcome,
-    RaiseFeatureLevel,
-    Registry,
-    ReleaseLock,
-    Reply,
-    required_feature_level,
-)
+from lb.registry.commands import Command, Outcome, RaiseFeatureLevel, Reply, required_feature_level
 from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
+from lb.registry.state import Registry
+from lb.registry.values import FEATURE_LEVEL, Actor
 from simulator.clients import CallFailure
 from simulator.machine import encode_for_registry
 from simulator.shadow import ViolationError

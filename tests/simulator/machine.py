@@ -16,23 +16,13 @@ import orjson
 
 from lb.raft.membership import decode_conf_change
 from lb.raft.messages import ConfState, Entry, EntryKind
-from lb.registry import (
-    Actor,
-    ApplyFile,
-    ChangeStamp,
-    Command,
-    FileBackend,
-    Member,
-    Registry,
-    Reply,
-    apply,
-    apply_member_change,
-    decode_command,
-    encode_command,
-    registry_from_dict,
-    state_hash,
-    to_dict,
-)
+from lb.registry.codec import decode_command, encode_command
+from lb.registry.commands import ApplyFile, Command, Reply
+from lb.registry.members import apply_member_change
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict, state_hash
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor, ChangeStamp, FileBackend, Member
 from simulator.histories import Effect, Kind, Value
 from simulator.revisions import initial
 

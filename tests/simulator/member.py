@@ -31,7 +31,8 @@ from lb.raft.messages import (
     Snapshot,
 )
 from lb.raft.node import Node
-from lb.registry import encode_member_context, required_feature_level
+from lb.registry.commands import required_feature_level
+from lb.registry.members import encode_member_context
 from simulator.clients import CallFailure, Client
 from simulator.disks import Disk, DiskFailedError
 from simulator.leases import LeasedBackend, LeaseTimerDriver

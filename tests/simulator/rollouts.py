@@ -20,25 +20,19 @@ from typing import TYPE_CHECKING, Any
 
 from lb.model import State
 from lb.raft.messages import Role
-from lb.registry import (
-    Actor,
-    BackendFields,
-    Command,
-    DeclaredBackends,
+from lb.registry import rollouts as deciding  # Import the module so that mutants can patch it.
+from lb.registry.commands import BackendFields, Command, PatchBackend
+from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.rollouts import (
+    VOTE_TIMEOUT_S,
     EndRollout,
     ExpireRollout,
-    FileBackend,
-    LeaderTimers,
-    PatchBackend,
     ProposeRollout,
-    Registry,
-    Rollout,
-    RolloutState,
     VoteOnRollout,
     affected_rollout,
 )
-from lb.registry import rollouts as deciding  # Import the module so that mutants can patch it.
-from lb.registry.rollouts import VOTE_TIMEOUT_S
+from lb.registry.state import Registry
+from lb.registry.values import Actor, DeclaredBackends, FileBackend, Rollout, RolloutState
 from simulator.machine import SHOP, SHOP_BACKEND, encode_for_registry
 from simulator.shadow import ViolationError
 

@@ -24,8 +24,8 @@ from lb.raft.messages import (
     ReadState,
 )
 from lb.raft.node import Config, Node
-from lb.registry import Registry
 from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.state import Registry
 from raft.transcripts import HERE, play, read_blocks
 from simulator.drivers import run_drivers
 from simulator.mutants import Mutant, planted

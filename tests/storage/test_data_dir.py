@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from lb.errors import OperatorError, StartError
-from lb.registry import Registry, to_dict
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry
 from lb.storage.atomic_file import (
     AtomicFileIo,
     CorruptFileError,

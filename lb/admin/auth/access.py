@@ -49,7 +49,7 @@ from lb.config.sections.admin import Token
 from lb.config.sections.schema import Config
 from lb.config.values.addresses import parse_listen_address
 from lb.net.tls import format_subject_dn
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 CALLER: Final = web.RequestKey("caller", Caller)

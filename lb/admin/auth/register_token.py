@@ -18,8 +18,10 @@ from lb.admin.framework.middleware import query_flag
 from lb.admin.views import canonical_backend_key
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.registry import BackendEntry, BackendFields, Registry
+from lb.registry.commands import BackendFields
 from lb.registry.host_backends import check_backend_owner
+from lb.registry.state import Registry
+from lb.registry.values import BackendEntry
 from lb.support.wall_clock import wall_time
 
 

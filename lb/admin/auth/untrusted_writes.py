@@ -19,8 +19,9 @@ from lb.config.validation.privileged_settings import (
     find_settings_requiring_token,
     reason_address_requires_token,
 )
-from lb.registry import Command, PatchBackend, PatchUpstream, PutBackend, Registry, Restore
+from lb.registry.commands import Command, PatchBackend, PatchUpstream, PutBackend, Restore
 from lb.registry.deploys import StartDeploy
+from lb.registry.state import Registry
 
 
 def check_rollout(text: str, name: str, *, anonymous: bool) -> None:

@@ -23,8 +23,8 @@ from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.membership.calls import RenewBackendLease
 from lb.ipc.worker_config import has_health_check
 from lb.model import AGENT_LABEL
-from lb.registry import BackendEntry
 from lb.registry.host_backends import serves_foreign_name
+from lb.registry.values import BackendEntry
 
 CONCURRENT_RENEWALS_MAX = 32  # Per request. A follower sends each renewal to the leader as one call.
 

@@ -37,8 +37,8 @@ from lb.admin.writes import RegistryWriter, parse_address, request_actor
 from lb.cluster.membership.calls import RenewBackendLease
 from lb.config.values.value_types import NAME, whole_float_to_int
 from lb.model import State
-from lb.registry import (
-    Actor,
+from lb.registry.commands import (
+    LEASE_ACTOR,
     BackendFields,
     PatchBackend,
     PatchUpstream,
@@ -46,7 +46,7 @@ from lb.registry import (
     RemoveBackend,
     RemoveUpstream,
 )
-from lb.registry.commands import LEASE_ACTOR
+from lb.registry.values import Actor
 from lb.support.error_text import did_you_mean
 from lb.support.wall_clock import wall_time
 

@@ -25,8 +25,8 @@ from lb.admin.framework.operation_decorator import PURGE, Operation, Permission
 from lb.admin.writes import ROUTED_TIMEOUT_S, RegistryWriter, raise_if_refused
 from lb.config.values.http_types import HostPattern, PathPattern
 from lb.http.routes.route_patterns import normalise_path_pattern
-from lb.registry import Outcome, PurgeCache, RefusalError, Reply
-from lb.registry.purges import TAGS_MAX, check_purge, format_purge
+from lb.registry.commands import Outcome, RefusalError, Reply
+from lb.registry.purges import TAGS_MAX, PurgeCache, check_purge, format_purge
 from lb.support.error_text import closest_match, truncate_for_error
 
 log = logging.getLogger("lb.audit")

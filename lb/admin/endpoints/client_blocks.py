@@ -22,7 +22,8 @@ from lb.admin.writes import RegistryWriter
 from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import ClientsQuery
 from lb.net.ip import unmap_ipv4_network
-from lb.registry import BlockClient, to_full_dict
+from lb.registry.client_blocks import BlockClient
+from lb.registry.serialize import to_full_dict
 from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
 

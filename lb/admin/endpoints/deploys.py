@@ -28,7 +28,6 @@ from lb.config.values.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import UNIX, is_endpoint_allowed
 from lb.ipc.worker_config import has_health_check
-from lb.registry import BackendEntry, ChangeStamp, to_full_dict
 from lb.registry.deploys import (
     STEPS_MAX,
     AbortDeploy,
@@ -37,7 +36,9 @@ from lb.registry.deploys import (
     PromoteDeploy,
     StartDeploy,
 )
+from lb.registry.serialize import to_full_dict
 from lb.registry.validate import EDITS_MAX
+from lb.registry.values import BackendEntry, ChangeStamp
 from lb.support.error_text import truncate_for_error
 
 PATH: Final = "/v1/deploys/{upstream}"

@@ -33,17 +33,14 @@ from lb.admin.framework.middleware import SECURITY_HEADERS
 from lb.admin.framework.operation_decorator import EVENTS, Operation, Permission
 from lb.admin.views import linearize_read
 from lb.cluster.log.state_machine import AppliedEntry
-from lb.registry import (
-    BackendChange,
-    BlockClient,
-    Lock,
-    MoveMember,
-    PurgeCache,
-    Registry,
-    SetSplits,
-    affected_rollout,
-    to_full_dict,
-)
+from lb.registry.client_blocks import BlockClient
+from lb.registry.commands import BackendChange, MoveMember
+from lb.registry.purges import PurgeCache
+from lb.registry.rollouts import affected_rollout
+from lb.registry.serialize import to_full_dict
+from lb.registry.splits import SetSplits
+from lb.registry.state import Registry
+from lb.registry.values import Lock
 from lb.support.aligned_timers import aligned_delay
 
 HISTORY_REVISIONS_MAX: Final = 10_000

@@ -33,9 +33,15 @@ from lb.admin.stats.host_status import host_dict, host_state
 from lb.admin.views import linearize_read, upstream_entry
 from lb.admin.writes import RegistryWriter
 from lb.http.routes.runtime_hosts import HostRules
-from lb.registry import Host, HostState, HostTable, PutHosts, RemoveHosts, RetryHosts
-from lb.registry.host_commands import SiteHostCommand, canonical_host_name, check_site_and_names
-from lb.registry.hosts import REPORTED_HOST_STATES, site_of_row
+from lb.registry.host_commands import (
+    PutHosts,
+    RemoveHosts,
+    RetryHosts,
+    SiteHostCommand,
+    canonical_host_name,
+    check_site_and_names,
+)
+from lb.registry.hosts import REPORTED_HOST_STATES, Host, HostState, HostTable, site_of_row
 from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
 

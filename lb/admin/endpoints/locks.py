@@ -37,19 +37,11 @@ from lb.admin.writes import propose_command, raise_if_refused, request_actor
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.membership.calls import RenewLock
 from lb.config.values.value_types import whole_float_to_int
-from lb.registry import (
-    AcquireLock,
-    Actor,
-    EndLocks,
-    Lock,
-    LockRequest,
-    Outcome,
-    Registry,
-    ReleaseLock,
-    Reply,
-    to_full_dict,
-)
-from lb.registry.locks import is_reserved_lock
+from lb.registry.commands import Outcome, Reply
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, is_reserved_lock
+from lb.registry.serialize import to_full_dict
+from lb.registry.state import Registry
+from lb.registry.values import Actor, Lock, LockRequest
 from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
 

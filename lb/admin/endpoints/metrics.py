@@ -24,9 +24,9 @@ from lb.admin.stats.host_status import HostSummarizer
 from lb.admin.views import upstream_entry
 from lb.cluster.log.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
-from lb.registry import BackendEntry
 from lb.registry.deploys import Deploy, DeployStage
 from lb.registry.hosts import REPORTED_HOST_STATES
+from lb.registry.values import BackendEntry
 from lb.telemetry.exposition import (
     OPENMETRICS,
     RenderedFamily,

@@ -45,7 +45,8 @@ from lb.config.values.value_types import Percentage
 from lb.http.routes.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import find_runtime_split, runtime_split_shares
 from lb.model import TCP, State
-from lb.registry import BackendEntry, Split, UpstreamEntry
+from lb.registry.splits import Split
+from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.error_text import truncate_for_error
 
 BUILD_FRACTION: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.

@@ -36,7 +36,7 @@ from lb.admin.views import (
 from lb.cluster.transport.rpc import Replies
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.model import Health
-from lb.registry import BackendEntry, UpstreamEntry
+from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 

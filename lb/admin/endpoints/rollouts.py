@@ -27,7 +27,9 @@ from lb.admin.views import CHANGES_MAX
 from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, request_actor
 from lb.config.source.rollout import describe_toml_error, strip_local_sections
 from lb.config.source.toml_positions import ScanError
-from lb.registry import ProposeRollout, Rollout, RolloutState, to_full_dict
+from lb.registry.rollouts import ProposeRollout
+from lb.registry.serialize import to_full_dict
+from lb.registry.values import Rollout, RolloutState
 from lb.support.wall_clock import wall_time
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.

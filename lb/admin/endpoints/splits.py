@@ -11,7 +11,8 @@ from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_40
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.writes import RegistryWriter
 from lb.config.values.value_types import Percentage
-from lb.registry import SetSplits, Shares, to_full_dict
+from lb.registry.serialize import to_full_dict
+from lb.registry.splits import SetSplits, Shares
 from lb.support.error_text import truncate_for_error
 
 

@@ -29,7 +29,7 @@ from lb.config.source.diagnostics import ConfigErrors
 from lb.config.values.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.routes.route_patterns import host_matches
-from lb.registry import RefusalError
+from lb.registry.commands import RefusalError
 from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024

@@ -20,10 +20,10 @@ from lb.ipc.worker_messages import DeploysQuery
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S, DeployCounters
 from lb.model import HTTPS, Health
 from lb.net.listen_table import ListenTable
-from lb.registry import BackendEntry
 from lb.registry.deploy_changes import new_backends, old_backends
 from lb.registry.deploys import RUNNING_MAX, Deploy, StepResult, VersionFigures
 from lb.registry.validate import EDITS_MAX
+from lb.registry.values import BackendEntry
 
 PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
 PROBLEM_LENGTH_MAX: Final = 200

@@ -20,7 +20,7 @@ from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import endpoint_ids_of, endpoints_of, needs_resolving
 from lb.ipc.worker_config import has_health_check
 from lb.model import FOLLOW, Health, State
-from lb.registry import BackendEntry
+from lb.registry.values import BackendEntry
 
 # Best first. A backend is as healthy as its healthiest endpoint.
 HEALTH_ORDER = (Health.HEALTHY, Health.CHECKING, Health.UNHEALTHY)

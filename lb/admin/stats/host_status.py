@@ -11,8 +11,7 @@ from typing import Final
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.http.routes.runtime_hosts import HostRules
-from lb.registry import Host, HostState, HostTable
-from lb.registry.hosts import INACTIVE
+from lb.registry.hosts import INACTIVE, Host, HostState, HostTable
 from lb.support.wall_clock import wall_time
 
 UNCOVERED: Final = "no certificate in the site's tls covers it"

@@ -17,7 +17,8 @@ from lb.admin.stats.figures import BACKEND, CounterSample, Figures
 from lb.admin.stats.slowdowns import NO_UPSTREAMS, full_queues, slow_backends, slow_instances
 from lb.cluster.transport.rpc import Replies
 from lb.health.ejections import CAUSES
-from lb.registry import BackendEntry, Registry, UpstreamEntry
+from lb.registry.state import Registry
+from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot

@@ -8,7 +8,7 @@ from statistics import median_low
 from typing import Final
 
 from lb.admin.stats.figures import BACKEND, REQUEST, Figures
-from lb.registry import UpstreamEntry
+from lb.registry.values import UpstreamEntry
 from lb.telemetry.metrics import Histogram
 
 RESPONSES_MIN: Final = 5  # Minimum number of responses for comparing latency.

@@ -27,8 +27,9 @@ from lb.certificates.peer_copies import PEER_TIMEOUT_S
 from lb.certificates.renewal import LOCK_WAIT_S, WRITE_ERRORS
 from lb.cluster.transport.rpc import Call, Done, RpcHandler
 from lb.errors import error_reason
-from lb.registry import HostTable, RefusalError
+from lb.registry.commands import RefusalError
 from lb.registry.host_commands import check_host_name
+from lb.registry.hosts import HostTable
 from lb.support.host_shards import SHARDS, shard_of
 from lb.support.log_throttle import LogThrottle
 

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from lb.certificates.managed import KEY_MARKER
 from lb.certificates.renewal import RESERVED_BYTES
-from lb.registry import HostCertificate
+from lb.registry.hosts import HostCertificate
 from lb.storage.atomic_file import AtomicFileIo
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.host_shards import certificate_path, shard_directory

@@ -48,8 +48,9 @@ from lb.certificates.schedule import (
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.config.files.certificates import format_utc_minute
 from lb.errors import OperatorError, error_reason
-from lb.registry import Actor, Host, HostFailure, HostOrder, HostState, HostTable, RecordHostOrders
-from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
+from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX, HostOrder, RecordHostOrders
+from lb.registry.hosts import Host, HostFailure, HostState, HostTable
+from lb.registry.values import Actor
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from lb.certificates.advice import ARI_RENEWAL_GAP_S
 from lb.certificates.managed import OrderFailure
 from lb.certificates.schedule import needs_renewal, renewal_time
-from lb.registry import Host, HostCertificate, HostFailure, HostState
 from lb.registry.host_commands import storable_reason
+from lb.registry.hosts import Host, HostCertificate, HostFailure, HostState
 
 ORDER_DESPITE_DNS_S: Final = 86_400  # A CDN may be in front, so a name is ordered once a day regardless.
 STALE_TIMERS_MAX: Final = 1_000  # Replaced entries in the heap beyond which it is rebuilt.

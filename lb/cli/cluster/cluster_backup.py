@@ -19,10 +19,15 @@ from lb.storage.data_format import require_backup_format
 from lb.support.lazy_import import LazyModule
 
 if TYPE_CHECKING:
-    from lb import registry
     from lb.cluster.log import proposal_checks
+    from lb.registry import commands, host_commands, state
+    from lb.registry import restore as restoring
 else:
-    registry = LazyModule("lb.registry")  # The other `lb cluster` commands start faster without it.
+    # The other `lb cluster` commands start faster without these.
+    commands = LazyModule("lb.registry.commands")
+    host_commands = LazyModule("lb.registry.host_commands")
+    restoring = LazyModule("lb.registry.restore")
+    state = LazyModule("lb.registry.state")
     proposal_checks = LazyModule("lb.cluster.log.proposal_checks")
 
 RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
@@ -88,9 +93,9 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
     try:
         content = {name: value for name, value in saved.items() if name != "format"}
-        proposal_checks.check_backup_backends(registry.parse_new_backup(content))
+        proposal_checks.check_backup_backends(restoring.parse_new_backup(content))
         changes = list(diff_backup(current, saved))
-    except registry.RefusalError as error:
+    except commands.RefusalError as error:
         raise UsageError(f"{file}: {error}", error.refusal.hint) from None
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
@@ -130,9 +135,9 @@ def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterato
         if name not in old:
             yield f"+ {name}: a new upstream"
         yield from _diff_backends(name, _backends_by_key(old.get(name)), _backends_by_key(new[name]))
-    for table in registry.RESTORED_TABLES:
+    for table in state.RESTORED_TABLES:
         yield from table.diff_restore(current, saved, now())
-    yield from registry.diff_restored_hosts(current, saved)
+    yield from host_commands.diff_restored_hosts(current, saved)
     if not current.get("rollouts"):
         for each in saved.get("rollouts", ()):
             yield f"+ rollout {each['id']} ({each['name']}): {each['state']}"
@@ -187,7 +192,7 @@ def _read_backup(file: str) -> dict[str, Any]:
 def _summarize_backup(data: Mapping[str, Any]) -> str:
     upstreams = data["upstreams"]
     backends = sum(len(each.get("backends") or ()) for each in upstreams.values())
-    kinds = [*(table.name for table in registry.RESTORED_TABLES), "rollouts"]
+    kinds = [*(table.name for table in state.RESTORED_TABLES), "rollouts"]
     more = "".join(f", {len(data[kind])} {kind}" for kind in kinds if data.get(kind))
     if hosts := sum(map(len, data.get("hosts", {}).values())):
         more += f", {hosts} host names"

@@ -33,7 +33,7 @@ from lb.raft.messages import (
 from lb.raft.node import Node
 from lb.raft.quorum import quorum_size
 from lb.raft.state import DropReason
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 UNBATCHED_MESSAGES_MAX: Final = 4
 BATCH_DELAY_MAX_S: Final = 0.005

@@ -74,9 +74,10 @@ from lb.raft.messages import (
     Status,
 )
 from lb.raft.node import Config, Node
-from lb.registry import Command, Registry, Reply
 from lb.registry.codec import UnknownCommandError, encode_command
+from lb.registry.commands import Command, Reply
 from lb.registry.members import member_change_name
+from lb.registry.state import Registry
 from lb.storage.log_store import LogStore
 from lb.storage.recovery import RecoveredState
 from lb.storage.storage_thread import StorageThread, SyncResult

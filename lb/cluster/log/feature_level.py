@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from lb.registry import FEATURE_LEVEL
+from lb.registry.values import FEATURE_LEVEL
 
 DOWNGRADE_WINDOW_S = 3600.0  # Length of the downgrade window once all members are upgraded.
 

@@ -16,9 +16,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from lb.errors import error_reason
-from lb.registry import Registry, registry_from_dict, to_dict
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.revision_bump import REVISION_BUMP
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict
 from lb.registry.type_check import repair_types
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT

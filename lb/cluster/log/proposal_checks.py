@@ -17,35 +17,30 @@ from typing import Final
 from lb.cluster.log.registry_store import RefusedError
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.net.cidr import is_network
-from lb.registry import (
-    BackendEntry,
-    BlockClient,
-    BumpRevision,
+from lb.registry.client_blocks import BlockClient
+from lb.registry.codec import UnknownCommandError, decode_command, decode_plain_command, is_compressed
+from lb.registry.commands import (
+    COMMANDS,
     Command,
-    FileBackend,
+    InvalidCommandError,
     Outcome,
-    RecordHostOrders,
     Refusal,
     RefusalCode,
     RefusalError,
-    Registry,
     Reply,
     Restore,
-    RestoreHosts,
-    Rollout,
-    RolloutState,
-    apply,
-    registry_from_dict,
 )
-from lb.registry.codec import UnknownCommandError, decode_command, decode_plain_command, is_compressed
-from lb.registry.commands import COMMANDS, InvalidCommandError
-from lb.registry.host_commands import iter_saved_hosts
+from lb.registry.host_commands import RecordHostOrders, RestoreHosts, iter_saved_hosts
 from lb.registry.members import MemberContext
 from lb.registry.restore import invalid_backup_error
+from lb.registry.revision_bump import BumpRevision
 from lb.registry.rollouts import CONFIRM_MAX
 from lb.registry.serialize import from_dict
+from lb.registry.state import Registry, registry_from_dict
+from lb.registry.state_machine import apply
 from lb.registry.type_check import FLOAT_MAX, WrongValueError, check_types
 from lb.registry.validate import check_backend_entry, check_file_backends
+from lb.registry.values import BackendEntry, FileBackend, Rollout, RolloutState
 from lb.support.error_text import truncate_for_error
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from lb.errors import ExitCode, OperatorError
-from lb.registry import Command, Registry, Reply
+from lb.registry.commands import Command, Reply
+from lb.registry.state import Registry
 
 OnChange = Callable[[Registry], None]
 

@@ -13,7 +13,8 @@ from lb.raft.messages import (
     SoftState,
     Status,
 )
-from lb.registry import Command, Registry, Reply
+from lb.registry.commands import Command, Reply
+from lb.registry.state import Registry
 
 TICK_S = 0.02  # Seconds per Raft tick.
 ELECTION_TICKS = 50  # The randomised election timeout is one to two seconds.

@@ -17,7 +17,7 @@ from lb.cluster.log.state_machine import StateMachine, encode_state
 from lb.raft.log import MemoryLog
 from lb.raft.messages import Entry, SnapMeta, Snapshot
 from lb.raft.node import Node
-from lb.registry import Registry
+from lb.registry.state import Registry
 from lb.storage.storage_thread import StorageThread
 
 log = logging.getLogger(__name__)

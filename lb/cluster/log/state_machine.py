@@ -17,18 +17,13 @@ import orjson
 from lb.errors import AccordError, StartError
 from lb.raft.membership import BadConfChangeError, decode_conf_change
 from lb.raft.messages import Entry, EntryKind
-from lb.registry import (
-    Actor,
-    Command,
-    Registry,
-    Reply,
-    apply,
-    apply_member_change,
-    member_change_stamp,
-    registry_from_dict,
-    to_dict,
-)
 from lb.registry.codec import UnknownCommandError, decode_command, decompress
+from lb.registry.commands import Command, Reply
+from lb.registry.members import apply_member_change, member_change_stamp
+from lb.registry.serialize import to_dict
+from lb.registry.state import Registry, registry_from_dict
+from lb.registry.state_machine import apply
+from lb.registry.values import Actor
 from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass
 

@@ -30,7 +30,9 @@ from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.model import ElectionAlgorithm
-from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, revision_above_any_issued
+from lb.registry.revision_bump import revision_above_any_issued
+from lb.registry.state import Registry
+from lb.registry.values import FEATURE_LEVEL, Actor, ChangeStamp, Member
 
 
 @dataclass(frozen=True, slots=True)

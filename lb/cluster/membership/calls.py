@@ -15,7 +15,7 @@ from pydantic import AfterValidator, Field
 from lb.cluster.transport.handshake import ADDRESS_CHARS_MAX, ID_MAX, ClusterId, FeatureLevel
 from lb.cluster.transport.rpc import Call, Done
 from lb.config.values.addresses import BadAddressError, parse_backend_address
-from lb.registry import Actor
+from lb.registry.values import Actor
 
 
 def _check_address(text: str) -> str:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.quorum import quorum_size
-from lb.registry import Registry, state_hash
+from lb.registry.state import Registry, state_hash
 
 HASH_INDEX_INTERVAL = 1_000  # Under load, only log indexes that are multiples of this are hashed.
 # Under load, at most one hash is taken per interval of this length. The interval is measured by the

@@ -19,20 +19,13 @@ from lb.cluster.log.replica import ELECTION_TIMEOUT_S, Replica
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.membership import VOTERS_MAX, MemberChange
 from lb.raft.messages import NO_MEMBER
-from lb.registry import (
-    FEATURE_LEVEL,
-    Actor,
-    EndOverrides,
-    LeaderTimers,
-    Member,
-    PatchBackend,
-    RaiseFeatureLevel,
-    VoteOnRollout,
-    encode_member_context,
-    find_member,
-)
+from lb.registry.commands import EndOverrides, PatchBackend, RaiseFeatureLevel
+from lb.registry.expiry_timers import LeaderTimers
 from lb.registry.host_backends import ExpireHosts, expired_hosts
+from lb.registry.members import encode_member_context, find_member
+from lb.registry.rollouts import VoteOnRollout
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
+from lb.registry.values import FEATURE_LEVEL, Actor, Member
 from lb.support.aligned_timers import aligned_delay
 from lb.support.tasks import RestartingTasks
 

@@ -28,8 +28,9 @@ from lb.errors import OperatorError
 from lb.raft.codec import decode, peek_type
 from lb.raft.membership import LEARNERS_MAX
 from lb.raft.messages import MessageType
-from lb.registry import MoveMember, Registry
 from lb.registry.codec import UnknownCommandError, decode_command
+from lb.registry.commands import MoveMember
+from lb.registry.state import Registry
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from lb.cluster.log.state_machine import StateMachine, decode_state, encode_state
 from lb.errors import AccordError, StartError, error_reason
 from lb.raft.messages import NO_MEMBER, ConfState, HardState, PersistRequest, SnapMeta, Snapshot
-from lb.registry import Registry
+from lb.registry.state import Registry
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_dir import IDENTITY_FILE
 from lb.storage.data_format import DATA_FORMAT

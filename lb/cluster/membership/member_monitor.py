@@ -30,16 +30,9 @@ from lb.cluster.membership.peer_diagnosis import (
     probe_member,
 )
 from lb.cluster.transport.rpc import Call, R, Replies
-from lb.registry import (
-    Actor,
-    BumpRevision,
-    Command,
-    Member,
-    MoveMember,
-    RaiseFeatureLevel,
-    Reply,
-    SetElection,
-)
+from lb.registry.commands import Command, MoveMember, RaiseFeatureLevel, Reply, SetElection
+from lb.registry.revision_bump import BumpRevision
+from lb.registry.values import Actor, Member
 from lb.support.aligned_timers import aligned_delay
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from lb.cluster.membership.member_identity import IdentityAndLogFiles
 from lb.cluster.transport.peers import PeerTransport
 from lb.cluster.transport.rpc import Call, R, Replies
 from lb.config.sections.schema import Cluster
-from lb.registry import Registry
+from lb.registry.state import Registry
 
 
 @dataclass(frozen=True, slots=True)

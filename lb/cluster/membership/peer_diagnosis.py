@@ -18,7 +18,7 @@ from lb.cluster.transport.peers import (
     PeerTransport,
     PeerUnreachable,
 )
-from lb.registry import Member
+from lb.registry.values import Member
 
 PROBE_TIMEOUT_S = 2.0
 TLS_HINT = (

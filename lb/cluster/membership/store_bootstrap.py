@@ -21,16 +21,10 @@ from lb.cluster.stores.journal import Journal, StoreError
 from lb.cluster.stores.journal_replay import JournalState
 from lb.cluster.stores.journal_replica import JournalReplica
 from lb.raft.membership import MemberChange
-from lb.registry import (
-    FEATURE_LEVEL,
-    Actor,
-    Member,
-    Registry,
-    encode_member_context,
-    find_member,
-    revision_above_any_issued,
-)
-from lb.registry.revision_bump import REVISION_BUMP
+from lb.registry.members import encode_member_context, find_member
+from lb.registry.revision_bump import REVISION_BUMP, revision_above_any_issued
+from lb.registry.state import Registry
+from lb.registry.values import FEATURE_LEVEL, Actor, Member
 from lb.support.tasks import finish_despite_cancellation
 
 # An instance with the same name is replaced after this long without a response.

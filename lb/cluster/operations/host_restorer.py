@@ -21,9 +21,12 @@ from lb.cluster.log.registry_store import (
     WriteNotStored,
 )
 from lb.errors import error_reason
-from lb.registry import HostTable, RefusalCode, Reply, Restore, RestoreHosts, from_dict, to_dict
+from lb.registry.commands import RefusalCode, Reply, Restore
 from lb.registry.host_backends import ExpireHosts
+from lb.registry.host_commands import RestoreHosts
+from lb.registry.hosts import HostTable
 from lb.registry.pending_restore import PendingRestore
+from lb.registry.serialize import from_dict, to_dict
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT
 

@@ -18,8 +18,10 @@ from lb.cluster.transport.peers import MALFORMED_REPLY, PeerRefused, PeerTimeout
 from lb.cluster.transport.rpc import Call, Done, R
 from lb.errors import AccordError
 from lb.raft.messages import NO_MEMBER
-from lb.registry import BackendEntry, RenewLease, find_member
+from lb.registry.commands import RenewLease
 from lb.registry.locks import lock_lost_refusal
+from lb.registry.members import find_member
+from lb.registry.values import BackendEntry
 
 FORWARD_TIMEOUT_S = 4.5
 

@@ -22,7 +22,9 @@ from lb.cluster.stores.journal_replay import JournalState
 from lb.config.sections.cluster import Cluster as ClusterConfig
 from lb.config.sections.store import parse_store_url
 from lb.errors import AccordError
-from lb.registry import Actor, MigrateRegistry, Registry
+from lb.registry.migration import MigrateRegistry
+from lb.registry.state import Registry
+from lb.registry.values import Actor
 
 EMBEDDED_LOG = "members"  # The migration target that stands for the embedded log.
 

@@ -36,8 +36,10 @@ from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, P
 from lb.cluster.transport.rpc import RpcHandler
 from lb.config.values.value_types import NAME
 from lb.raft.messages import Role, Status
-from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
+from lb.registry.members import find_member
 from lb.registry.migration import registry_moved_reply
+from lb.registry.serialize import to_dict
+from lb.registry.values import FEATURE_LEVEL, Actor, Member
 from lb.support.json_types import JsonDict
 
 BOOTSTRAP_TIMEOUT_S = 16.0  # Covers a query to all peers, whose DNS lookups may take 12 s.

@@ -38,8 +38,9 @@ from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, P
 from lb.cluster.transport.rpc import Call, RpcHandler
 from lb.model import PRIMARY_UPSTREAMS_MAX
 from lb.raft.messages import NO_MEMBER
-from lb.registry import Actor, Command
+from lb.registry.commands import Command
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
+from lb.registry.values import Actor
 from lb.support.tasks import RestartingTasks
 from lb.support.waiters import Waiters
 

@@ -15,7 +15,8 @@ from lb.cluster.member import ClusterMember
 from lb.cluster.membership.bootstrap import registry_for_new_cluster
 from lb.cluster.membership.peer_diagnosis import format_diagnoses, probe_member
 from lb.errors import AccordError, error_reason
-from lb.registry import Actor, BumpRevision
+from lb.registry.revision_bump import BumpRevision
+from lb.registry.values import Actor
 
 
 async def force_new_cluster(cluster: ClusterMember, lost: tuple[str, ...], by: Actor) -> dict[str, Any]:

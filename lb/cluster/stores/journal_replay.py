@@ -30,8 +30,8 @@ from lb.cluster.log.state_machine import (
 )
 from lb.raft.messages import NO_MEMBER, EntryKind
 from lb.raft.messages import Entry as LogEntry
-from lb.registry import Registry
 from lb.registry.codec import decompress
+from lb.registry.state import Registry
 from lb.support.fast_dataclass import dataclass
 
 WRITERS_MAX = 1_000  # Writers tracked for deduplication. Each start uses a new writer ID.

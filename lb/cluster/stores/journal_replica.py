@@ -69,8 +69,9 @@ from lb.raft.messages import (
     Status,
 )
 from lb.raft.messages import Entry as LogEntry
-from lb.registry import Command, Registry, Reply
 from lb.registry.codec import encode_command
+from lb.registry.commands import Command, Reply
+from lb.registry.state import Registry
 from lb.support.tasks import RestartingTasks
 
 log = logging.getLogger(__name__)

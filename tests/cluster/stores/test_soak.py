@@ -22,7 +22,7 @@ from cluster.stores.test_etcd import ask
 from harness.daemons.daemon import until
 from harness.store_servers import SERVERS, Server
 from lb.cluster.stores import etcd, journal_replica, journal_snapshots, redis, zookeeper
-from lb.registry import Registry, state_hash
+from lb.registry.state import Registry, state_hash
 
 SECONDS = float(os.environ.get("STORE_SECONDS", "60"))
 BACKENDS = 200

@@ -32,7 +32,6 @@ from cluster.transport.harness import (
     until,
     with_secret,
 )
-from lb import registry
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome
 from lb.cluster.membership import calls
@@ -50,6 +49,7 @@ from lb.cluster.transport.rpc import (
 )
 from lb.config.sections.schema import Config
 from lb.discovery.admin_address_guard import AdminEndpointTracker
+from lb.registry import values
 from lb.support.sanitize import sanitize
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/peer-protocol.md"
@@ -59,7 +59,7 @@ CALLS: list[Any] = sorted(
     key=lambda each: each.__name__,
 )
 MESSAGES = list(dict.fromkeys([*CALLS, *(each.reply_type for each in CALLS)]))
-STAMP = registry.ChangeStamp(BY, 0, 0.0)
+STAMP = values.ChangeStamp(BY, 0, 0.0)
 
 TEXT = st.text(max_size=8) | st.sampled_from(["10.0.0.1:1", "unix:/\0", "[::1", CLUSTER_ID, "halted"])
 ANY_JSON = st.recursive(
@@ -187,7 +187,7 @@ def test_any_valid_status_report_can_be_used(tmp_path: Path) -> None:
 
     async def use_all() -> None:
         async with alone(tmp_path) as member:
-            other = registry.Member(2, "b", "10.0.0.2:1", voter=False, changed=STAMP)
+            other = values.Member(2, "b", "10.0.0.2:1", voter=False, changed=STAMP)
             member.active.registry = replace(member.registry, members={**member.registry.members, 2: other})
             for report in reports:
                 member.monitor.reports = {"b": report}
@@ -277,7 +277,7 @@ async def test_protocol_1_responder_is_diagnosed_and_not_declared_lost() -> None
     async with instances(a):
         with listening_socket() as sock:
             sock.setblocking(False)
-            member = registry.Member(2, "b", address_of(sock), voter=True, changed=STAMP)
+            member = values.Member(2, "b", address_of(sock), voter=True, changed=STAMP)
             probe = asyncio.ensure_future(probe_member(a.peers, member, ClusterIdAndStore(CLUSTER_ID, None)))
             accepted, _ = await asyncio.get_running_loop().sock_accept(sock)
             accepted.setblocking(False)

@@ -12,7 +12,7 @@ from e2e.cluster.test_cluster_hosts import CONFIG
 from harness.daemons.cluster import Instance
 from harness.daemons.daemon import TOKEN, until
 from lb.cluster.operations.host_restorer import PENDING_RESTORE_FILE
-from lb.registry import Host, HostTable
+from lb.registry.hosts import Host, HostTable
 
 RESTORE = "/v1/cluster/restore"
 

@@ -9,10 +9,11 @@ from e2e.conftest import MakeGroup
 from harness.daemons.cluster import Cluster, Instance
 from harness.daemons.daemon import HttpResponse, copy_of_package, until
 from harness.next_version import NEXT
-from lb.registry import FEATURE_LEVEL
+from lb.registry.values import FEATURE_LEVEL
 
 SAYS = "\nFEATURE_LEVEL = {}\n"  # The source line that declares the feature level.
 BRINGS = f"""
+from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 for _kind in (AcquireLock, ReleaseLock, EndLocks):
     _kind.needs_level = {NEXT}
 """
