@@ -91,15 +91,15 @@ compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or
 	echo 'import refuse_checkout' >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/refuse_checkout.pth
 	@# The wheels of a release lack the binding, which is added to its other files in the same way.
 	[ "$(ACCORD_HTTP3)" = 0 ] || $(COMPILED)/venv/bin/lb version | grep -q 'with HTTP/3' \
-	  || $(BIN)/python packaging/build_http3.py --output $(COMPILED)/venv/lib/python*/site-packages/lb/net
+	  || $(BIN)/python tools/build_http3.py --output $(COMPILED)/venv/lib/python*/site-packages/lb/net
 	$(COMPILED)/venv/bin/lb version | grep compiled
 
 http3: $(VENV)/.installed-dev compiler-packages ## Build the optional HTTP/3 binding into this checkout
-	$(BIN)/python packaging/build_http3.py
+	$(BIN)/python tools/build_http3.py
 	$(BIN)/python -c 'import lb.net.quic'
 
-$(BINDING): lb/net/quic.pyx lb/net/quic_libraries.pxd packaging/build_http3.py | $(VENV)/.installed-dev
-	$(BIN)/python packaging/build_http3.py
+$(BINDING): lb/net/quic.pyx lb/net/quic_libraries.pxd tools/build_http3.py | $(VENV)/.installed-dev
+	$(BIN)/python tools/build_http3.py
 
 simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7, SECONDS=600, RULE=paxos, LONG=1)
 	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(RULE),--rule $(RULE)) $(if $(LONG),--long)
@@ -165,14 +165,14 @@ transcripts: $(VENV)/.installed-dev ## Regenerate the consensus test transcripts
 	PYTHONPATH=tests $(BIN)/python -m raft.transcripts
 
 site: $(TOOLS)/.installed ## Build the documentation site into out/site; any warning is an error
-	$(BIN)/python packaging/build_site.py $(TOOLS)/bin/zensical
+	$(BIN)/python tools/build_site.py $(TOOLS)/bin/zensical
 
 docs: $(VENV)/.installed-dev ## Regenerate the reference pages and the role tables from the code
 	for page in access_log cli decisions metrics plugin_api; do \
-	  PYTHONPATH=tests $(BIN)/python -m reference.$$page || exit 1; \
+	  PYTHONPATH=tools $(BIN)/python -m reference.$$page || exit 1; \
 	done
 	$(BIN)/python -m lb.config.display.reference > docs/reference/config.md
-	PYTHONPATH=tests $(BIN)/python -m admin.role_tables
+	PYTHONPATH=tools $(BIN)/python -m reference.role_tables
 
 compat-list: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible
 	PYTHONPATH=tests $(BIN)/python -m compat.current

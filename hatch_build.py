@@ -164,7 +164,7 @@ def build_http3_into(directory: Path, root: Path) -> list[Path]:
     """Build the HTTP/3 binding into `directory`, and return it with any libraries and their licences."""
     output = directory / "lib/lb/net"
     options = ("--output", output, "--downloads", directory / "downloads")
-    command = (sys.executable, root / "packaging/build_http3.py", *options)
+    command = (sys.executable, root / "tools/build_http3.py", *options)
     # pipx sets PYTHONSAFEPATH, which would keep the script from importing the module next to it.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONSAFEPATH"}
     if subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=False).returncode:

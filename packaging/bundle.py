@@ -9,10 +9,13 @@ from __future__ import annotations
 import gzip
 import json
 import shutil
+import sys
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tools"))
 
 import debian_archive
 from architectures import Architecture

@@ -16,6 +16,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tools"))
+
 import bundle
 import debian_archive
 from architectures import ARCHITECTURES, NATIVE, PYTHONS, Architecture
@@ -153,7 +155,7 @@ def build_http3(version: str, architecture: Architecture) -> bundle.Http3Build:
     """Build the HTTP/3 binding in the environment of `build_compiled_wheel`."""
     directory = WORK / "http3"
     shutil.rmtree(directory, ignore_errors=True)  # Earlier downloads may lack security fixes.
-    command = (WORK / f"build-{version}/bin/python", "packaging/build_http3.py", "--always-download")
+    command = (WORK / f"build-{version}/bin/python", "tools/build_http3.py", "--always-download")
     options = ("--output", directory / "built", "--downloads", directory)
     binding = run(*command, *options, environ=architecture.compiler_environment(version)).splitlines()[-1]
     return bundle.Http3Build(Path(binding), copied_package_urls(directory / architecture.debian))

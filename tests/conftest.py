@@ -162,7 +162,7 @@ def http3_problem() -> str:
     if reason := missing_http3_reason():
         return f"{reason}; run `make http3`"
     binding = str(import_module("lb.net.quic").__file__)
-    command = [*SCRIPT_PYTHON, str(HERE.parent / "packaging/build_http3.py"), "--check", binding]
+    command = [*SCRIPT_PYTHON, str(HERE.parent / "tools/build_http3.py"), "--check", binding]
     return subprocess.run(command, capture_output=True, text=True, check=False).stderr
 
 

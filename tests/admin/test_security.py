@@ -12,7 +12,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from admin import role_tables
 from admin.conftest import (
     TOKENS,
     admin_with_tokens,
@@ -37,6 +36,7 @@ from lb.admin.server import AdminServer, all_operations
 from lb.config.sections.admin import ROLES, Token
 from lb.registry.commands import BackendFields, PutBackend
 from lb.registry.values import Actor
+from reference import role_tables
 
 pytestmark = pytest.mark.core
 

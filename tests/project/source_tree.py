@@ -52,7 +52,7 @@ def sources(workdir: str) -> tuple[Source, ...]:
 
 def everything() -> tuple[Source, ...]:
     """Return all of the project's Python files."""
-    return sources("lb") + sources("tests") + sources("bench") + sources("plugins")
+    return sources("lb") + sources("tests") + sources("bench") + sources("plugins") + sources("tools")
 
 
 @cache

@@ -110,7 +110,7 @@ def test_wheel_contains_every_module(wheel: Path) -> None:
 def test_packages_have_the_source_of_the_http3_binding_but_never_a_built_one(tmp_path: Path) -> None:
     """This copy has no .gitignore, which would also exclude the built files."""
     sources = ("lb/net/quic.pyx", "lb/net/quic_libraries.pxd")
-    scripts = ("packaging/build_http3.py", "packaging/debian_archive.py")
+    scripts = ("tools/build_http3.py", "tools/debian_archive.py")
     others = ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE", "lb/__init__.py", "conf", "plugins")
     run("cp", "--recursive", "--parents", *sources, *scripts, *others, tmp_path, cwd=ROOT)
     (tmp_path / "lb/net/quic.libs").mkdir()

@@ -74,7 +74,8 @@ def shell(command: str, directory: Path, **environ: str) -> subprocess.Completed
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """Return a minimal checkout in which a release of `VERSION` has been built."""
-    shutil.copytree(ROOT / "packaging", tmp_path / "packaging")
+    for name in ("packaging", "tools"):
+        shutil.copytree(ROOT / name, tmp_path / name)
     shutil.copy(ROOT / "Makefile", tmp_path)
     for name, text in {
         "lb/__init__.py": f'__version__ = "{VERSION}"\n',

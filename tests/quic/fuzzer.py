@@ -289,7 +289,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seconds", type=float, default=0, help="how long to start further seeds")
     options = parser.parse_args()
-    build = [sys.executable, str(ROOT / "packaging/build_http3.py"), "--output", str(BUILD), *SANITIZER_FLAGS]
+    build = [sys.executable, str(ROOT / "tools/build_http3.py"), "--output", str(BUILD), *SANITIZER_FLAGS]
     subprocess.run(build, check=True, stdout=subprocess.DEVNULL)
     runtime = subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
     environment = {

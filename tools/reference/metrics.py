@@ -1,4 +1,4 @@
-"""Generate docs/reference/metrics.md: `PYTHONPATH=tests python -m reference.metrics`."""
+"""Generate docs/reference/metrics.md: `PYTHONPATH=tools python -m reference.metrics`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generate docs/reference/access-log.md: `PYTHONPATH=tests python -m reference.access_log`."""
+"""Generate docs/reference/access-log.md: `PYTHONPATH=tools python -m reference.access_log`."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ PAGES = WORK / "docs"
 SITE = ROOT / "out/site"
 LINK = re.compile(r"(?<=\]\()[^)#\s:]+(?=[)#])")
 NAV_LINK = re.compile(r"^- \[(.+?)\]\((.+?)\)", re.MULTILINE)
-KEYWORDS = ROOT / "packaging/search_keywords.toml"
+KEYWORDS = ROOT / "tools/search_keywords.toml"
 MIGRATION_GUIDE = DOCS / "how-to/migrating.md"
 SETTINGS = """
 [project.theme]

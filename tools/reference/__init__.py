@@ -1,0 +1,1 @@
+"""The generators of the reference pages, which `make docs` runs."""
