@@ -5,7 +5,7 @@ Both proxies follow the same containers at the same time, on a test machine with
 Each proxy receives 50 requests per second, alternately GET and POST. A replacement starts a container,
 waits until both proxies use it, and then stops the oldest one.
 
-    make soak-packages
+    packaging/install_packages.sh integration
     python bench/containers.py [--replaced 50] [--app gunicorn] [--engine docker]   # as root
 """
 
@@ -184,7 +184,9 @@ def main() -> int:
     if reason := missing_requirement(options.engine):
         parser.error(reason)
     if not (traefik := Path(options.traefik).resolve()).exists():
-        parser.error(f"{traefik} does not exist; run `make soak-packages`, or set --traefik")
+        parser.error(
+            f"{traefik} does not exist; run `packaging/install_packages.sh integration`, or set --traefik"
+        )
     socket = f"unix://{SOCKETS[options.engine]}"
     with tempfile.TemporaryDirectory() as directory, machine(Path(directory)) as host:
         start_engine(host, options.engine)

@@ -5,7 +5,7 @@ Both use one core, write an access log, and take turns in each round. nginx and 
 
     python bench/http3.py --lb out/compiled/venv/bin/lb --caddy out/caddy/bin/caddy
 
-`make compiled bench-packages` builds and installs both programs.
+`make compiled` builds Accord, and `packaging/install_packages.sh bench` installs Caddy.
 """
 
 from __future__ import annotations
@@ -113,7 +113,8 @@ def caddy_version(caddy: str) -> str:
     if not found or (int(found[2]), int(found[3])) < CADDY_VERSION_MIN:
         raise BenchError(
             "{} is not Caddy {}.{} or newer, so HTTP/3 was not measured. Install micromamba, run"
-            " `make bench-packages`, and pass --caddy out/caddy/bin/caddy.".format(caddy, *CADDY_VERSION_MIN)
+            " `packaging/install_packages.sh bench`,"
+            " and pass --caddy out/caddy/bin/caddy.".format(caddy, *CADDY_VERSION_MIN)
         )
     return found[1]
 

@@ -7,7 +7,7 @@ its own connection. In HTTP/2, a hundred requests are in flight on one connectio
 counting, which resolves changes of less than one percent. The kernel, the event loop and Python's
 startup are excluded; `worker_instructions.py` measures a complete worker.
 
-    make instructions-python
+    make -f bench/Makefile instructions-python
 """
 
 from __future__ import annotations

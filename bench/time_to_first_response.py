@@ -6,7 +6,7 @@ is then polled until it returns a backend's response. micromamba installs Caddy 
 uvx runs the wheel and downloads its dependencies, and the standalone bundle is unpacked. Accord's
 own release file is local, so its download is not timed.
 
-    make release && python bench/time_to_first_response.py
+    make -f packaging/Makefile release && python bench/time_to_first_response.py
     python bench/time_to_first_response.py --only caddy,uvx --wheel out/compiled/*.whl
 """
 
@@ -37,7 +37,7 @@ def released(pattern: str) -> Path:
     """Return the release file that matches `pattern`."""
     for path in RELEASE.glob(pattern):
         return path
-    raise BenchError(f"{RELEASE} has no {pattern}: `make release` makes it")
+    raise BenchError(f"{RELEASE} has no {pattern}: `make -f packaging/Makefile release` makes it")
 
 
 def line_of(way: str, options: argparse.Namespace, port: int, backend: int) -> str:

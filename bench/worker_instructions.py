@@ -5,7 +5,7 @@ The benchmark uses real sockets, realistic responses (`sample_app.py`) and eight
 (`closed_loop.py`). Valgrind counts all user-space work (event loop, Python, OpenSSL and Accord) but
 not the kernel. Machine load has little effect on the counts.
 
-    make instructions                                          # also runs `make compiled`
+    make -f bench/Makefile instructions                                          # also runs `make compiled`
     python bench/worker_instructions.py --only nginx,accord --visits django,WebSocket
 """
 

@@ -2,9 +2,9 @@
 Checks that this Python has every name that Accord uses from the modules that wrap system calls.
 
 Portable builds, such as the one in the standalone bundle, are compiled against an old libc and omit
-newer functions and constants. A smoke test does not reach every use, so `make release` runs
-`python packaging/check_interpreter.py lb plugins` with each interpreter. A name is optional in a
-file that tests for it with `hasattr`.
+newer functions and constants. A smoke test does not reach every use, so
+`make -f packaging/Makefile release` runs `python packaging/check_interpreter.py lb plugins` with each
+interpreter. A name is optional in a file that tests for it with `hasattr`.
 """
 
 from __future__ import annotations

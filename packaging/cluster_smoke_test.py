@@ -3,7 +3,7 @@ Smoke test for a cluster of different builds: `python packaging/cluster_smoke_te
 
 Each argument is the path of an installed `lb`, which runs one member. Every member becomes the
 leader in turn and commits a write, and all members must then report the same backends and proxy a
-request. `make release` uses this to test x86-64 and ARM64 members together.
+request. `make -f packaging/Makefile release` uses this to test x86-64 and ARM64 members together.
 """
 
 from __future__ import annotations

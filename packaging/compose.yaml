@@ -1,5 +1,5 @@
 # docker compose -f packaging/compose.yaml up
-# Needs out/release/accord-lb-VERSION-linux-MACHINE.tar.gz, from a release or from `make release`.
+# Needs out/release/accord-lb-VERSION-linux-MACHINE.tar.gz, from a release or from `make -f packaging/Makefile release`.
 # Runs two backends and one instance; http://127.0.0.1:8080 balances between the backends.
 
 services:

@@ -1,9 +1,9 @@
 """
 Signs and publishes the files in out/release: `publish.py sign|image|files`.
 
-`make sign`, `make publish-image` and `make publish` run this script. It needs only the standard
-library, so that no downloaded Python package runs with access to the keys. If the variable TAG is
-set, it must be the tag of this version.
+The targets `sign`, `publish-image` and `publish` of packaging/Makefile run this script. It needs only
+the standard library, so that no downloaded Python package runs with access to the keys. If the variable
+TAG is set, it must be the tag of this version.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tempfile import TemporaryDirectory
 from release import missing_files
 from release_tools import OUT, ROOT, run, sha256_hex, version
 
+MAKE = "make -f packaging/Makefile"
 INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 
 
@@ -102,11 +103,11 @@ def required_variable(name: str, meaning: str) -> str:
 def check_release() -> None:
     """Exit unless out/release contains a complete and unchanged build of this version."""
     if (tag := os.environ.get("TAG")) and tag != f"v{version()}":
-        sys.exit(f"the tag is {tag}, but the version is {version()}; create the tag with `make tag`")
+        sys.exit(f"the tag is {tag}, but the version is {version()}; run `{MAKE} tag`")
     if not (OUT / f"accord_lb-{version()}.tar.gz").exists() or not (OUT / "SHA256SUMS").exists():
-        sys.exit(f"{OUT} has no finished build of version {version()}; run `make release` first")
+        sys.exit(f"{OUT} has no finished build of version {version()}; run `{MAKE} release` first")
     for pattern, prerequisite in missing_files(OUT).items():
-        sys.exit(f"the release has no {pattern}, which requires {prerequisite}; run `make release` again")
+        sys.exit(f"the release has no {pattern}, which requires {prerequisite}; run `{MAKE} release` again")
     run("sha256sum", "--check", "--quiet", "SHA256SUMS", cwd=OUT)
 
 

@@ -1,5 +1,5 @@
 """
-Builds the release artifacts and smoke-tests each one. `make release` runs this script.
+Builds the release artifacts and smoke-tests each one. `make -f packaging/Makefile release` runs this script.
 
 Compiled wheels are built for each interpreter in RELEASE_PYTHONS, which is either a path or a version,
 such as 3.14, to install from conda-forge. If that is unset, they are built for all supported
@@ -222,11 +222,11 @@ def check_compiled_wheel(python: Path, version: str, wheel: Path, architecture: 
     if not architecture.is_native:
         return output
     if version == CURRENT_PYTHON:
-        command = ("make", "test-full", "ACCORD_HTTP3=1")
+        target, variables = "test-full", ["ACCORD_HTTP3=1"]
     else:
-        command = ("make", "test-wheel", f"PYTHON={python}", f"VENV={WORK / f'test-{version}'}")
-    print(run(*command, f"WHEEL={wheel}"), file=sys.stderr)
-    return f"{output}; passed `make {command[1]}`"
+        target, variables = "test-wheel", [f"PYTHON={python}", f"VENV={WORK / f'test-{version}'}"]
+    print(run("make", "-f", "packaging/Makefile", target, *variables, f"WHEEL={wheel}"), file=sys.stderr)
+    return f"{output}; passed {target}"
 
 
 def check_sdist(python: Path, sdist: Path) -> str:

@@ -1,4 +1,4 @@
-"""Tags this commit with its version if the release checks pass. `make tag` runs this script."""
+"""Tags this commit with its version if the release checks pass."""
 
 from __future__ import annotations
 
@@ -35,4 +35,4 @@ if __name__ == "__main__":
     if problems := missing_steps():
         sys.exit("\n".join(problems))
     git("tag", "--annotate", f"v{version()}", "--message", f"Accord {version()}")
-    print(f"Tagged this commit as v{version()}. Run `make release` to build the artifacts.")
+    print(f"Tagged this commit as v{version()}. To build it, run `make -f packaging/Makefile release`.")

@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - run: make audit
+      - run: make -f tools/Makefile audit
 
   oldest:
     runs-on: ubuntu-24.04
@@ -42,4 +42,4 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - run: make oldest
+      - run: make -f tools/Makefile oldest

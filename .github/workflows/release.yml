@@ -1,4 +1,4 @@
-# Builds, tests and publishes the release for a tag that `make tag` created.
+# Builds, tests and publishes the release for a tag that `make -f packaging/Makefile tag` created.
 name: Release
 
 on:
@@ -29,7 +29,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
-      - run: make release
+      - run: make -f packaging/Makefile release
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: release
@@ -54,14 +54,14 @@ jobs:
         with:
           name: release
           path: out/release
-      - run: make sign
+      - run: make -f packaging/Makefile sign
         env:
           RELEASE_KEY: ${{ secrets.RELEASE_KEY }}
-      - run: make publish-image
+      - run: make -f packaging/Makefile publish-image
         env:
           IMAGE: ghcr.io/${{ github.repository }}
           REGISTRY_USER: ${{ github.actor }}
           REGISTRY_PASSWORD: ${{ github.token }}
-      - run: make publish
+      - run: make -f packaging/Makefile publish
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds accord-lb_VERSION_ARCH.deb for the Debian release that it runs on.
 # Dependencies are bundled as pinned in requirements/, because Debian's versions are too old.
-# Called by `make deb`. $1: a Python environment with uv and hatchling. $2: the output directory.
+# Called by `make -f packaging/Makefile deb`. $1: a Python environment with uv and hatchling. $2: the output directory.
 # WHEEL: an existing wheel to use. RELEASE, PYTHON: to build for another Debian release, that
 # release and an interpreter of its Python version. ARCH, WHEEL_PLATFORM, STRIP: to build for
 # another architecture, its names for dpkg and for uv, and its strip command.

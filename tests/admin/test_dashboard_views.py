@@ -28,7 +28,7 @@ from admin.dashboard_harness import (
 from harness.waiting import until
 from lb.support.json_types import JsonDict
 
-# Screenshot directory; `make pictures` sets docs/pictures.
+# Screenshot directory; `make -f tools/Makefile pictures` sets docs/pictures.
 PICTURES = os.environ.get("LB_PICTURES", "")
 SIZES = {"wide": 1280, "narrow": 390}
 

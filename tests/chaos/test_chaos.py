@@ -1,7 +1,7 @@
 """
 Test a cluster under faults, and check that two deliberately broken setups are detected.
 
-`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED.
+To run longer or with other seeds, set CHAOS_SECONDS and CHAOS_SEED.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """
 List the current public interface, one item per line: a key, path or name, and its type.
 
-`python -m compat.current` (`make compat-list`) records the list, and later versions are tested against
-it.
+`python -m compat.current` (`make -f tools/Makefile compat-list`) records the list, and later versions
+are tested against it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def recorded() -> dict[str, str]:
 
 def write() -> None:
     """Record the current guarantees."""
-    head = "# The stable interfaces of 1.0, written by `make compat-list` and checked by the tests.\n"
+    head = "# The stable interfaces of 1.0, written by `make -f tools/Makefile compat-list`.\n"
     RECORD.write_text(head + "".join(f"{name} = {shape}\n" for name, shape in promises().items()))
 
 

@@ -10,8 +10,9 @@ from lb.errors import EXIT_CODE_MEANINGS, ExitCode
 pytestmark = pytest.mark.pure_only("compiled functions have no annotations")
 
 HINT = """
-Whoever upgrades relies on these. Put them back; or, before 1.0, `make compat-list`, and from the first
-release on a `breaking` fragment for the changelog. From 1.0 on that is for the next major version.
+Whoever upgrades relies on these. Put them back; or, before 1.0, `make -f tools/Makefile compat-list`,
+and from the first release on a `breaking` fragment for the changelog. From 1.0 on that is for the next
+major version.
 """
 
 

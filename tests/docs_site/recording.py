@@ -1,8 +1,8 @@
 """
 Run the README's first commands on a real cluster, and save the session as an animated SVG image.
 
-`make recording` runs this module in its own network namespace, so that the README's site and
-addresses work as written. Pebble replaces Let's Encrypt, and the deploy has shorter steps.
+`make -f tools/Makefile recording` runs this module in its own network namespace, so that the README's
+site and addresses work as written. Pebble replaces Let's Encrypt, and the deploy has shorter steps.
 """
 
 from __future__ import annotations
@@ -143,6 +143,9 @@ def record(directory: Path) -> list[Step]:
 
 if __name__ == "__main__":
     if socket.if_nameindex() != [(1, "lo")]:
-        sys.exit("This module changes the network's addresses. Run `make recording`, which isolates it.")
+        sys.exit(
+            "This module changes the network's addresses. "
+            "To isolate it, run `make -f tools/Makefile recording`."
+        )
     with tempfile.TemporaryDirectory() as temporary:
         Path(sys.argv[1]).write_text(render(record(Path(temporary))))

@@ -26,7 +26,7 @@ def test_recording_is_small_and_shows_the_commands_of_the_readme() -> None:
     typed = [row.partition("$ ")[2].removesuffix(f" {SHORT_STEPS}") for row in rows_of(RECORDING)]
 
     assert len(readme_commands()) == 3
-    assert set(readme_commands()) <= set(typed), "run `make recording`"
+    assert set(readme_commands()) <= set(typed), "run `make -f tools/Makefile recording`"
     assert RECORDING.stat().st_size <= SIZE_MAX
 
 
@@ -37,7 +37,9 @@ def test_commands_drain_deploy_and_add_a_domain_on_all_instances(tmp_path: Path)
 
     environment = (f"VENV={sys.prefix}", "-o", f"{sys.prefix}/.installed-dev")  # It has the build to test.
 
-    subprocess.run(["make", "recording", f"SVG={image}", *environment], cwd=ROOT, check=True)
+    subprocess.run(
+        ["make", "-f", "tools/Makefile", "recording", f"SVG={image}", *environment], cwd=ROOT, check=True
+    )
 
     rows = rows_of(image)
     assert "10.0.0.11:8000 has no requests left" in rows

@@ -3,7 +3,7 @@ A pytest plugin that selects the tests of a make target, with `--suite NAME`.
 
 - `unit` (`make check`): the tests that are neither integration tests nor marked `slow`.
 - `quick` (`make test`): `unit`, and the integration tests that are marked `core`.
-- `core` (`make test-wheel`): those integration tests alone, on the compiled build.
+- `core` (`make -f packaging/Makefile test-wheel`): those integration tests alone, on the compiled build.
 - `compiled` (`make test-full`): every test that is not marked `pure_only`, on the compiled build.
 - `pure` (`make test-full`): the `pure_only` tests that `quick` leaves out.
 

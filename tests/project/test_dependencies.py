@@ -29,7 +29,8 @@ TOOLS = [
     if isinstance(each, str)
 ]
 UNTESTED = "older versions have not been tested"
-# Package -> its lowest acceptable version, and the reason. Run `make oldest audit` after a change.
+# Package -> its lowest acceptable version, and the reason.
+# Run `make -f tools/Makefile oldest audit` after a change.
 LOWEST = {
     "acme": ("4.2", "older versions report an unreachable CA as a ValueError"),
     "aiohttp": ("3.14.3", "3.13 lacks web.RequestKey, and older versions have security advisories"),
@@ -74,5 +75,5 @@ def test_every_requirement_is_pinned_within_its_bounds() -> None:
     for requirement in (*SHIPPED, *TOOLS):
         found = [(version, file) for name, version, file in pins if name == requirement.name]
 
-        assert found, f"{requirement.name} is not pinned; run `make lock`"
+        assert found, f"{requirement.name} is not pinned; run `make -f tools/Makefile lock`"
         assert [pin for pin in found if not requirement.specifier.contains(pin[0])] == [], requirement

@@ -23,12 +23,13 @@ pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 
 ROOT = Path(__file__).resolve().parents[2]
 SCHEMA = jsonschema_rs.validator_for(json_schema())
-DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples")
+DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples", "packaging")
 PAGES = sorted([*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))])
 PAGES = [page for page in PAGES if ".venv" not in page.relative_to(ROOT).parts]  # Examples create these.
 README_LINES_MAX = 130
+CONTRIBUTING_WORDS_MAX = 900
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
-TARGET = re.compile(r"`make ([a-z0-9-]+)")
+TARGET = re.compile(r"(?:`|^)make (?:-f (\S+) )?([a-z][a-z0-9 -]*)(?=[`#A-Z\n])", re.MULTILINE)
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SITE = '[listener.other]\naddress = ":80"\n[route.other]\npath = "=/other"\nrespond = { status = 404 }\n'
 FAULT = re.compile(r"^\| (\d+) \|", re.MULTILINE)
@@ -50,9 +51,10 @@ def test_links_resolve(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
 def test_documented_make_targets_exist(page: Path) -> None:
-    known = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    for makefile, targets in TARGET.findall(page.read_text()):
+        rules = (ROOT / "Makefile").read_text() + (ROOT / (makefile or "Makefile")).read_text()
 
-    assert set(TARGET.findall(page.read_text())) <= known
+        assert set(targets.split()) <= set(re.findall(r"^([a-z0-9-]+):", rules, re.MULTILINE))
 
 
 @pytest.mark.slow
@@ -141,6 +143,17 @@ def test_the_readme_is_short_and_says_how_to_start() -> None:
     assert text.count("\n") <= README_LINES_MAX
     assert "make run" in text
     assert "make test" in text
+
+
+def test_the_contributing_guide_is_short() -> None:
+    """Details belong in docs/development.md."""
+    assert len((ROOT / "CONTRIBUTING.md").read_text().split()) <= CONTRIBUTING_WORDS_MAX
+
+
+def test_every_finding_is_listed_once() -> None:
+    listed = LINK.findall((ROOT / "findings/README.md").read_text())
+
+    assert sorted(listed) == sorted(path.name for path in (ROOT / "findings").glob("*.sh"))
 
 
 def test_nothing_installs_accord_by_name_from_an_index() -> None:

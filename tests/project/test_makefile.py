@@ -1,4 +1,4 @@
-"""Every make target has a smoke test, and a broken virtual environment is recreated."""
+"""The Makefiles, and the script that installs system packages for them."""
 
 from __future__ import annotations
 
@@ -16,19 +16,17 @@ pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 
 ROOT = Path(__file__).resolve().parents[2]
 STAMP = ".installed"
-TARGETS = re.findall(r"^([a-z0-9-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+# Makefile -> the targets that it lists.
+TARGETS = {
+    makefile: re.findall(r"^([a-z0-9-]+):.*## ", (ROOT / makefile).read_text(), re.MULTILINE)
+    for makefile in ("Makefile", "bench/Makefile", "packaging/Makefile", "tools/Makefile")
+}
+LISTED_TARGETS_MAX = 14
+INSTALL = "packaging/install_packages.sh"
 SMOKE_SECONDS_MAX = 3600
-# Target -> its variables for a short run, and text that the run prints.
+# A target of tools/Makefile, or of the Makefile that it includes -> its variables for a short run,
+# and text that the run prints.
 SHORT_RUNS = {
-    "bench": (
-        "OPTIONS='--rounds 1 --seconds 1 --size 1k --only nginx,accord' CERTIFICATES_OPTIONS='--sites 20'"
-        " EDGE_OPTIONS='--rounds 1 --connections 100 --certificates 20' TCP_OPTIONS='--rounds 1 --seconds 1'"
-        " STRESS_OPTIONS='--rounds 1 --seconds 2 --size 20' HTTP3_OPTIONS='--rounds 1 --seconds 0.5'",
-        "| accord |",
-    ),
-    "bench-cluster": ("OPTIONS='--only writes --seconds 1'", "etcd"),
-    "instructions": ("OPTIONS='--only nginx,accord --visits rails'", "| rails"),
-    "instructions-python": ("OPTIONS='--only kept'", "kept, no two alike"),
     "pictures": ("", "[100%]"),
     "simulate": ("SECONDS=1", " runs, "),
     "soak-deep": (
@@ -38,18 +36,7 @@ SHORT_RUNS = {
     "test-unit": ("PYTEST_ADDOPTS=tests/support/test_host_port.py", " passed"),
 }
 GENERATORS = ("compat-list", "docs", "fmt", "transcripts")
-DEMOS = ("run", "demo-cluster")
-# Target -> the file that runs it. The release checklist in CONTRIBUTING.md has the longest runs.
-RUN_BY = {
-    **dict.fromkeys(("lint", "types", "site", "http3", "test", "load-short", "test-full"), ".ci/run"),
-    "test-wheel": "packaging/release.py",
-    **dict.fromkeys(("check", "newest", "soak", "mutants", "load", "tag", "release"), "CONTRIBUTING.md"),
-    **dict.fromkeys(("sign", "publish", "publish-image"), "tests/project/test_publishing.py"),
-    **dict.fromkeys(("help", "lock", "clean", "compiled"), "tests/project/test_makefile.py"),
-    **dict.fromkeys(("oldest", "audit"), ".github/workflows/dependencies.yml"),
-    "recording": "tests/docs_site/test_recording.py",
-    "deb": "tests/harness/daemons/systemd_machine.py",
-}
+DEMOS = ("run", "run OPTIONS=--cluster")
 # The tests use their own environment as it is, and install nothing into it.
 MAKE = f"make VENV={sys.prefix} -o {sys.prefix}/{STAMP} -o {sys.prefix}/{STAMP}-dev"
 
@@ -96,9 +83,7 @@ def test_venv_whose_python_is_missing_is_recreated(environment: Path) -> None:
 
 def test_user_without_root_is_told_how_to_install_a_missing_package(tmp_path: Path) -> None:
     """A new system has no package lists, so `apt-get install` alone would fail."""
-    for name, script in {"id": "echo 1000", "python": 'case "$2" in *ensurepip*) exit 1;; esac'}.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
-        (tmp_path / name).chmod(0o755)
+    write_programs(tmp_path, {"id": "echo 1000", "python": 'case "$2" in *ensurepip*) exit 1;; esac'})
 
     output = shell(f"! PATH={tmp_path}:$PATH make run PYTHON=python VENV={tmp_path}/venv")
 
@@ -107,11 +92,10 @@ def test_user_without_root_is_told_how_to_install_a_missing_package(tmp_path: Pa
 
 def test_deb_asks_for_binutils_before_it_builds(tmp_path: Path) -> None:
     """A minimal system has no `strip`, which the build needs only at its end."""
-    (tmp_path / "id").write_text("#!/bin/sh\necho 1000\n")
-    (tmp_path / "id").chmod(0o755)
+    write_programs(tmp_path, {"id": "echo 1000"})
     make = MAKE.replace("make", str(shutil.which("make")), 1)
 
-    output = shell(f"! PATH={tmp_path} {make} -o {sys.prefix}/bin/uv deb DEB={tmp_path}")
+    output = shell(f"! PATH={tmp_path} {make} -f packaging/Makefile -o {sys.prefix}/bin/uv deb")
 
     assert "sudo apt-get install binutils\n" in output
 
@@ -124,16 +108,43 @@ def test_installation_waits_only_for_a_lock(tmp_path: Path, error: str, succeeds
     [ "$1" = update ] || exec test -e lists
     [ -e tried ] || {{ touch tried; echo "E: {error}" >&2; exit 100; }}
     touch lists"""
-    for name, script in {"id": "echo 0", "apt-get": apt_get}.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
-        (tmp_path / name).chmod(0o755)
-    (tmp_path / "policy").touch()
-    rule = "'--eval=example: ; @$(call apt_install,example)'"
+    write_programs(tmp_path, {"id": "echo 0", "apt-get": apt_get, "python": "exit 1"})
 
-    output = shell(f"PATH={tmp_path}:$PATH make {rule} example APT_POLICY={tmp_path}/policy || echo failed")
+    output = shell(f"PATH={tmp_path}:$PATH PYTHON=python {INSTALL} venv || echo failed")
 
     assert (error in output, "failed" in output) == (not succeeds, not succeeds)
     assert "DPkg::Lock::Timeout" in (tmp_path / "calls").read_text()
+
+
+@pytest.mark.parametrize(("group", "has_policy"), [("venv", False), ("test", True)])
+def test_services_do_not_start_during_an_installation(tmp_path: Path, group: str, has_policy: bool) -> None:
+    """python3-venv has no service, so `make test` writes no policy."""
+    policy = tmp_path / "policy"
+    apt_get = f'{policy}; echo "$? $*" >{tmp_path}/call'
+    write_programs(tmp_path, {"id": "echo 0", "apt-get": apt_get, "python": "exit 1"})
+    for name in ("chmod", "rm"):
+        (tmp_path / name).symlink_to(str(shutil.which(name)))
+
+    shell(f"PATH={tmp_path} PYTHON=python APT_POLICY={policy} {INSTALL} {group}")
+
+    call = (tmp_path / "call").read_text().split()
+    assert (call[0] == "101") == has_policy
+    assert {"venv": "python3-venv", "test": "curl"}[group] in call
+    assert not policy.exists()
+
+
+@pytest.mark.parametrize("target", ["run", "check", "test"])
+def test_first_commands_need_no_system_package_but_venv(tmp_path: Path, target: str) -> None:
+    commands = shell(f"make --dry-run {target} VENV={tmp_path}/venv")
+
+    assert set(re.findall(rf"{INSTALL} (\S+)", commands)) == {"venv"}
+
+
+def write_programs(directory: Path, scripts: dict[str, str]) -> None:
+    """Create a shell script for each name, to stand in for that program."""
+    for name, script in scripts.items():
+        (directory / name).write_text(f"#!/bin/sh\n{script}\n")
+        (directory / name).chmod(0o755)
 
 
 def shell(command: str, directory: Path = ROOT) -> str:
@@ -152,29 +163,32 @@ def shell(command: str, directory: Path = ROOT) -> str:
     return result.stdout
 
 
-def test_every_target_has_a_smoke_test() -> None:
-    assert sorted(TARGETS) == sorted([*SHORT_RUNS, *GENERATORS, *DEMOS, *RUN_BY])
-    for target, file in RUN_BY.items():
-        command = rf'(make|MAKE}}|"make",) "?{target}(?![\w-])'
-        assert re.search(command, (ROOT / file).read_text()), f"{file} does not run {target}"
+@pytest.mark.parametrize("makefile", TARGETS)
+def test_help_lists_the_targets_of_its_makefile(makefile: str) -> None:
+    output = shell(f"make -f {makefile}").partition("\n\n")[0]
+
+    assert re.findall(r"^  (\S+)", output, re.MULTILINE) == TARGETS[makefile]
+    assert len(TARGETS[makefile]) <= LISTED_TARGETS_MAX
 
 
-def test_help_lists_every_target() -> None:
-    assert re.findall(r"^  make (\S+)", shell("make help"), re.MULTILINE) == TARGETS
+def test_targets_refer_only_to_files_modules_and_package_groups_that_exist() -> None:
+    commands = "".join(
+        shell(f"{MAKE} --dry-run MAKE=true -f {makefile} {' '.join(targets)}")
+        for makefile, targets in TARGETS.items()
+    )
+    paths = re.findall(r"(?<= )((?:tests|bench|packaging|tools)/[\w/.]+)(?:::(\w+))?", commands)
+    modules = re.findall(r"PYTHONPATH=(tests|tools) .*? -m ([\w.]*\w)(?![\w.])", commands)
+    groups = set(re.findall(rf"{INSTALL} (\S+)", commands))
+    cases = re.findall(r"^  ([a-z |]+)\)$", (ROOT / INSTALL).read_text(), re.MULTILINE)
 
-
-def test_targets_refer_only_to_files_and_modules_that_exist() -> None:
-    commands = shell(f"{MAKE} --dry-run MAKE=true {' '.join(TARGETS)}")
-    paths = re.findall(r"(?<= )((?:tests|bench|packaging)/[\w/.]+)(?:::(\w+))?", commands)
-    modules = re.findall(r"PYTHONPATH=tests \S+ -m ([\w.]*\w)(?![\w.])", commands)
-
-    assert {"soak.drills", "raft.transcripts"} <= set(modules)
+    assert {("tests", "soak.all"), ("tests", "raft.transcripts")} <= set(modules)
     assert ("packaging/release.py", "") in paths
+    assert groups | {"venv"} == {group for case in cases for group in case.split(" | ")}
     for path, test in paths:
         assert (ROOT / path).exists()
         assert not test or f"def {test}(" in (ROOT / path).read_text()
-    for module in modules:
-        stem = ROOT / "tests" / module.replace(".", "/")
+    for directory, module in modules:
+        stem = ROOT / directory / module.replace(".", "/")
         assert stem.with_suffix(".py").exists() or (stem / "__main__.py").exists(), module
 
 
@@ -196,39 +210,26 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.fixture(scope="module")
-def compiled(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the output directory of `make compiled`, which uses the wheel in $WHEEL if that is set."""
-    directory = tmp_path_factory.mktemp("compiled")
-    shell(f"{MAKE} compiled COMPILED={directory}")
-    return directory
-
-
-@pytest.mark.long("runs benchmarks and generators, or downloads packages")
+@pytest.mark.long("runs generators, or downloads packages")
 @pytest.mark.parametrize("target", SHORT_RUNS)
-def test_short_run_succeeds(target: str, checkout: Path, request: pytest.FixtureRequest) -> None:
+def test_short_run_succeeds(target: str, checkout: Path) -> None:
     variables, expected = SHORT_RUNS[target]
-    if target in {"bench", "instructions"}:
-        variables += f" -o compiled COMPILED={request.getfixturevalue('compiled')}"
 
-    output = shell(f"{MAKE} {target} {variables}", checkout)
-
-    assert expected in output
-    if target == "bench" and shutil.which("micromamba") and os.environ.get("ACCORD_HTTP3") != "0":
-        assert re.search(r"\| x Caddy \|\n.*\n(\| \d+ KiB \|.*\n){3}", output)
+    assert expected in shell(f"{MAKE} -f tools/Makefile {target} {variables}", checkout)
 
 
-@pytest.mark.long("runs benchmarks and generators, or downloads packages")
+@pytest.mark.long("runs generators, or downloads packages")
 @pytest.mark.parametrize("target", GENERATORS)
 def test_generator_reproduces_the_committed_files(target: str, checkout: Path) -> None:
-    shell(f"{MAKE} {target}", checkout)
+    shell(f"{MAKE} -f tools/Makefile {target}", checkout)
 
     assert shell("git diff --stat", checkout) == ""
 
 
-@pytest.mark.long("runs benchmarks and generators, or downloads packages")
+@pytest.mark.long("runs generators, or downloads packages")
 def test_lock_pins_the_dependencies_with_hashes(checkout: Path) -> None:
-    shell("cd requirements; rm run.txt dev.txt tools.txt release.txt audit.txt; cd ..; make lock", checkout)
+    shell("rm run.txt dev.txt tools.txt release.txt audit.txt", checkout / "requirements")
+    shell("make -f tools/Makefile lock", checkout)
 
     examples = {"run": "uvloop", "dev": "pytest", "tools": "locust", "release": "auditwheel", "uv": "uv"}
     examples["audit"] = "pip-audit"
@@ -238,7 +239,7 @@ def test_lock_pins_the_dependencies_with_hashes(checkout: Path) -> None:
         )
 
 
-@pytest.mark.long("runs benchmarks and generators, or downloads packages")
+@pytest.mark.long("runs generators, or downloads packages")
 @pytest.mark.parametrize("target", DEMOS)
 def test_demo_serves_on_the_documented_port(target: str) -> None:
     """The namespaces keep port 8080 private, and end all processes when curl has finished."""

@@ -236,7 +236,7 @@ def test_the_installed_command_writes_and_checks_a_file(installed: Path, tmp_pat
 
 
 def test_the_installed_command_serves_reloads_and_stops(installed: Path, tmp_path: Path) -> None:
-    """`make release` runs the same check on each artifact."""
+    """`make -f packaging/Makefile release` runs the same check on each artifact."""
     output = run(sys.executable, ROOT / "packaging/smoke_test.py", installed / "lb", cwd=tmp_path)
 
     assert output.startswith("lb ")

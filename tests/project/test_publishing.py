@@ -34,7 +34,6 @@ for name, architecture in release.ARCHITECTURES.items():
 @pytest.mark.parametrize("path", WORKFLOWS, ids=lambda path: path.name)
 def test_workflow_only_calls_make_targets_and_pinned_actions(path: Path) -> None:
     workflow = yaml.safe_load(path.read_text())
-    targets = set(re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
     assert workflow["permissions"] == {"contents": "read"}
     for job in workflow["jobs"].values():
@@ -42,7 +41,8 @@ def test_workflow_only_calls_make_targets_and_pinned_actions(path: Path) -> None
             if "uses" in step:
                 assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40}", step["uses"])
             elif "strategy" not in job:
-                assert step["run"].removeprefix("make ") in targets
+                [(makefile, target)] = re.findall(r"\Amake (?:-f (\S+) )?([a-z-]+)\Z", step["run"])
+                assert re.search(rf"^{target}:.*##", (ROOT / (makefile or "Makefile")).read_text(), re.M)
 
 
 def test_ci_workflow_runs_the_same_targets_as_the_ci_script() -> None:
@@ -54,7 +54,7 @@ def test_ci_workflow_runs_the_same_targets_as_the_ci_script() -> None:
 
 
 @pytest.mark.long("needs actionlint or a container registry")
-@pytest.mark.skipif(ACTIONLINT is None, reason="`make soak` installs actionlint if micromamba is installed")
+@pytest.mark.skipif(ACTIONLINT is None, reason="`make test-integration` installs it with micromamba")
 def test_workflows_pass_actionlint() -> None:
     subprocess.run([str(ACTIONLINT), *WORKFLOWS], cwd=ROOT, check=True, timeout=WAIT_TIMEOUT_S)
 
@@ -99,7 +99,10 @@ def test_documented_command_verifies_a_signed_release(checkout: Path, key: str) 
     [verify] = re.findall(r"^ssh-keygen -Y verify [^`]+", page, re.MULTILINE)
     release = checkout / "out/release"
 
-    signed = shell(f'ssh-keygen -q -t ed25519 -N "" -f key; RELEASE_KEY="{key}" make sign', checkout)
+    signed = shell(
+        f'ssh-keygen -q -t ed25519 -N "" -f key; RELEASE_KEY="{key}" make -f packaging/Makefile sign',
+        checkout,
+    )
 
     assert signed.returncode == 0, signed.stderr
     assert "PRIVATE KEY" not in signed.stdout + signed.stderr
@@ -113,11 +116,17 @@ def test_documented_command_verifies_a_signed_release(checkout: Path, key: str) 
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("RELEASE_KEY= make sign", "RELEASE_KEY is not set"),
-        ("TAG=v1.0.0 make sign", f"the tag is v1.0.0, but the version is {VERSION}"),
-        ("echo modified >out/release/accord.whl; make sign", "accord.whl: FAILED"),
-        ("rm out/release/*+deb13_arm64.deb; make sign", "the release has no *+deb13_arm64.deb"),
-        ("rm out/release/SHA256SUMS; make sign", "run `make release` first"),
+        ("RELEASE_KEY= make -f packaging/Makefile sign", "RELEASE_KEY is not set"),
+        ("TAG=v1.0.0 make -f packaging/Makefile sign", f"the tag is v1.0.0, but the version is {VERSION}"),
+        ("echo modified >out/release/accord.whl; make -f packaging/Makefile sign", "accord.whl: FAILED"),
+        (
+            "rm out/release/*+deb13_arm64.deb; make -f packaging/Makefile sign",
+            "the release has no *+deb13_arm64.deb",
+        ),
+        (
+            "rm out/release/SHA256SUMS; make -f packaging/Makefile sign",
+            "run `make -f packaging/Makefile release` first",
+        ),
     ],
 )
 def test_wrong_release_is_not_signed(checkout: Path, command: str, message: str) -> None:
@@ -166,7 +175,7 @@ def test_publish_passes_the_files_and_the_notes_to_gh(checkout: Path) -> None:
     (checkout / "gh").write_text('#!/bin/sh\necho "$@" >arguments; cp "$8" notes\n')
     (checkout / "gh").chmod(0o755)
 
-    result = shell('PATH="$PWD:$PATH" make publish', checkout)
+    result = shell('PATH="$PWD:$PATH" make -f packaging/Makefile publish', checkout)
 
     assert result.returncode == 0, result.stderr
     arguments = (checkout / "arguments").read_text().split()
@@ -202,7 +211,9 @@ def test_published_image_has_both_architectures(checkout: Path, registry: str) -
     settings.write_text(f'[[registry]]\nlocation = "{registry}"\ninsecure = true\n')
     login = {"HOME": str(checkout), "REGISTRY_USER": "user", "REGISTRY_PASSWORD": "x"}
 
-    result = shell(f"make publish-image IMAGE={registry}/Owner/Accord", checkout, **login)
+    result = shell(
+        f"make -f packaging/Makefile publish-image IMAGE={registry}/Owner/Accord", checkout, **login
+    )
 
     assert result.returncode == 0, result.stderr
     for architecture in ("amd64", "arm64"):

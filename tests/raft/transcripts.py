@@ -2,8 +2,8 @@
 Transcripts: commands, a line of dashes, and the expected outcome.
 
 A transcript is both a readable scenario and a test. `python -m raft.transcripts` (in `tests`, or
-`make transcripts`) replaces the expected outcomes with the actual ones. Commit such a change only
-if you know why it is correct.
+`make -f tools/Makefile transcripts`) replaces the expected outcomes with the actual ones. Commit such a
+change only if you know why it is correct.
 
 The commands are the `do_...` methods of `Script`. An outcome lists the members whose role, term,
 leader or commit index changed, followed by the events in order. `2/5` is index 5 of term 2.

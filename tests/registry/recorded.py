@@ -1,8 +1,8 @@
 """
 Records the registry's disk and wire formats in `recorded.json`.
 
-`make compat-list` adds new entries but leaves changed ones, so `test_recorded` keeps failing. Until
-the first release, delete the file first if the change is intended.
+`make -f tools/Makefile compat-list` adds new entries but leaves changed ones, so `test_recorded` keeps
+failing. Until the first release, delete the file first if the change is intended.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ def test_value_serialization_matches_the_recording(name: str) -> None:
 
     assert json_round_trip(to_dict(from_dict(kind, was))) == was, HINT
     assert by_default.items() <= json_round_trip(defaults(kind)).items(), HINT
-    assert set(was) == set(to_dict(largest(kind))), "`make compat-list` records what is new"
+    assert set(was) == set(to_dict(largest(kind))), "`make -f tools/Makefile compat-list` records what is new"
 
 
 def test_no_recorded_value_type_is_removed() -> None:

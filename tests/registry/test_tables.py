@@ -1,4 +1,4 @@
-"""The rules that all tables share, tested with a table that follows the recipe in CONTRIBUTING.md."""
+"""The rules that all tables share, tested with a table that follows docs/development.md."""
 
 from __future__ import annotations
 

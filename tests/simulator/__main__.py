@@ -1,8 +1,9 @@
 """
 `python -m simulator`: run seeds, print statistics, and print a minimised plan on failure.
 
-`make simulate SEED=7` runs one seed and prints its trace if it fails. `make simulate SECONDS=600`
-runs as many seeds as fit into the time. The exit status is 1 if a check failed.
+`make -f tools/Makefile simulate SEED=7` runs one seed and prints its trace if it fails.
+`make -f tools/Makefile simulate SECONDS=600` runs as many seeds as fit into the time. The exit status
+is 1 if a check failed.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ def explain(outcome: Outcome, long: bool, shrinks: bool) -> str:
 
 def again(plan: Plan, long: bool) -> str:
     """Return the command that runs a plan's seed again."""
-    return f"make simulate SEED={plan.seed} RULE={plan.rule}{' LONG=1' if long else ''}"
+    return f"make -f tools/Makefile simulate SEED={plan.seed} RULE={plan.rule}{' LONG=1' if long else ''}"
 
 
 def describe_plan(plan: Plan) -> str:

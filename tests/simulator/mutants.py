@@ -1,9 +1,9 @@
 """
 Mutants: deliberate bugs in and around the core, which show that the simulator detects errors.
 
-A mutant is a function with part of its source replaced. `make mutants` runs each on the same seeds
-until an invariant fails, and prints the seed and the invariant. `simulator.test_seeds` checks that
-the unmodified code passes those seeds.
+A mutant is a function with part of its source replaced. `make -f tools/Makefile mutants` runs each on
+the same seeds until an invariant fails, and prints the seed and the invariant. `simulator.test_seeds`
+checks that the unmodified code passes those seeds.
 
 Joint consensus and lease reads are not implemented, so they have no mutants. Mistaking corruption
 for a torn write is covered at every byte by `raft.test_wal`.

@@ -1,5 +1,5 @@
 """
-`python -m simulator.run_mutants` (`make mutants`): run all mutants with both election algorithms.
+Runs all mutants with both election algorithms: `make -f tools/Makefile mutants`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """
 Mutants that a short directed scenario detects more reliably than random seeds.
 
-Some of them once escaped all other tests. `make mutants` runs these too.
+Some of them once escaped all other tests. `make -f tools/Makefile mutants` runs these too.
 """
 
 from __future__ import annotations

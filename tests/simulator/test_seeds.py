@@ -2,8 +2,8 @@
 Run many short simulations that must pass, and check that mutants are caught.
 
 Every run provokes and checks hazards 16, 24, 25, 26, 27, 28 and 32, T62, T64 and T65. Leases (27
-and T65) appear in one run in four. `make soak-deep` runs more seeds, long runs and all mutants; see
-SIMULATOR_SECONDS.
+and T65) appear in one run in four. `make -f tools/Makefile soak-deep` runs more seeds, long runs and
+all mutants; see SIMULATOR_SECONDS.
 """
 
 from __future__ import annotations
@@ -187,5 +187,5 @@ def test_failure_report_includes_the_command_to_reproduce_it() -> None:
 
     text = explain(outcome, False, shrinks=False)
 
-    assert f"make simulate SEED={caught[0]}" in text
+    assert f"make -f tools/Makefile simulate SEED={caught[0]}" in text
     assert caught[1] in text

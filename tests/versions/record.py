@@ -70,7 +70,7 @@ def versions() -> list[ParameterSet]:
     Return a test parameter for each version that this one must be compatible with.
 
     A parameter is an archive, or None for a second build of the current code. The first differs
-    most from this version, so `make soak` is left to test the others.
+    most from this version, so `make test-integration` is left to test the others.
     """
     names = {path: path.name.removesuffix(".tar.xz") for path in archives()}
     return [

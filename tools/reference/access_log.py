@@ -207,6 +207,7 @@ def example(log_format: str = "json", fields: tuple[str, ...] = ()) -> str:
 
 
 def table(heading: str, descriptions: Mapping[str, str], names: Iterable[str]) -> str:
+    """Return a Markdown table with the description of each name."""
     rows = [f"| `{name}` | {descriptions[name]} |" for name in names]
     return "\n".join([f"| {heading} | Description |", "| --- | --- |", *rows])
 

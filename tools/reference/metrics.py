@@ -49,10 +49,12 @@ The [glossary](glossary.md) defines the terms in the descriptions.
 
 
 def code_list(names: tuple[str, ...]) -> str:
+    """Return the names as inline code, separated by commas."""
     return ", ".join(f"`{name}`" for name in names)
 
 
 def table(rows: list[str]) -> str:
+    """Return a Markdown table of metrics, from rows that end in a newline."""
     return "| Metric | Type | Labels | Description |\n| --- | --- | --- | --- |\n" + "".join(rows)
 
 

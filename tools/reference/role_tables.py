@@ -31,6 +31,7 @@ MARKS: Final = {True: "yes", False: "-"}
 
 
 def table(head: list[str], rows: list[list[str]]) -> str:
+    """Return a Markdown table with these cells."""
     lines = [head, ["---"] * len(head), *rows]
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 

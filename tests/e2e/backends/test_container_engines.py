@@ -232,9 +232,7 @@ def test_a_stopping_container_is_removed_before_it_exits(host: ContainerHost) ->
 def test_compose_recipe_replaces_a_container_without_a_failed_request(host: ContainerHost) -> None:
     compose = ROOT / "out/compose/bin/docker-compose"
     if host.engine != "docker" or not compose.exists():
-        pytest.skip(
-            "the recipe needs Docker and Compose; `make soak-packages` installs Compose with micromamba"
-        )
+        pytest.skip("the recipe needs Docker and Compose; run `packaging/install_packages.sh integration`")
     page = (ROOT / "docs/how-to/container-discovery.md").read_text()
     [recipe] = re.findall(r"^```bash\n(old=.*?)^```", page, re.MULTILINE | re.DOTALL)
     host.put("/shop/compose.yaml", COMPOSE_FILE.replace("VERSION", "old"))

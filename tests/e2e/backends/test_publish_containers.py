@@ -39,7 +39,7 @@ def host(tmp_path: Path) -> Iterator[Machine]:
     if reason := missing_requirement():
         pytest.skip(reason)
     if not COMPOSE.exists():
-        pytest.skip("Compose is not installed; run `make soak-packages`")
+        pytest.skip("Compose is not installed; run `packaging/install_packages.sh integration`")
     with machine(tmp_path) as made:
         start_engine(made)
         install_checkout(made)

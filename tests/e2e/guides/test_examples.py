@@ -24,7 +24,7 @@ from harness.tested_build import IMPORT_PATH
 
 EXAMPLES = ROOT / "examples"
 NAMES = sorted(page.parent.name for page in EXAMPLES.glob("*/README.md"))
-# These examples download packages, or need a server that only `make soak` installs.
+# These examples download packages, or need a server that only `make test-integration` installs.
 LONG = {"django", "grpc", "postgresql"}
 PORT = re.compile(r"\b(?:643|808|900|990)\d\b")
 COMMANDS = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)

@@ -109,7 +109,7 @@ def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, 
 def test_traefik_behaves_the_same(servers: dict[str, Backend], tmp_path: Path) -> None:
     traefik = shutil.which("traefik", path=f"{os.environ['PATH']}:{ROOT}/out/traefik/bin")
     if traefik is None:
-        pytest.skip("traefik is not installed: Debian has none, and `make soak` needs micromamba")
+        pytest.skip("traefik is not installed: `make test-integration` installs it with micromamba")
     [port] = free_ports(1)
     start, site = tmp_path / "traefik.yml", tmp_path / "site.yml"
     ours, theirs = configs_for("yaml", servers)

@@ -102,7 +102,7 @@ def events(path: str) -> Iterator[dict[str, Any]]:
 @pytest.mark.long("needs the client libraries of language models")
 def test_sdk_clients_receive_slow_model_responses(daemon: Make) -> None:
     if not CLIENTS.exists():
-        pytest.skip("openai, anthropic and ollama are not there: `make soak-packages`")
+        pytest.skip("openai, anthropic and ollama are not there: `packaging/install_packages.sh integration`")
     server = ThreadingHTTPServer(("127.0.0.1", 0), Model)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     instance = daemon(

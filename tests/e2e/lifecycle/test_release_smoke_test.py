@@ -1,4 +1,4 @@
-"""The smoke tests that `make release` runs on each file also pass on the build that is being tested."""
+"""The smoke tests for the files of a release also pass on the build that is being tested."""
 
 from __future__ import annotations
 

@@ -60,7 +60,11 @@ def missing_requirement(engine: str = "docker") -> str:
         return "test machines need root and cgroup v2"
     programs = ("dockerd" if engine == "docker" else engine, "busybox", "nginx")
     missing = [name for name in programs if not shutil.which(name, path="/usr/sbin:/usr/bin:/bin")]
-    return f"{', '.join(missing)} is not installed; run `make soak-packages`" if missing else ""
+    return (
+        f"{', '.join(missing)} is not installed; run `packaging/install_packages.sh integration`"
+        if missing
+        else ""
+    )
 
 
 def start_engine(host: Machine, engine: str = "docker") -> None:

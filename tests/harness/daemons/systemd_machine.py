@@ -145,6 +145,7 @@ def build_debian_package(directory: Path) -> Path:
     if existing := os.environ.get("DEB_FILE"):
         return Path(existing).resolve()
     environ = {**os.environ, "DEB_LEVEL": "1"}
-    subprocess.run(["make", "deb", f"DEB={directory}"], cwd=ROOT, env=environ, check=True, timeout=900)
+    command = ["make", "-f", "packaging/Makefile", "deb", f"DEB={directory}"]
+    subprocess.run(command, cwd=ROOT, env=environ, check=True, timeout=900)
     [package] = directory.glob("accord-lb_*.deb")
     return package

@@ -84,7 +84,7 @@ def server_directory(account: str) -> Iterator[tuple[Path, str]]:
 def postgres_program(name: str) -> str:
     """Return the path of a program of the newest installed PostgreSQL."""
     found = list(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"))
-    assert found, f"{name} is not installed: `make soak-packages` does that"
+    assert found, f"{name} is not installed: `packaging/install_packages.sh integration` does that"
     return str(max(found, key=lambda path: float(path.parts[-3])))
 
 

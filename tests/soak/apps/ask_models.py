@@ -1,8 +1,8 @@
 """
 Send concurrent requests with the official openai (also Azure), anthropic and ollama clients.
 
-Run it with the base URL as its argument, in an environment that has these packages (`make
-soak-packages`). It prints each client's result in one line of JSON.
+Run it with the base URL as its argument, in an environment that has these packages
+(`packaging/install_packages.sh integration`). It prints each client's result in one line of JSON.
 """
 
 from __future__ import annotations

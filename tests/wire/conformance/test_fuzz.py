@@ -30,7 +30,7 @@ from harness.wire.proxy import Connection, Origin, Proxy, read_all, until
 from lb.model import Upstream, UpstreamTimeouts
 from lb.proxy.sockets import deadlines
 
-SOAK_S: Final = float(os.environ.get("WIRE_SECONDS", "0"))  # per test; see `make soak-deep`
+SOAK_S: Final = float(os.environ.get("WIRE_SECONDS", "0"))  # per test; see `make -f tools/Makefile soak-deep`
 SEED: Final = int(os.environ.get("WIRE_SEED", "20240229"))
 MUTANTS: Final = 600
 EXAMPLES: Final = 200

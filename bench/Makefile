@@ -1,0 +1,54 @@
+# The benchmarks, which README.md in this directory describes.
+# To list the targets, run `make -f bench/Makefile` in the root of the checkout.
+
+ifeq ($(wildcard bench/Makefile),)
+$(error Run this in the root of the checkout: make -f bench/Makefile $(MAKECMDGOALS))
+endif
+include Makefile
+
+# Output of `compare`. To keep a table, save it as bench/results/DATE.md.
+RESULT ?= out/bench.md
+# `compare` passes OPTIONS to bench/compare.py, and these to its other scripts.
+EDGE_OPTIONS :=
+STRESS_OPTIONS :=
+CERTIFICATES_OPTIONS :=
+HOSTS_OPTIONS :=
+TCP_OPTIONS :=
+HTTP3_OPTIONS :=
+# The HTTP/3 benchmark needs a newer Caddy than Debian 12's. micromamba installs it here.
+HTTP3_CADDY ?= out/caddy/bin/caddy
+
+.PHONY: compare cluster instructions instructions-python reloads servers
+
+compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
+	@mkdir -p $(dir $(RESULT))
+	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
+	$(BIN)/python bench/stress.py --lb $(COMPILED)/venv/bin/lb $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	$(BIN)/python bench/many_certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
+	$(BIN)/python bench/hosts.py --lb $(COMPILED)/venv/bin/lb $(HOSTS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	if [ "$(ACCORD_HTTP3)" != 0 ] && command -v $(HTTP3_CADDY) >/dev/null; then \
+	  $(BIN)/python bench/http3.py --lb $(COMPILED)/venv/bin/lb --caddy $(HTTP3_CADDY) $(HTTP3_OPTIONS) >out/part.md; \
+	else echo "HTTP/3 was not measured, because it needs a build with HTTP/3, and Caddy 2.11 or newer." \
+	  "To get Caddy, install micromamba or set HTTP3_CADDY to the program." >out/part.md; \
+	fi && { cat out/part.md; echo; } | tee -a $(RESULT)
+	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
+	    --applications '--applications --log combined' '--applications --tls'; do \
+	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
+	    --rounds 3 --seconds 3 --out out/part.md $(OPTIONS) && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
+	done
+
+cluster: $(VENV)/.installed etcd-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
+	$(BIN)/python bench/cluster_vs_etcd.py --out out/cluster.md $(OPTIONS)
+
+instructions: compiled instructions-packages ## Count the instructions per request in Accord, nginx and HAProxy (about 5 minutes)
+	$(BIN)/python bench/worker_instructions.py --python $(COMPILED)/venv/bin/python $(OPTIONS)
+
+instructions-python: $(VENV)/.installed instructions-packages ## Count the instructions per request in Accord's own uncompiled code
+	$(BIN)/python bench/instructions.py $(OPTIONS)
+
+reloads: $(VENV)/.installed-dev test-packages ## Measure the effect of reloads on traffic
+	PYTHONPATH=tests $(BIN)/python -m soak.reloads $(OPTIONS)
+
+servers: $(VENV)/.installed-dev servers-packages ## Count the requests that Accord and nginx lose when backends close idle connections
+	PYTHONPATH=tests $(BIN)/python -m soak.servers $(OPTIONS)

@@ -1,0 +1,202 @@
+#!/bin/sh
+# Installs the missing system packages of a group: packaging/install_packages.sh GROUP
+#
+# As root on Debian or Ubuntu, it installs them without starting their services. Otherwise it prints
+# the command that installs them, and fails. If nothing is missing, it changes nothing.
+# Programs that Debian 12 lacks are installed in out/, which needs no root.
+set -eu
+cd "${0%/*}/.."
+
+PYTHON=${PYTHON:-python3}
+# Unattended upgrades often hold the package manager's locks on a new machine.
+LOCK_TIMEOUT_S=1200
+# While this script exists, installing a package does not start its service.
+APT_POLICY=${APT_POLICY:-/usr/sbin/policy-rc.d}
+# Servers are installed in /usr/sbin, which is not in everyone's PATH.
+PATH=$PATH:/usr/sbin
+missing=
+
+have() { command -v "$1" >/dev/null; }
+
+# need PROGRAM PACKAGE...: if the program is missing, add its packages to those to install.
+need() {
+  have "$1" || { shift; missing="$missing $*"; }
+}
+
+need_test_programs() {
+  need chromium chromium
+  need curl curl
+  need etcd etcd-server
+  need git git
+  need h2load nghttp2-client
+  need haproxy haproxy
+  need ip iproute2
+  need named bind9
+  need nginx nginx-light
+  need openssl openssl
+  need pebble pebble
+  need php php-cli
+  need promtool prometheus
+  need redis-server redis-server
+  need rsyslogd rsyslog
+  need slowhttptest slowhttptest
+  need ssh-keygen openssh-client
+  need strace strace
+  need tmux tmux
+  need wrk wrk
+  need /usr/share/zookeeper/bin/zkServer.sh zookeeperd
+}
+
+need_application_servers() {
+  need apache2 apache2-bin
+  need node nodejs
+  need uwsgi uwsgi-core uwsgi-plugin-python3
+}
+
+need_integration_programs() {
+  need amqp-get amqp-tools
+  need busybox busybox-static
+  need dbus-daemon dbus
+  need docker-registry docker-registry
+  need dockerd docker.io busybox-static
+  need keepalived keepalived
+  need logrotate logrotate
+  need mariadbd mariadb-server galera-4
+  need patroni patroni python3-etcd
+  need pg_ctlcluster postgresql
+  need podman podman
+  need rabbitmqctl rabbitmq-server
+  need rsync rsync
+  need skopeo skopeo
+  need sshd openssh-server
+  need systemctl systemd
+}
+
+# from_conda DIRECTORY PROGRAM [=VERSION]: install a program in out/DIRECTORY, if micromamba is available.
+# Without it, the tests and benchmarks that need the program are skipped.
+from_conda() {
+  [ -x "out/$1/bin/$2" ] || ! have micromamba \
+    || micromamba create --yes --quiet --prefix "$PWD/out/$1" --channel conda-forge "$2${3-}"
+}
+
+# The client libraries of language models are large, so they get their own environment.
+install_model_clients() {
+  [ ! -e out/models/ready ] || return 0
+  "$PYTHON" -m venv out/models
+  out/models/bin/pip install --quiet openai anthropic ollama
+  touch out/models/ready
+}
+
+# apt waits only for dpkg's locks, so retry if another program has locked the package lists or the downloads.
+when_unlocked() {
+  deadline=$(($(date +%s) + LOCK_TIMEOUT_S))
+  until errors=$(LC_ALL=C "$@" 2>&1 >/dev/null); do
+    case $errors in
+      *"Could not get lock"*) [ "$(date +%s)" -ge "$deadline" ] || { sleep 1; continue; } ;;
+    esac
+    echo "$errors" >&2
+    exit 1
+  done
+}
+
+# install_missing [--no-services]: install what `need` has collected. The option says that no package has a service.
+install_missing() {
+  [ -n "$missing" ] || return 0
+  if [ "$(id -u)" != 0 ] || ! have apt-get; then
+    echo "Some system packages are missing, and they are installed for you only as root on Debian or Ubuntu." >&2
+    echo "Install them with this command, or its equivalent on your system, and then try again:" >&2
+    echo "  sudo apt-get update && sudo apt-get install$missing" >&2
+    exit 1
+  fi
+  echo "Installing$missing (this waits if another program is installing packages)" >&2
+  export DEBIAN_FRONTEND=noninteractive
+  if [ "${1-}" != --no-services ] && [ ! -e "$APT_POLICY" ]; then
+    trap 'rm -f "$APT_POLICY"' EXIT
+    trap 'exit 1' HUP INT TERM
+    printf '#!/bin/sh\nexit 101\n' >"$APT_POLICY"
+    chmod 755 "$APT_POLICY"
+  fi
+  # shellcheck disable=SC2086  # Each package is one word.
+  set -- apt-get install -qq -y --no-install-recommends -o "DPkg::Lock::Timeout=$LOCK_TIMEOUT_S" $missing
+  # A new system has no package lists, so the first attempt may fail.
+  "$@" >/dev/null 2>&1 || { when_unlocked apt-get update -qq; when_unlocked "$@"; }
+}
+
+case ${1-} in
+  venv)
+    # Debian's python3 lacks ensurepip, which installs pip into a new environment.
+    "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null || missing=" python3-venv"
+    install_missing --no-services
+    ;;
+  compiler)
+    headers=$("$PYTHON" -c 'import sysconfig; print(sysconfig.get_path("include"))')
+    have cc && [ -e "$headers/Python.h" ] || missing=" gcc libc6-dev python3-dev"
+    install_missing --no-services
+    ;;
+  test)
+    need_test_programs
+    install_missing
+    ;;
+  integration)
+    need_test_programs
+    need_application_servers
+    need_integration_programs
+    install_missing
+    have traefik || from_conda traefik traefik
+    have actionlint || from_conda actionlint actionlint
+    from_conda compose docker-compose
+    install_model_clients
+    ;;
+  servers)
+    need nginx nginx-light
+    need_application_servers
+    install_missing
+    ;;
+  bench)
+    need caddy caddy
+    need h2load nghttp2-client
+    need haproxy haproxy
+    need ip iproute2
+    need nginx nginx-light
+    need openssl openssl
+    need pebble pebble
+    need wrk wrk
+    install_missing
+    # The HTTP/3 benchmark needs a newer Caddy than Debian 12's.
+    [ -n "${HTTP3_CADDY-}" ] || from_conda caddy caddy =2.11
+    ;;
+  etcd)
+    need etcd etcd-server
+    install_missing
+    ;;
+  instructions)
+    need h2load nghttp2-client
+    need haproxy haproxy
+    need nginx nginx-light
+    need openssl openssl
+    need valgrind valgrind
+    install_missing
+    ;;
+  deb)
+    need strip binutils
+    install_missing --no-services
+    ;;
+  release)
+    need mmdebstrap mmdebstrap
+    # ARM64 files are cross-compiled on x86-64, and tested under emulation.
+    if [ "$(uname -m)" = x86_64 ]; then
+      need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu libc6-dev-arm64-cross libstdc++6-arm64-cross
+      need qemu-aarch64-static qemu-user-static
+    fi
+    install_missing
+    ;;
+  skopeo | gh)
+    need "$1" "$1"
+    install_missing --no-services
+    ;;
+  *)
+    echo "Usage: $0 GROUP" >&2
+    echo "The groups are venv, compiler, test, integration, servers, bench, etcd, instructions, deb, release, skopeo and gh." >&2
+    exit 2
+    ;;
+esac

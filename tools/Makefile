@@ -1,0 +1,77 @@
+# Tasks that are needed rarely: dependency pins, generated files, the simulator and the fuzzers.
+# To list the targets, run `make -f tools/Makefile` in the root of the checkout.
+
+ifeq ($(wildcard tools/Makefile),)
+$(error Run this in the root of the checkout: make -f tools/Makefile $(MAKECMDGOALS))
+endif
+include Makefile
+
+OLDEST := out/oldest
+AUDIT := out/audit
+# One lock file for all supported Python versions and architectures, with the hash of each file.
+LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
+  --no-annotate --custom-compile-command "make -f tools/Makefile lock"
+
+.PHONY: lock newest oldest audit lock-oldest compat-list transcripts pictures recording simulate mutants soak-deep
+
+lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
+	$(LOCK) pyproject.toml --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
+	$(LOCK) pyproject.toml --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
+	$(LOCK) --group bench --group site --group openapi --output-file $(REQUIREMENTS)/tools.txt
+	$(LOCK) pyproject.toml --group release --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/release.txt
+	$(LOCK) --group installer --output-file $(REQUIREMENTS)/uv.txt
+	$(LOCK) --group audit --output-file $(REQUIREMENTS)/audit.txt
+
+newest: ## Run `make test` with the latest dependency versions, in a separate environment
+	rm -rf out/newest && mkdir -p out/newest
+	$(MAKE) -f tools/Makefile lock REQUIREMENTS=out/newest
+	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
+
+# The lowest typing-extensions requires an old anyio, whose unused pytest plugin does not load.
+oldest: lock-oldest ## Run `make test` with the lowest allowed dependency versions, in a separate environment
+	rm -rf $(OLDEST)/venv
+	$(LOCK) pyproject.toml --all-extras --group test --group lint --constraint $(OLDEST)/run.txt --output-file $(OLDEST)/dev.txt
+	cp $(REQUIREMENTS)/tools.txt $(OLDEST)
+	PYTEST_ADDOPTS="-p no:anyio $$PYTEST_ADDOPTS" $(MAKE) test REQUIREMENTS=$(OLDEST) VENV=$(OLDEST)/venv
+
+# dev.txt has the pins of the optional libraries that the release files include.
+audit: $(AUDIT)/.installed lock-oldest ## Check the pinned and the lowest allowed dependency versions for known vulnerabilities
+	failed=0; for file in $(REQUIREMENTS)/run.txt $(REQUIREMENTS)/dev.txt $(REQUIREMENTS)/release.txt $(OLDEST)/run.txt; do \
+	  echo "Checking $$file" >&2; \
+	  $(AUDIT)/bin/pip-audit --strict --disable-pip --progress-spinner off --requirement $$file || failed=1; \
+	done; exit $$failed
+
+lock-oldest: $(BIN)/uv
+	@mkdir -p $(OLDEST)
+	$(LOCK) pyproject.toml --all-extras --group build --resolution lowest-direct --output-file $(OLDEST)/run.txt
+
+$(AUDIT)/.installed: $(REQUIREMENTS)/audit.txt $(VENV)/pyvenv.cfg
+	@$(PYTHON) -m venv --clear $(AUDIT)
+	@$(AUDIT)/bin/pip install --quiet --require-hashes --requirement $<
+	@touch $@
+
+compat-list: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible
+	PYTHONPATH=tests $(BIN)/python -m compat.current
+	PYTHONPATH=tests $(BIN)/python -m registry.recorded
+
+transcripts: $(VENV)/.installed-dev ## Regenerate the consensus test transcripts in tests/raft/
+	PYTHONPATH=tests $(BIN)/python -m raft.transcripts
+
+pictures: $(VENV)/.installed-dev ## Regenerate the dashboard screenshots in docs/pictures
+	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/admin/test_dashboard_views.py -k fits -m ''
+
+recording: $(VENV)/.installed-dev test-packages ## Record the README's commands on a real cluster, as docs/pictures/recording.svg
+	PYTHONPATH=tests unshare --user --map-root-user --net $(BIN)/python -m docs_site.recording $(or $(SVG),docs/pictures/recording.svg)
+
+simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7, SECONDS=600, RULE=paxos, LONG=1)
+	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(RULE),--rule $(RULE)) $(if $(LONG),--long)
+
+mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injected into the consensus core
+	PYTHONPATH=tests $(BIN)/python -m simulator.run_mutants
+
+soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the fuzzers for a long time (options: SECONDS=600 each, EXAMPLES=10000)
+	SIMULATOR_SECONDS=$(or $(SECONDS),600) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/simulator
+	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/conformance/test_fuzz.py tests/wire/conformance/test_fuzz_nginx.py tests/http1/test_fast_parser.py
+	HELLO_EXAMPLES=$(or $(EXAMPLES),100000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/net/test_client_hello.py
+	PLUGIN_EXAMPLES=$(or $(EXAMPLES),10000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/plugins/test_plugin_properties.py
+	PYTHONPATH=tests $(BIN)/python -m quic.fuzzer --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
