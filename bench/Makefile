@@ -2,7 +2,7 @@
 # To list the targets, run `make -f bench/Makefile` in the root of the checkout.
 
 ifeq ($(wildcard bench/Makefile),)
-$(error Run this in the root of the checkout: make -f bench/Makefile $(MAKECMDGOALS))
+$(error Run this in the root of the checkout: make -f bench/Makefile TARGET)
 endif
 include Makefile
 

@@ -2,7 +2,7 @@
 # To list the targets, run `make -f packaging/Makefile` in the root of the checkout.
 
 ifeq ($(wildcard packaging/Makefile),)
-$(error Run this in the root of the checkout: make -f packaging/Makefile $(MAKECMDGOALS))
+$(error Run this in the root of the checkout: make -f packaging/Makefile TARGET)
 endif
 include Makefile
 

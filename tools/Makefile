@@ -2,7 +2,7 @@
 # To list the targets, run `make -f tools/Makefile` in the root of the checkout.
 
 ifeq ($(wildcard tools/Makefile),)
-$(error Run this in the root of the checkout: make -f tools/Makefile $(MAKECMDGOALS))
+$(error Run this in the root of the checkout: make -f tools/Makefile TARGET)
 endif
 include Makefile
 

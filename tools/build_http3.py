@@ -138,10 +138,8 @@ def build(output: Path, downloads: Path | None, flags: Sequence[str] = ()) -> Pa
         run(sys.executable, "-m", "cython", "-I", ".", SOURCES[0], "-o", source)
         with source.open("a") as file:
             file.write(f'\nconst char accord_source_stamp[] = "{stamp}";\n')
-        run(
-            *(*command, *COMPILER_FLAGS, f"-ffile-prefix-map={directory}=.", *flags, source),
-            *("-lngtcp2", "-lngtcp2_crypto_gnutls", "-lnghttp3", "-lgnutls", "-o", binding),
-        )
+        command += [*COMPILER_FLAGS, f"-ffile-prefix-map={directory}=.", *flags]
+        run(*command, source, "-lngtcp2", "-lngtcp2_crypto_gnutls", "-lnghttp3", "-lgnutls", "-o", binding)
     return binding
 
 
