@@ -302,5 +302,4 @@ def test_event_stream_survives_changes_to_other_tokens(admin_api: AdminHarness) 
             while time.monotonic() < began + 2 * TICK_S:
                 weight += 1
                 admin_api.ask("PATCH", FIRST, {"weight": weight}, **bearer("write"))
-                while not response.readline().startswith(b"data: "):
-                    pass
+                assert any(line.startswith(b"data: ") for line in response), "the stream has ended"

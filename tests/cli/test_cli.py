@@ -20,6 +20,7 @@ from admin.dashboard_fixture import exchange
 from cli.harness import json_of, run
 from harness.admin_api import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 from harness.fake_admin import Page, fake_admin
+from harness.for_each import for_each
 from harness.tested_build import IMPORT_PATH
 from lb import __version__
 from lb.admin import api_types as api
@@ -57,7 +58,7 @@ assert isinstance(lb, LazyGroup)
 COMMANDS = list(all_commands(lb))
 
 
-@pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
+@for_each("words", COMMANDS)
 def test_every_command_has_help(words: tuple[str, ...]) -> None:
     result = run(*words, "--help")
 

@@ -10,12 +10,13 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from harness.for_each import for_each
 from lb.cli.root import lb
 from lb.cli.toolkit.groups import LazyGroup
 from reference.cli import PAGE, commands, help_of, page
 
 COMMANDS = {each.command_path: each for each in commands()}
-every_command = pytest.mark.parametrize("path", COMMANDS)
+every_command = for_each("path", COMMANDS)
 
 
 @every_command

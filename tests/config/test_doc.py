@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from config.harness import SMALLEST, ConfigDir
+from harness.for_each import for_each
 from lb.config.display import toml_writer
 from lb.config.display.key_docs import describe_key, json_schema, list_keys, render_config
 from lb.config.display.reference import render_page
@@ -44,7 +45,7 @@ FULL = (
 )
 
 
-@pytest.mark.parametrize("key", list_keys())
+@for_each("key", list_keys())
 def test_every_key_is_described(key: str) -> None:
     text = describe_key(key)
 

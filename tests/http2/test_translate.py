@@ -5,18 +5,21 @@ from __future__ import annotations
 import pytest
 
 from lb.errors import BackendError, ClientError
+from lb.http.message import RequestHead
 from lb.http2.translate import request_from_h2, response_from_h2
 
 LENGTHS = b" 5", b"5 ", b"\t5", b"5, 5", b"+5", b"5\r\nx: y", b"", b"0" * 30 + b"5"
 
 
-def ask(method: bytes = b"POST", path: bytes = b"/", *more: tuple[bytes, bytes]) -> None:
+def ask(method: bytes = b"POST", path: bytes = b"/", *more: tuple[bytes, bytes]) -> RequestHead:
     pseudo = (b":method", method), (b":scheme", b"https"), (b":authority", b"a"), (b":path", path)
-    request_from_h2([*pseudo, *more], 8192, 100, end_stream=False)
+    return request_from_h2([*pseudo, *more], 8192, 100, end_stream=False)
 
 
 def test_valid_headers_are_accepted() -> None:
-    ask(b"POST", b"/a?b", (b"content-length", b"5"), (b"x-a", b"1"))
+    head = ask(b"POST", b"/a?b", (b"content-length", b"5"), (b"x-a", b"1"))
+
+    assert (head.method, head.target) == (b"POST", b"/a?b")
 
 
 @pytest.mark.parametrize("length", LENGTHS)

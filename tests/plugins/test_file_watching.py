@@ -59,5 +59,8 @@ class Remembers(Plugin[None]):
 
 async def test_calls_may_share_a_loop() -> None:
     plugin = Remembers(None, FakeContext())
-    await call_async(plugin)
-    await call_async(plugin)
+
+    outcomes = [await call_async(plugin), await call_async(plugin)]
+
+    assert plugin.loop is asyncio.get_running_loop()
+    assert all(each.sent is not None for each in outcomes)

@@ -14,6 +14,7 @@ import jsonschema_rs
 import pytest
 import trustme
 
+from harness.for_each import for_each
 from lb.cli.root import lb
 from lb.config.display.key_docs import json_schema
 from lb.config.load import load
@@ -40,7 +41,7 @@ def named(page: Path) -> str:
     return page.relative_to(ROOT).as_posix()
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@for_each("page", PAGES)
 def test_links_resolve(page: Path) -> None:
     links = [link for link in LINK.findall(page.read_text()) if "://" not in link]
 
@@ -49,7 +50,7 @@ def test_links_resolve(page: Path) -> None:
     assert not lost
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@for_each("page", PAGES)
 def test_documented_make_targets_exist(page: Path) -> None:
     for makefile, targets in TARGET.findall(page.read_text()):
         rules = (ROOT / "Makefile").read_text() + (ROOT / (makefile or "Makefile")).read_text()
@@ -58,7 +59,7 @@ def test_documented_make_targets_exist(page: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@for_each("page", PAGES)
 def test_example_configs_are_valid_as_written(
     page: Path, named_there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,7 +118,7 @@ def unknown_in(words: list[str]) -> set[str]:
     return {word for word in rest if re.fullmatch(r"--?[a-z][a-z-]*", word)} - known - {"--help"}
 
 
-@pytest.mark.parametrize("page", [*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"], ids=named)
+@for_each("page", [*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"])
 def test_documented_commands_exist(page: Path) -> None:
     lines = list(commands_in(page.read_text()))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
+from harness.for_each import for_each
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = "tests/raft/covered.md"
@@ -41,8 +41,9 @@ def numbers_in(text: str) -> set[str]:
     }
 
 
-@pytest.mark.parametrize(("number", "place"), PLACES)
-def test_covering_test_exists_and_cites_its_number(number: str, place: str) -> None:
+@for_each("row", PLACES)
+def test_covering_test_exists_and_cites_its_number(row: tuple[str, str]) -> None:
+    number, place = row
     path, _, name = place.partition("::")
     text = (ROOT / path).read_text()
     if name:

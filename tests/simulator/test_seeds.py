@@ -14,7 +14,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,10 +27,10 @@ from simulator.mutants import MUTANTS, Mutant, catch
 from simulator.plan import LAGGING_SEEDS, LOCK_SEEDS, ROLLOUT_SEEDS, Plan, draw
 from simulator.run_mutants import HUNTS
 from simulator.shrink import shrink
-from simulator.stats import FAULTS
+from simulator.stats import FAULTS, RunCounters
 from simulator.world import run
 
-SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # Time limit for each exploration.
+SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "0"))  # Time for further seeds, after the fixed ones.
 ALL_FIRED = 150  # By seed 132, every fault but one has been injected.
 CORE_SEEDS = 20
 ONCE_IN_A_THOUSAND = "torn write cut off"  # `raft.test_wal` tests this at every byte.
@@ -38,6 +38,8 @@ SOAK = "SIMULATOR_SECONDS" in os.environ
 LONG_SEEDS = range(1_000_000, 1_000_010 if SOAK else 1_000_004)
 OF_A_KIND = 40 if SOAK else 20  # seeds
 TESTS = Path(__file__).resolve().parent.parent
+
+pytestmark = pytest.mark.timeout(SECONDS + 900)
 
 
 @pytest.fixture(autouse=True)
@@ -49,58 +51,59 @@ def quick_garbage() -> Iterator[None]:
     gc.collect()
 
 
+def check_seeds(seeds: Sequence[int], *, long: bool = False) -> RunCounters:
+    """Run every seed, however long that takes, and return the combined counts."""
+    total, failures = explore(seeds, long, math.inf, 1)
+    assert not failures, explain(failures[0], long, shrinks=True)
+    assert total.runs == len(seeds)
+    return total
+
+
+def check_further_seeds(seeds: Sequence[int]) -> None:
+    """In `make soak-deep`, run as many seeds as the time allows."""
+    if SOAK:
+        total, failures = explore(seeds, False, time.monotonic() + SECONDS, 1)
+        assert not failures, explain(failures[0], False, shrinks=True)
+        print(f"{total.runs} further runs, {total.events} events")
+
+
 @pytest.mark.core
 @pytest.mark.pure_only("the next test runs these seeds on the compiled build")
 def test_invariants_hold_for_the_first_seeds() -> None:
-    total, failures = explore(range(CORE_SEEDS), False, math.inf, 1)
-
-    assert not failures, explain(failures[0], False, shrinks=True)
-    assert total.runs == CORE_SEEDS
+    check_seeds(range(CORE_SEEDS))
 
 
-@pytest.mark.timeout(SECONDS + 900)
 def test_invariants_hold_and_every_fault_is_injected() -> None:
-    seeds, deadline = (1 << 40, time.monotonic() + SECONDS) if SOAK else (ALL_FIRED, math.inf)
+    total = check_seeds(range(ALL_FIRED))
 
-    total, failures = explore(range(seeds), False, deadline, 1)
-
-    assert not failures, explain(failures[0], False, shrinks=True)
-    print(f"{total.runs} runs, {total.events} events")
-    if total.runs >= ALL_FIRED:  # A short soak run may have too few seeds for the rare faults.
-        assert {fault for fault in FAULTS if not total.fired[fault]} <= {ONCE_IN_A_THOUSAND}
+    assert {fault for fault in FAULTS if not total.fired[fault]} <= {ONCE_IN_A_THOUSAND}
+    check_further_seeds(range(ALL_FIRED, 1 << 40))
 
 
 def test_lock_invariants_hold_during_upgrades() -> None:
-    total, failures = explore(LOCK_SEEDS[:OF_A_KIND], False, time.monotonic() + SECONDS, 1)
+    total = check_seeds(LOCK_SEEDS[:OF_A_KIND])
 
-    assert not failures, explain(failures[0], False, shrinks=True)
     assert total.seen["locks held"]
     assert total.seen["locks ended"]
 
 
 def test_invariants_hold_when_only_a_lagging_member_can_lead() -> None:
-    _, failures = explore(LAGGING_SEEDS[:OF_A_KIND], False, time.monotonic() + SECONDS, 1)
-
-    assert not failures, explain(failures[0], False, shrinks=True)
+    check_seeds(LAGGING_SEEDS[:OF_A_KIND])
 
 
 def test_invariants_hold_in_long_runs() -> None:
-    _, failures = explore(LONG_SEEDS, True, time.monotonic() + SECONDS, 1)
-
-    assert not failures, explain(failures[0], True, shrinks=True)
+    check_seeds(LONG_SEEDS, long=True)
 
 
 STEPS = ("voting, no votes", "voting, some votes", "unconfirmed, some votes", "active, some votes")
+ALL_STEPS_SEEN = 60  # seeds
 
 
 def test_rollouts_survive_crashes_at_every_stage() -> None:
-    seeds = ROLLOUT_SEEDS[: 60 if not SOAK else len(ROLLOUT_SEEDS)]
+    total = check_seeds(ROLLOUT_SEEDS[:ALL_STEPS_SEEN])
 
-    total, failures = explore(seeds, False, time.monotonic() + SECONDS, 1)
-
-    assert not failures, explain(failures[0], False, shrinks=True)
-    if total.runs >= 60:
-        assert all(total.seen[f"leader killed: {step}"] for step in STEPS)
+    assert [step for step in STEPS if not total.seen[f"leader killed: {step}"]] == []
+    check_further_seeds(ROLLOUT_SEEDS[ALL_STEPS_SEEN:])
 
 
 @pytest.mark.parametrize(

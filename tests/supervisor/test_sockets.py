@@ -139,6 +139,7 @@ async def test_a_predecessor_that_is_just_ending_is_waited_for() -> None:
     await first.ensure_bound([address])
     asyncio.get_running_loop().call_later(0.15, first.close)
     await second.ensure_bound([address])
+    assert (list(first.bound), list(second.bound)) == ([], [address])
     second.close()
 
 

@@ -241,3 +241,5 @@ def test_a_full_disk_is_survived() -> None:
     handler.handle(record("one"))
     handler.handle(record("two"))
     handler.close()
+
+    assert handler._writer.dropped == 2
