@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shutil
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,10 +12,10 @@ from playwright.sync_api import Page as Tab
 
 from admin import dashboard_fixture
 from harness.fake_admin import FakeAdmin, Page, ReceivedRequest, fake_admin
+from harness.needs import program
 from lb.admin.endpoints.dashboard import load_assets
 from lb.admin.framework.middleware import SECURITY_HEADERS
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 WAIT_TIMEOUT_MS = 60_000.0  # Generous, because the machine may be busy.
 ALONE = (  # Disable the browser's background traffic: there may be no internet access.
     *("--no-sandbox", "--disable-gpu", "--disable-background-networking"),
@@ -71,7 +70,7 @@ class View:
 def chromium() -> Iterator[Browser]:
     """Run one browser."""
     with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=CHROMIUM, args=list(ALONE))
+        launched = playwright.chromium.launch(executable_path=program("chromium"), args=list(ALONE))
         yield launched
         launched.close()
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from admin.dashboard_harness import CHROMIUM, WAIT_TIMEOUT_MS, View, chromium, view_of
+from admin.dashboard_harness import WAIT_TIMEOUT_MS, View, chromium, view_of
 from e2e.conftest import config_of
 from harness.daemons.daemon import Backend, Daemon, under_load
 
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here")
+pytestmark = pytest.mark.needs("chromium")
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,6 @@ from playwright.sync_api import Browser, expect
 from admin import dashboard_fixture
 from admin.dashboard_fixture import group, member
 from admin.dashboard_harness import (
-    CHROMIUM,
     WAIT_TIMEOUT_MS,
     SampleAdmin,
     View,
@@ -32,7 +31,7 @@ from lb.support.json_types import JsonDict
 PICTURES = os.environ.get("LB_PICTURES", "")
 SIZES = {"wide": 1280, "narrow": 390}
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here")
+pytestmark = pytest.mark.needs("chromium")
 
 
 @pytest.fixture(scope="module")

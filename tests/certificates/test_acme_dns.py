@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 import socket
 import sys
 import threading
@@ -280,7 +279,7 @@ def test_unreachable_server_is_skipped_only_if_another_confirms(
     assert f"{closed} did not respond" in failure(zone, propagation_servers=[closed], propagation_timeout=0.1)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="port 53 needs a network namespace, which needs root")
+@pytest.mark.needs("root", "ip")
 def test_authoritative_servers_are_found_through_ns_records(tmp_path: Path) -> None:
     def in_namespace() -> None:
         isolate_thread_network()

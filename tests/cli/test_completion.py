@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -54,7 +53,7 @@ def test_completions_come_from_the_running_instance(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("bash") is None, reason="there is no bash here")
+@pytest.mark.needs("bash")
 @pytest.mark.parametrize(
     ("line", "reply"),
     [

@@ -16,7 +16,7 @@ import trustme
 from cli.harness import run
 from lb.cli.instance import service_user
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
+pytestmark = pytest.mark.needs("root")
 
 USER = "nobody"
 CONFIG = """\

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -159,13 +158,12 @@ def test_flooding_client_is_found_and_blocked(screen: TopViewState) -> None:
 
 @pytest.fixture
 def terminal(tmp_path: Path) -> Iterator[list[str]]:
-    if shutil.which("tmux") is None:
-        pytest.skip("there is no tmux here")
     words = ["tmux", "-f", os.devnull, "-S", str(tmp_path / "tmux")]
     yield words
     subprocess.run([*words, "kill-server"], check=False, capture_output=True)
 
 
+@pytest.mark.needs("tmux")
 def test_it_works_in_a_terminal(terminal: list[str]) -> None:
     with fake_admin() as fake:
         fake.says("GET /v1/overview", dashboard_fixture.overview())

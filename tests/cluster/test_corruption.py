@@ -60,8 +60,7 @@ async def test_failed_disk_is_not_read_again(tmp_path: Path) -> None:
 def own_disk(tmp_path: Path) -> Iterator[Path]:
     """A private file system."""
     command = ["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", str(tmp_path)]
-    if os.geteuid() != 0 or subprocess.run(command, capture_output=True, check=False).returncode:
-        pytest.skip("only root can mount a file system of its own, and not everywhere")
+    subprocess.run(command, check=True)
     yield tmp_path
     subprocess.run(["umount", "--lazy", str(tmp_path)], check=True)
 
@@ -71,6 +70,7 @@ def to_be_read_only(disk: Path) -> None:
     subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
 
 
+@pytest.mark.needs("root")
 async def test_serving_instance_continues_on_a_read_only_disk(own_disk: Path) -> None:
     """Otherwise health checks and the admin API would be down until the disk is fixed."""
     directory = own_disk / "d"

@@ -204,7 +204,7 @@ def test_plugin_file_writable_by_others(workdir: ConfigDir) -> None:
     assert "p/a.py: error: this file is writable by other users" in said(workdir)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+@pytest.mark.needs("root")
 def test_plugin_file_owned_by_another_user(workdir: ConfigDir) -> None:
     workdir.write(GOOD, "p/a.py")
     os.chown("p/a.py", 12345, 12345)

@@ -445,7 +445,7 @@ def test_config_file_lookup_order(workdir: ConfigDir) -> None:
     assert find_config(None, {}) == "lb.toml"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+@pytest.mark.needs("root")
 def test_config_placed_by_another_user_is_not_used(workdir: ConfigDir) -> None:
     workdir.write(SMALLEST)
     os.chown("lb.toml", 4711, 4711)

@@ -44,11 +44,11 @@ KINDS: dict[str, Callable[[Path], None]] = {
 }
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("key", NAMED)
+@pytest.mark.parametrize(
+    ("key", "kind"),
+    [(key, kind) for key in NAMED for kind in KINDS if (key, kind) != ("plugins.dirs", "folder")],
+)
 def test_path_to_an_unusable_file_is_reported(workdir: ConfigDir, key: str, kind: str) -> None:
-    if (key, kind) == ("plugins.dirs", "folder"):
-        pytest.skip("this path may be a directory")
     file = workdir.path / "odd"
     KINDS[kind](file)
     text = NAMED[key].replace("{group}", GROUP).replace("{store}", 'store = "etcd://lb@127.0.0.1"\n')

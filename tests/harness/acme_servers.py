@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 import ssl
 import urllib.request
 from collections.abc import Iterator, Sequence
@@ -30,6 +29,7 @@ import dns.opcode
 import dns.query
 import trustme
 
+from harness.needs import program
 from harness.store_servers import Server
 
 ZONE = "example.test"
@@ -152,7 +152,7 @@ class Bind(Server):
         )
 
     def command(self) -> Sequence[str]:
-        return [shutil.which("named") or "/usr/sbin/named", "-g", "-4", "-n", "1", "-c", "named.conf"]
+        return [program("named"), "-g", "-4", "-n", "1", "-c", "named.conf"]
 
     def answers(self) -> bool:
         with suppress(dns.exception.Timeout):

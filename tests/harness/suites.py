@@ -8,6 +8,8 @@ A pytest plugin that selects the tests of a make target, with `--suite NAME`.
 - `pure` (`make test-full`): the `pure_only` tests that `quick` leaves out.
 
 Only `compiled` and `pure` include the tests that are marked `needs`. No suite includes `long` tests.
+If such a test lacks a program or root, it fails in a suite, and is skipped in a run without `--suite`.
+A test of `quick` fails if it looks for a system program, so that `make test` keeps needing only Python.
 
 PYTEST_DONT_REWRITE, because conftest.py imports this module before pytest loads it.
 """
@@ -15,12 +17,13 @@ PYTEST_DONT_REWRITE, because conftest.py imports this module before pytest loads
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import cache
 from pathlib import Path
 
 import pytest
 
+from harness.needs import missing, programs_forbidden
 from lb.ipc.build_id import is_compiled
 
 HERE = Path(__file__).parents[1]
@@ -101,3 +104,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         (selected if wanted else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = selected
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Keep the tests that `make test` selects, and their fixtures, from using system programs."""
+    markers = {each.name for each in item.iter_markers()}
+    is_quick = is_in_suite("quick", markers, is_integration=has_integration_tests(item.path))
+    with programs_forbidden(is_quick and "long" not in markers):
+        return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Fail or skip a test whose needs this machine does not meet."""
+    if lacking := missing(need for mark in item.iter_markers("needs") for need in mark.args):
+        reason = f"this test needs {' and '.join(lacking)}; run `make test-full` as root"
+        if item.config.getoption("suite"):
+            pytest.fail(reason, pytrace=False)
+        pytest.skip(reason)

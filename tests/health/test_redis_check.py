@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from harness.daemons.daemon import free_ports
-from harness.daemons.programs import program
 from harness.daemons.tcp_servers import background, wait_for_port
+from harness.needs import program
 from harness.waiting import async_until
 from lb.config.sections.schema import Health as Check
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe

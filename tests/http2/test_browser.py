@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 from playwright.sync_api import sync_playwright
 
+from harness.needs import program
 from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, until
 from harness.wire.tls import PEM_FILES, TLS
-from wire.conformance.test_clients import CHROMIUM
 
 DOT = b'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"></svg>'
 PAGE = b"<!doctype html><title>x</title>" + b"".join(b'<img src="/%d.svg">' % n for n in range(100))
@@ -24,7 +24,7 @@ def serve(connection: Connection, _: int) -> None:
         )
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="no chromium")
+@pytest.mark.needs("chromium")
 def test_page_with_100_images_loads_over_http2() -> None:
     words: list[str] = []
     with (
@@ -32,7 +32,7 @@ def test_page_with_100_images_loads_over_http2() -> None:
         Proxy([origin], listener=replace(LISTENER, tls=TLS), material=PEM_FILES) as proxy,
         sync_playwright() as playwright,
     ):
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        browser = playwright.chromium.launch(executable_path=program("chromium"), args=["--no-sandbox"])
         tab = browser.new_context(ignore_https_errors=True).new_page()
         tab.on("console", lambda message: words.append(message.text))
         tab.goto(f"https://127.0.0.1:{proxy.port}/", wait_until="load")

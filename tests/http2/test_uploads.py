@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import threading
 from contextlib import ExitStack, suppress
@@ -105,9 +104,8 @@ def test_queued_uploads_share_one_limit_per_worker() -> None:
 
 
 @pytest.mark.timeout(1200)
+@pytest.mark.needs("h2load")
 def test_a_thousand_uploads_are_bounded_in_memory(tmp_path: Path) -> None:
-    if shutil.which("h2load") is None:
-        pytest.skip("h2load is not installed: Debian has it in nghttp2-client")
     resume = threading.Event()
 
     def script(connection: Connection, _: int) -> None:

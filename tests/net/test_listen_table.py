@@ -47,10 +47,8 @@ def test_unix_socket_is_recognised_through_links(tmp_path: Path) -> None:
         assert table.owner_of(f"unix:{tmp_path}/missing") is None
 
 
-@pytest.mark.needs("ip")
+@pytest.mark.needs("root", "ip", "unshare")
 def test_secondary_and_floating_addresses_are_local_only_while_assigned() -> None:
-    if subprocess.run(["unshare", "-rn", "true"], check=False, capture_output=True).returncode:
-        pytest.skip("network namespaces are not available")
     setup = (
         "ip link set lo up; ip link add v0 type veth peer v1; ip link set v0 up; ip link set v1 up;"
         "ip address add 10.0.0.1/24 dev v0; ip address add 10.0.0.2/24 dev v0;"

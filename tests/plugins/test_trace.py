@@ -6,6 +6,7 @@ import asyncio
 import base64
 import json
 import re
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,8 @@ from aiohttp import web
 from lb.testing import FakeContext, Outcome, call, call_async, make
 from plugins.web_harness import serving
 
-json_format = pytest.importorskip("google.protobuf.json_format")
-service = pytest.importorskip("opentelemetry.proto.collector.trace.v1.trace_service_pb2")
+json_format = import_module("google.protobuf.json_format")
+service = import_module("opentelemetry.proto.collector.trace.v1.trace_service_pb2")
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "trace.py"
 ENDPOINT = {"endpoint": "http://127.0.0.1:9/v1/traces"}

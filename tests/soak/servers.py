@@ -26,7 +26,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, ask, free_ports, until
-from harness.daemons.programs import TEMPORARY, program
+from harness.daemons.programs import TEMPORARY
+from harness.needs import program
 from soak.clients import pass_time
 
 APPS = Path(__file__).parent / "apps"

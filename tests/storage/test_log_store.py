@@ -458,12 +458,8 @@ def test_startup_on_a_full_disk_uses_the_reserve() -> None:
 @pytest.fixture
 def tiny_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of one mebibyte."""
-    if os.geteuid() != 0:
-        pytest.skip("only root can mount a file system of its own")
     command = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        pytest.skip(f"cannot mount here: {done.stderr.strip()}")
+    subprocess.run(command, check=True)
     yield tmp_path
     subprocess.run(["umount", "--lazy", str(tmp_path)], check=True)
 
@@ -521,6 +517,7 @@ def test_space_is_written_if_preallocation_is_unavailable(
     assert (tmp_path / "segment").read_bytes() == b"first".ljust(3 << 20, b"\0")
 
 
+@pytest.mark.needs("root")
 def test_real_full_file_system_is_handled(tiny_disk: Path) -> None:
     files, path = RealFileSystem(), str(tiny_disk / "raft")
     sizes = PreallocSizes(segment=64 << 10, reserve=128 << 10)
@@ -548,6 +545,7 @@ def test_real_full_file_system_is_handled(tiny_disk: Path) -> None:
     assert read_log(files, path).recovered.hard.commit == index + 59
 
 
+@pytest.mark.needs("root")
 def test_file_system_full_to_the_last_byte_is_handled(tiny_disk: Path) -> None:
     files, path = RealFileSystem(), str(tiny_disk / "raft")
     storage = LogStore.create(files, path, GROUP, CONF, PreallocSizes(64 << 10, 128 << 10))

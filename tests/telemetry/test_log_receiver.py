@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from harness.daemons.daemon import free_ports, until
-from harness.daemons.programs import program
+from harness.needs import program
 from lb.errors import OperatorError
 from lb.telemetry import log_receiver
 from lb.telemetry.daemon_log import DaemonLogHandler
@@ -70,6 +70,7 @@ def test_other_spellings_of_a_receiver_are_not_file_names(output: str) -> None:
         parse_receiver(output)
 
 
+@pytest.mark.needs("rsyslogd")
 def test_rsyslog_parses_the_messages_of_each_transport(directory: Path) -> None:
     [port], received = free_ports(1), directory / "received"
     (directory / "rsyslog.conf").write_text(

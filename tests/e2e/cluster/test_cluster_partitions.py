@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import os
-import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -32,9 +30,7 @@ CONFIG = (
 )
 Links = set[tuple[str, str]]
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or shutil.which("ip") is None, reason="networks are root's to make, with ip"
-)
+pytestmark = pytest.mark.needs("root", "ip")
 
 
 class NamespacedInstance(Instance):

@@ -27,7 +27,7 @@ from websockets.sync.server import ServerConnection, serve
 
 from e2e.conftest import Make, config_of
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, until
-from harness.daemons.programs import program
+from harness.needs import program
 
 CA = trustme.CA()
 FLOODS = 4

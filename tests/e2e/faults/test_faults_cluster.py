@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
 import statistics
 import subprocess
@@ -21,6 +20,7 @@ import pytest
 from e2e.conftest import MakeGroup, config_of
 from harness.daemons.cluster import Cluster, Instance, running
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Backend, Load, copy_of_package, under_load, until
+from harness.needs import program
 from harness.tested_build import IMPORT_PATH
 from lb.cluster.transport.handshake import PROTOCOL
 
@@ -31,7 +31,7 @@ BULKS_MAX = 60  # Enough such writes to fill a segment.
 SLOW_S = 0.3  # Duration of one sync on a slow disk.
 HOUR = 3600
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount and trace")
+pytestmark = pytest.mark.needs("root")
 
 
 @pytest.fixture(scope="module")
@@ -79,9 +79,7 @@ def write(instance: Instance, key: str = UNUSED, **expected: int) -> int:
 @contextlib.contextmanager
 def slow_disk(*instances: Instance) -> Iterator[None]:
     """Delay every sync call of these instances' controllers."""
-    tracer = shutil.which("strace")
-    if tracer is None:
-        pytest.skip("strace is not installed: it comes with `make test-full`")
+    tracer = program("strace")
     delay = f"inject=fsync,fdatasync:delay_exit={int(SLOW_S * 1e6)}"
     fixed = [tracer, "-f", "-e", "trace=fsync,fdatasync", "-e", delay, "-o", "/dev/null"]
     tracers = [

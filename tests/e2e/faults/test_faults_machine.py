@@ -24,7 +24,8 @@ import trustme
 from e2e.conftest import Make, config_of
 from e2e.faults.test_overload import memory
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, under_load, until
-from harness.daemons.programs import nginx, pressed, program, serving
+from harness.daemons.programs import nginx, pressed, serving
+from harness.needs import program
 from harness.tested_build import IMPORT_PATH
 
 # Network namespaces are per thread on Linux. The thread's sockets and child processes use the new
@@ -40,8 +41,6 @@ SETTINGS = Path("/proc/sys/net")
 
 def in_namespace(test: Callable[[], T]) -> T:
     """Run a test in a network namespace that has only a loopback interface."""
-    if os.geteuid():
-        pytest.skip("a network namespace is root's to make")
 
     def run() -> T:
         libc = ctypes.CDLL(None, use_errno=True)
@@ -71,6 +70,7 @@ TIME_WAIT = "06"
 CLOSES = '[route.own]\npath = "/own"\nrespond = { status = 204 }\n'
 
 
+@pytest.mark.needs("root")
 def test_ephemeral_port_exhaustion_does_not_blame_the_backend(tmp_path: Path) -> None:
     """Fault 42: idle connections are reused; without any, the result is 503 and no crash."""
     in_namespace(lambda: without_ports(tmp_path))
@@ -109,6 +109,7 @@ def without_ports(directory: Path) -> None:
         backend.close()
 
 
+@pytest.mark.needs("root")
 def test_removed_interface_affects_only_its_own_clients(tmp_path: Path) -> None:
     """Fault 45: other listeners and reloads are unaffected."""
     in_namespace(lambda: without_interface(tmp_path))
@@ -147,6 +148,7 @@ def without_interface(directory: Path) -> None:
         backend.close()
 
 
+@pytest.mark.needs("root")
 def test_a_machine_without_ipv6(tmp_path: Path) -> None:
     """Fault 45: an IPv6 listener is reported; a wildcard listener uses what is available."""
     in_namespace(lambda: without_ipv6(tmp_path))
@@ -268,6 +270,7 @@ def test_unreadable_key_is_reported_by_check(tmp_path: Path, daemon: Make, plain
     assert f"`chmod u+rX {directory}/a.key`" in result.stderr
 
 
+@pytest.mark.needs("root")
 def test_many_slow_downloads(tmp_path: Path, daemon: Make) -> None:
     """Fault 19, with 2,000 clients: backpressure keeps unread data out of memory."""
     in_namespace(lambda: with_slow_downloads(tmp_path, daemon))
@@ -321,6 +324,7 @@ def waiting_ends() -> int:
     return sum(line.split()[3] == TIME_WAIT for line in lines[1:])
 
 
+@pytest.mark.needs("root")
 def test_thousands_of_connections_in_time_wait(tmp_path: Path) -> None:
     """They cost the daemon no memory or file descriptors, and do not block its ports."""
     in_namespace(lambda: with_ends_waiting(tmp_path))

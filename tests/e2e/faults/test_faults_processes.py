@@ -37,8 +37,6 @@ RELOADS = int(os.environ.get("RELOADS", "16"))
 KILOBYTE = 1024
 SOON = 20.0  # Timeout for steps that normally take a second. It is shorter than a drain.
 
-root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root may do that to a process")
-
 
 def descriptors(pid: int) -> int:
     return len(os.listdir(f"/proc/{pid}/fd"))
@@ -126,7 +124,7 @@ def test_signals_during_startup_are_handled(daemon: Make, plain: str) -> None:
     int(Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text()) < 1024,
     reason="this machine allows any user to bind low ports",
 )
-@root_only
+@pytest.mark.needs("root")
 def test_privileged_port_without_permission_is_an_error(daemon: Make, plain: str) -> None:
     one = daemon(plain.replace("{port}", "81"))
     lacks = "-net_bind_service"
@@ -315,11 +313,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 1 MB."""
     directory = tmp_path / "small"
     directory.mkdir()
-    done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(directory)], capture_output=True, check=False
-    )
-    if done.returncode:
-        pytest.skip("no file system can be mounted here")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(directory)], check=True)
     yield directory
     subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
@@ -328,6 +322,7 @@ def dropped(daemon: Daemon) -> float:
     return metric(daemon, "lb_access_log_dropped_total")
 
 
+@pytest.mark.needs("root")
 def test_full_disk_drops_log_lines_but_no_requests(daemon: Make, plain: str, small_disk: Path) -> None:
     access, own = small_disk / "access.log", small_disk / "lb.log"
     logs = f'[access_log]\noutput = "{access}"\n[log]\noutput = "{own}"\n'

@@ -24,7 +24,7 @@ import pytest
 from e2e.conftest import Make, MakeGroup
 from harness.daemons.cluster import Cluster
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, free_ports, until
-from harness.daemons.programs import lb, program
+from harness.daemons.programs import lb
 from harness.daemons.tcp_servers import (
     background,
     postgres_program,
@@ -34,6 +34,7 @@ from harness.daemons.tcp_servers import (
     wait_for_port,
     write_certificate,
 )
+from harness.needs import program
 
 pytestmark = [pytest.mark.long("needs Patroni, Galera and RabbitMQ"), pytest.mark.timeout(1200)]
 

@@ -16,7 +16,7 @@ import pytest
 from soak.netns import NETWORK, MemberNamespace, isolate_thread_network
 
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, until
-from harness.daemons.programs import program
+from harness.needs import program
 from harness.tested_build import IMPORT_PATH
 
 CONFIG = """\

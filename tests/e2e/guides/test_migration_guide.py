@@ -15,7 +15,7 @@ import pytest
 
 from e2e.conftest import Make
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Backend, HttpResponse, ask, free_ports, until
-from harness.daemons.programs import program
+from harness.needs import program
 
 PAGE = (ROOT / "docs/how-to/migrating.md").read_text()
 HOST = {"Host": "shop.example.com"}

@@ -6,9 +6,12 @@ from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 
+import pytest
+
 from e2e.conftest import Shared
 from harness.daemons.daemon import ask, free_ports
-from harness.daemons.programs import Server, program, serving
+from harness.daemons.programs import Server, serving
+from harness.needs import program
 
 SCRIPT = """<?php
 echo isset($_GET['a_b']) || isset($_COOKIE['a_b']) || isset($_SERVER['HTTP_A_B']) ? 'seen' : 'unseen';
@@ -43,6 +46,7 @@ def requests() -> Iterator[tuple[str, dict[str, str]]]:
         yield "/", {f"a{between}b": "1"}
 
 
+@pytest.mark.needs("php")
 def test_no_spelling_reaches_php_under_the_protected_name(shared: Shared, tmp_path: Path) -> None:
     [port] = free_ports(1)
     (tmp_path / "index.php").write_text(SCRIPT)

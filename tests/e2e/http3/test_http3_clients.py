@@ -13,13 +13,14 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from playwright.sync_api import Page, sync_playwright
 
-from admin.dashboard_harness import ALONE, CHROMIUM
+from admin.dashboard_harness import ALONE
 from e2e.conftest import Make
 from e2e.http3.test_http3 import MIB, PAGE, Origin, assert_no_errors, fetch, lossy_relay
 from e2e.http3.test_http3 import config as config  # noqa: PLC0414  # A fixture.
 from e2e.http3.test_http3 import pytestmark as pytestmark  # noqa: PLC0414
 from e2e.http3.test_http3_lifecycle import upgrade
 from harness.daemons.daemon import until
+from harness.needs import program
 
 # At 2% loss and 50 ms, the clients' own congestion control needs three to five seconds for each MiB.
 LOSSY_UPLOAD_MIB = int(os.environ.get("ACCORD_LOSSY_UPLOAD_MIB", "4"))
@@ -68,7 +69,7 @@ def chromium(key_file: Path, forced_port: int) -> Iterator[Page]:
         f"--ignore-certificate-errors-spki-list={base64.b64encode(hashlib.sha256(der).digest()).decode()}",
     ]
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=options)
+        browser = playwright.chromium.launch(executable_path=program("chromium"), args=options)
         yield browser.new_page()
         browser.close()
 

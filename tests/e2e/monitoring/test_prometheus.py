@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import urllib.request
 from pathlib import Path
@@ -18,7 +17,7 @@ ALERTS = ROOT / "conf/prometheus/alerts.yml"
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
 
 
-@pytest.mark.skipif(shutil.which("prometheus") is None, reason="there is no prometheus here")
+@pytest.mark.needs("prometheus")
 def test_alert_fires_when_backends_are_down(tmp_path: Path, daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends, HEALTH)).start()
     [port] = free_ports(1)

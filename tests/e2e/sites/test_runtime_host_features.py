@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import http.client
 import re
-import shutil
 import signal
 import socket
 import socketserver
@@ -188,7 +187,7 @@ def test_internal_files_are_reached_only_by_a_redirect(daemon: Daemon) -> None:
     assert ask(daemon, "staff.example.org", "/hooks/download").text != "downloads"
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+@pytest.mark.needs("curl")
 def test_http2_connection_serves_only_the_names_of_its_certificate(daemon: Daemon, secure_port: int) -> None:
     def status(server_name: str, host: str) -> str:
         address = f"{server_name}:{secure_port}"

@@ -11,8 +11,9 @@ import pytest
 
 from e2e.conftest import Make, Shared
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, free_ports, until
-from harness.daemons.programs import lb, program
+from harness.daemons.programs import lb
 from harness.daemons.tcp_servers import background, run, tcp_config, wait_for_port, write_certificate
+from harness.needs import program
 from harness.wire.tcp import read_to_end, receive
 from lb.cli.observe.top_view import TopViewState
 from lb.registry.validate import TTL_MIN

@@ -20,7 +20,7 @@ from soak.netns import ip, isolate_thread_network
 
 from e2e.conftest import Make, MakeGroup
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Daemon, free_ports, until
-from harness.daemons.programs import lb, program
+from harness.daemons.programs import lb
 from harness.daemons.tcp_servers import (
     Postgres,
     background,
@@ -33,6 +33,7 @@ from harness.daemons.tcp_servers import (
     wait_for_port,
     write_certificate,
 )
+from harness.needs import program
 
 pytestmark = pytest.mark.long("needs database, SSH and message servers")
 

@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,6 +19,7 @@ from typing import Any
 from harness.crash_watcher import WATCHER
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, ask, free_ports, started, until
 from harness.daemons.fork_server import Fork, fork_server
+from harness.needs import program
 
 ASKED = (
     *("$request_method", "$server_protocol", "$http_upgrade", "$http_http2_settings"),
@@ -28,13 +28,6 @@ ASKED = (
 TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 LOCUST = Path(sys.prefix, "tools/bin/locust")  # `make test-full` installs it.
 LOCUST_USERS = 120  # Each sends one request per second.
-
-
-def program(name: str) -> str:
-    """Return a program's path. Debian installs servers in /usr/sbin."""
-    found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
-    assert found is not None, f"{name} is not installed: `make test-full` does that"
-    return found
 
 
 class Server:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from harness.daemons.daemon import free_ports
+from harness.needs import find_program, program
 from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 from lb.model import ListenerTimeouts
 
@@ -22,14 +22,9 @@ WAIT_S: Final = 0.5  # read timeout of all three proxies
 BACKEND_WAIT_S: Final = 2  # longer, so that the client times out before the backend
 
 
-def program(name: str) -> str | None:
-    """Return a program's path. Debian installs servers in /usr/sbin."""
-    return shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
-
-
 def version(name: str) -> str | None:
     """Return a program's major.minor version, or None if it is not installed."""
-    path = program(name.lower())
+    path = find_program(name.lower())
     if path is None:
         return None
     asked = subprocess.run([path, "-v"], capture_output=True, text=True, check=True)
@@ -65,7 +60,6 @@ def running(command: list[str], port: int, workdir: Path) -> Iterator[None]:
 def nginx(workdir: Path, backend: str, locations: str | None = None) -> Iterator[int]:
     """Run nginx with HTTP/1.1 to the backend and short timeouts, and yield its port."""
     path = program("nginx")
-    assert path is not None, "nginx is not installed"
     [port] = free_ports(1)
     workdir.mkdir(exist_ok=True)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -101,7 +95,6 @@ http {{
 def haproxy(workdir: Path, backend: str) -> Iterator[int]:
     """Run HAProxy with short timeouts, and yield its port."""
     path = program("haproxy")
-    assert path is not None, "haproxy is not installed"
     [port] = free_ports(1)
     workdir.mkdir(exist_ok=True)
     (workdir / "haproxy.cfg").write_text(f"""

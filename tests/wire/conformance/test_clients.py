@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -25,20 +24,13 @@ from websockets.http11 import Request, Response
 from websockets.sync.client import connect
 from websockets.sync.server import ServerConnection, serve
 
+from harness.needs import program
 from harness.wire.clients import DATA, feature_proxy
 from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 from harness.wire.tls import CLIENT, PEM_FILES, REQUIRE, TLS
 from lb.model import Endpoint, Retries, Upstream
 
-CHROMIUM: Final = shutil.which("chromium") or shutil.which("chromium-browser")
 SIZE: Final = len(DATA)
-
-
-def program(name: str) -> str:
-    path = shutil.which(name)
-    if path is None:
-        pytest.skip(f"{name} is not installed: it comes with `make test-full`")
-    return path
 
 
 def curl(proxy: Proxy, *words: str, data: bytes = b"", scheme: str = "http") -> bytes:
@@ -140,12 +132,14 @@ CURL: Final[dict[str, tuple[list[str], bytes, OutputCheck]]] = {
 
 
 @pytest.mark.parametrize("name", CURL)
+@pytest.mark.needs("curl")
 def test_curl(plain: Proxy, name: str) -> None:
     words, data, is_expected = CURL[name]
     out = curl(plain, *words, data=data)
     assert is_expected(out), out[:300]
 
 
+@pytest.mark.needs("curl")
 def test_curl_with_a_proxy_header() -> None:
     listener = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
     with feature_proxy(listener) as proxy:
@@ -158,6 +152,7 @@ def test_curl_with_a_proxy_header() -> None:
     [[], ["--tlsv1.3"], ["--tls-max", "1.2"], ["--http2"], ["--http1.1"], ["--no-alpn"],
      ["--no-sessionid"], ["--haproxy-protocol"]],
 )  # fmt: skip
+@pytest.mark.needs("curl")
 def test_curl_over_tls(words: list[str], tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_bytes(PEM_FILES["ca"])
     listener = replace(LISTENER, tls=TLS)
@@ -172,6 +167,7 @@ def test_curl_over_tls(words: list[str], tmp_path: Path) -> None:
         assert out == DATA + (b"2" if asks else b"1.1")
 
 
+@pytest.mark.needs("curl")
 def test_curl_with_a_certificate(tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_bytes(PEM_FILES["ca"])
     (tmp_path / "me.pem").write_bytes(CLIENT.private_key_and_cert_chain_pem.bytes())
@@ -184,6 +180,7 @@ def test_curl_with_a_certificate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", ["-tls1_2", "-tls1_3"])
+@pytest.mark.needs("openssl")
 def test_openssl_s_client_resumes(version: str, tmp_path: Path) -> None:
     """The second connection resumes the TLS session of the first."""
     (tmp_path / "ca.pem").write_bytes(PEM_FILES["ca"])
@@ -312,11 +309,11 @@ def test_websockets_closed_by_a_stop() -> None:
         assert closed.value.rcvd is None
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here")
+@pytest.mark.needs("chromium")
 def test_a_page_with_a_websocket_in_a_browser() -> None:
     with sockets() as proxy, sync_playwright() as playwright:
         alone = ["--no-sandbox", "--disable-gpu", "--disable-background-networking"]
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=alone)
+        browser = playwright.chromium.launch(executable_path=program("chromium"), args=alone)
         page = browser.new_page()
         errors: list[str] = []
         page.on("pageerror", lambda error: errors.append(str(error)))
@@ -334,7 +331,7 @@ new EventSource("/events").onmessage = event => {
 </script>"""
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here")
+@pytest.mark.needs("chromium")
 def test_event_source_reconnects_after_a_backend_failure() -> None:
     """A browser's EventSource stops reconnecting after any status other than 200."""
     asked = count(1)
@@ -349,7 +346,7 @@ def test_event_source_reconnects_after_a_backend_failure() -> None:
     once = Upstream("app", retries=Retries(attempts=1))
     with Origin(tell) as origin, Proxy([origin], upstream=once) as proxy, sync_playwright() as playwright:
         alone = ["--no-sandbox", "--disable-gpu", "--disable-background-networking"]
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=alone)
+        browser = playwright.chromium.launch(executable_path=program("chromium"), args=alone)
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{proxy.port}/")
         expect(page.locator("#out")).to_contain_text("135", timeout=DEADLINE_S * 2000)

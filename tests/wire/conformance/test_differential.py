@@ -80,6 +80,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, dic
 
 
 @pytest.mark.parametrize("name", COLUMNS)
+@pytest.mark.needs("nginx", "haproxy")
 def test_documented_table_matches_observed_behaviour(name: str, measured: dict[str, dict[str, str]]) -> None:
     if name not in measured:
         pytest.skip(f"{name} {VERSIONS[name]} is not installed, but {version(name)}")

@@ -1,8 +1,8 @@
 """
 Check whether any spelling of a path can bypass a route that denies `/admin`.
 
-Accord and nginx apply the same rule in front of aiohttp, Python's file server and, if it is
-installed, Flask. Each backend reports whether it treated the path as being under /admin. The
+Accord and nginx apply the same rule in front of aiohttp, Python's file server and
+Flask. Each backend reports whether it treated the path as being under /admin. The
 results are in docs/reference/http-conformance.md.
 """
 
@@ -10,20 +10,21 @@ from __future__ import annotations
 
 import asyncio
 import re
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 from aiohttp import web
 
+from harness.daemons.daemon import free_ports
+from harness.needs import program
 from harness.wire.proxy import DEADLINE_S, Origin, Proxy, response, response_script
-from harness.wire.reference_proxies import VERSIONS, nginx, talking, version
+from harness.wire.reference_proxies import VERSIONS, nginx, running, talking, version
 from lb.model import Endpoint, Listener, Respond, Route
 
 PAGE: Final = Path(__file__).parents[3] / "docs/reference/http-conformance.md"
@@ -43,7 +44,17 @@ PATHS: Final = (
     "/admin%C0%AFx", "/a//../admin/x", "/admin~/x", "/admin/x?y=/../z",
 )  # fmt: skip
 
-FRAMEWORKS: Final = ("aiohttp", "http.server", "flask")
+FRAMEWORKS: Final = ("aiohttp", "http.server", pytest.param("flask", marks=pytest.mark.needs("flask")))
+FLASK_APP: Final = """
+from flask import Flask
+
+app = Flask("paths")
+app.add_url_rule("/admin", "a", lambda: "admin")
+app.add_url_rule("/admin/", "b", lambda: "admin")
+app.add_url_rule("/admin/<path:tail>", "c", lambda tail: "admin")
+app.add_url_rule("/", "d", lambda: "other")
+app.add_url_rule("/<path:tail>", "e", lambda tail: "other")
+"""
 # Rejected because some backends decode them; see
 # docs/decisions/0013-ambiguous-paths-are-rejected.md.
 SLASHES: Final = ("/admin%2Fx", "/admin%2fx", "/%2Fadmin/x")
@@ -111,16 +122,14 @@ def threaded(server: Any) -> Iterator[int]:
         server.server_close()
 
 
-def flask_server() -> Any:
-    """Return a Werkzeug server for the equivalent Flask application."""
-    app = import_module("flask").Flask("paths")
-    app.add_url_rule("/admin", "a", lambda: "admin")
-    app.add_url_rule("/admin/", "b", lambda: "admin")
-    app.add_url_rule("/admin/<path:tail>", "c", lambda tail: "admin")
-    app.add_url_rule("/", "d", lambda: "other")
-    app.add_url_rule("/<path:tail>", "e", lambda tail: "other")
-    import_module("logging").getLogger("werkzeug").setLevel("CRITICAL")
-    return import_module("werkzeug.serving").make_server("127.0.0.1", 0, app)
+@contextmanager
+def flask_server() -> Iterator[int]:
+    """Run the equivalent Flask application in its own process, because Flask is in another environment."""
+    [port] = free_ports(1)
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "app.py").write_text(FLASK_APP)
+        with running([program("flask"), "run", "--port", str(port)], port, Path(directory)):
+            yield port
 
 
 @contextmanager
@@ -132,9 +141,7 @@ def backend(name: str) -> Iterator[int]:
         with threaded(ThreadingHTTPServer(("127.0.0.1", 0), Files)) as port:
             yield port
     else:
-        if find_spec("flask") is None:
-            pytest.skip("Flask is not installed: it comes with `make load`")
-        with threaded(flask_server()) as port:
+        with flask_server() as port:
             yield port
 
 
@@ -205,6 +212,7 @@ def rows_of_page() -> dict[str, tuple[str, str, str]]:
     return found
 
 
+@pytest.mark.needs("nginx")
 def test_documented_path_table_matches_observed_behaviour(tmp_path: Path) -> None:
     """The table lists every path that Accord and nginx treat differently."""
     if version("nginx") != VERSIONS["nginx"]:

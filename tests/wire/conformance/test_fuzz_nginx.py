@@ -21,9 +21,10 @@ from typing import Any, Final
 import pytest
 
 from harness.daemons.daemon import free_ports
+from harness.needs import program
 from harness.wire.inputs import INPUTS
 from harness.wire.proxy import Proxy, read_all, until
-from harness.wire.reference_proxies import program, running
+from harness.wire.reference_proxies import running
 from lb.model import Endpoint, Upstream, UpstreamTimeouts
 from lb.proxy.sockets import deadlines
 from wire.conformance.test_fuzz import REQUESTS, SEED, cut, mutate, rounds
@@ -38,8 +39,6 @@ ALIVE: Final = b"GET /alive HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 def nginx(workdir: Path) -> Iterator[int]:
     """Run an nginx that logs each request as JSON, and yield its port."""
     path = program("nginx")
-    if path is None:
-        pytest.skip("nginx is not installed: it comes with `make test-full`")
     port, inner = free_ports(2)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     directories = "\n  ".join(f"{kind}_temp_path {workdir}/{kind};" for kind in kinds)
@@ -142,6 +141,7 @@ def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deadlines, "TICK_S", 0.02)
 
 
+@pytest.mark.needs("nginx")
 def test_mutants_read_by_nginx(tmp_path: Path) -> None:
     rng = random.Random(SEED + 1)
     with bench(tmp_path) as made:
@@ -151,12 +151,14 @@ def test_mutants_read_by_nginx(tmp_path: Path) -> None:
             made.send(cut(mutant, [rng.randrange(2000) for _ in range(rng.randint(0, 3))]))
 
 
+@pytest.mark.needs("nginx")
 def test_the_corpus_read_by_nginx(tmp_path: Path) -> None:
     with bench(tmp_path) as made:
         for data in INPUTS.values():
             made.send([data])
 
 
+@pytest.mark.needs("nginx")
 def test_bodies_arrive_unchanged(tmp_path: Path) -> None:
     rng = random.Random(SEED + 2)
     digests = []

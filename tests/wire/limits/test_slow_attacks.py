@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import http.client
-import shutil
 import statistics
 import subprocess
 import time
@@ -39,8 +38,6 @@ backends = ["%s"]
 
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Daemon]:
-    if shutil.which("slowhttptest") is None:
-        pytest.skip("slowhttptest is not installed: it comes with `make test-full`")
     with backend() as address:
         made = Daemon(tmp_path, CONFIG % address, workers=1)
         try:
@@ -71,6 +68,7 @@ def open_connections(daemon: Daemon) -> float:
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.needs("slowhttptest")
 def test_other_clients_are_served_during_an_attack(daemon: Daemon, mode: str) -> None:
     before = p99(daemon)
     url = f"http://127.0.0.1:{daemon.port}/bytes"

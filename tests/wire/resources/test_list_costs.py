@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
+from importlib import import_module
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -96,7 +97,7 @@ def conditional(line: bytes) -> Work:
 
 @cache
 def bearer() -> bytes:
-    jwt = pytest.importorskip("jwt")
+    jwt = import_module("jwt")
     return b"Authorization: Bearer %b" % jwt.encode({"exp": 2**32}, SECRET).encode()
 
 

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives import serialization
 from playwright.sync_api import sync_playwright
 
 from harness.client_hellos import extension, hello_message, in_records, openssl_hello, server_name
+from harness.needs import program
 from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, response, response_script, until
 from harness.wire.tcp import TCP, echo, ending, greeting, logged, read_to_end, receive, tcp_proxy
 from harness.wire.tls import (
@@ -36,7 +37,6 @@ from lb.proxy.clients.drain import ConnectionDrainer
 from lb.proxy.sockets import deadlines
 from lb.proxy.sockets.read_after_reset import has_unread_data
 from lb.proxy.tcp.client import TcpConnection
-from wire.conformance.test_clients import CHROMIUM
 
 pytestmark = pytest.mark.core
 
@@ -360,7 +360,7 @@ def test_chromium_reaches_a_passthrough_host_after_a_coalesced_request() -> None
     options = ["--no-sandbox", "--host-resolver-rules=MAP *.wild.example 127.0.0.1", "--no-proxy-server"]
     with shared_port() as proxy, sync_playwright() as playwright:
         browser = playwright.chromium.launch(
-            executable_path=CHROMIUM,
+            executable_path=program("chromium"),
             args=[*options, f"--ignore-certificate-errors-spki-list={trusted_keys()}"],
         )
         page = browser.new_page()

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from harness.daemons.daemon import free_ports
-from harness.daemons.programs import program
 from harness.daemons.tcp_servers import background, wait_for_port
+from harness.needs import program
 from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, response
 from harness.wire.tcp import TCP, receive, tcp_proxy
 from harness.wire.tls import CLIENT, GET, PEM_FILES, REQUIRE, ask, connected, trusting_context
