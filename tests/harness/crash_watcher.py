@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,6 +26,7 @@ class CrashWatcher:
     """Collects the crash reports in a set of growing log files."""
 
     def __init__(self) -> None:
+        self.copy_to: Path | None = None  # If set, all output that is read is appended to this file.
         self._offsets: dict[Path, int] = {}  # The number of bytes that have been read from each file.
         self._reports: list[str] = []
         self._sent: set[tuple[int, int]] = set()  # The (PID, signal) pairs of the test's own kills.
@@ -45,6 +47,15 @@ class CrashWatcher:
         if number == signal.SIGSTOP:  # The supervisor kills a child that stays unresponsive.
             self._sent.add((pid, signal.SIGKILL))
 
+    def recording(self, kill: Callable[[int, int], None]) -> Callable[[int, int], None]:
+        """Return a replacement for `os.kill` that records each signal before `kill` sends it."""
+
+        def record_and_kill(pid: int, number: int) -> None:
+            self.record_signal(pid, number)
+            kill(pid, number)
+
+        return record_and_kill
+
     def read_logs(self) -> None:
         """Read the new lines of each file. Call this before a file is removed."""
         for path, offset in list(self._offsets.items()):
@@ -57,6 +68,9 @@ class CrashWatcher:
 
     def read_text(self, source: str, text: str) -> None:
         """Collect the crashes in a process's output."""
+        if self.copy_to and text:
+            with self.copy_to.open("a") as copy:
+                copy.write(f"==> {source} <==\n{text}")
         self._reports += [f"{source}: {each[0]}" for each in CRASH.finditer(text) if not self._was_sent(each)]
 
     def clear(self, path: Path) -> None:

@@ -28,15 +28,9 @@ _crashed_tests: list[str] = []
 
 def pytest_configure(config: pytest.Config) -> None:
     """Make every Python process report a fatal signal on stderr, and record the signals that tests send."""
-    real_kill = os.kill
-
-    def kill(pid: int, number: int) -> None:
-        WATCHER.record_signal(pid, number)
-        real_kill(pid, number)
-
     patch = pytest.MonkeyPatch()
     patch.setenv("PYTHONFAULTHANDLER", "1")
-    patch.setattr(os, "kill", kill)
+    patch.setattr(os, "kill", WATCHER.recording(os.kill))
     config.add_cleanup(patch.undo)
 
 

@@ -53,7 +53,9 @@ def test_needs_are_enforced(tmp_path: Path, options: list[str], outcomes: list[s
     environ = {"PYTHONPATH": f"{HERE}{os.pathsep}{IMPORT_PATH}", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-p", "harness.suites", "-rpfE", *options]
 
-    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, cwd=tmp_path, env=os.environ | environ, capture_output=True, text=True, check=False
+    )
 
     lines = [line.split(" - ")[0] for line in done.stdout.splitlines() if " test_sample.py::" in line]
     assert sorted(line.replace("test_sample.py::", "") for line in lines) == outcomes, done.stdout

@@ -1,7 +1,5 @@
 """
-Soak tests: inject a series of faults into an instance under load.
+Soak tests: long runs that inject faults into instances under load.
 
-Run `make soak`, or `PYTHONPATH=tests python -m soak --seconds 60 --seed 7`. `python -m
-soak.reloads` measures the effect of reloads on traffic, and `python -m soak.cluster` injects faults
-into a cluster. `python -m soak.memory` checks that memory levels off.
+`make soak` runs all of them with `soak.all`, which lists the parts.
 """

@@ -151,9 +151,9 @@ def evaluate(
 def table(injected: Sequence[InjectedFault], explained: Counter[str]) -> Iterator[str]:
     """Yield a row for each fault."""
     times = Counter(each.fault.name for each in injected)
-    yield f"{'fault':24} {'times':>6} {'explained failures':>21}"
+    yield f"{'fault':40} {'times':>6} {'explained failures':>21}"
     for fault in FAULTS:
-        yield f"{fault.name:24} {times[fault.name]:6} {explained[fault.name]:21}"
+        yield f"{fault.name:40} {times[fault.name]:6} {explained[fault.name]:21}"
 
 
 def main() -> int:

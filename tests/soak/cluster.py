@@ -305,8 +305,8 @@ def main() -> int:
     parser.add_argument("--members", type=int, choices=[len(names) for names in MEMBERS])
     arguments = parser.parse_args()
     if os.geteuid():
-        print("The cluster soak test is skipped, because its networks and mounts need root.", file=sys.stderr)
-        return 0
+        print("The cluster soak test cannot create its networks and mounts; run it as root.", file=sys.stderr)
+        return 1
     isolate_process()
     clusters = [names for names in MEMBERS if arguments.members in (None, len(names))]
     passed = [soak(names, arguments.seed, arguments.seconds / len(clusters)) for names in clusters]

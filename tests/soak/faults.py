@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from e2e.backends.test_bad_backends import Process, is_out
+from e2e.backends.test_bad_backends import REFUSING, Process, is_out
 from harness.daemons.daemon import Daemon, until
 from soak.clients import Failure, pass_time
 
@@ -19,6 +19,16 @@ GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 IDLE_CONNECTIONS, RESET_CONNECTIONS, SPARE_DESCRIPTORS = 500, 200, 100
 LIMIT_CHECK_SECONDS = 1.5
 RECOVERY_SECONDS_MAX = 60.0
+# The clients' upstream ejects a backend too briefly for a controller to restart meanwhile.
+EJECTING_UPSTREAM = """
+[route.ejecting]
+path = "/ejecting"
+upstream = "ejecting"
+[upstream.ejecting]
+backends = ["{good}", "{refusing}"]
+panic_threshold = "0%"
+outlier = {{ errors = 1, eject = "5m" }}
+"""
 
 
 @dataclass
@@ -106,6 +116,28 @@ def kill_controller(targets: FaultTargets) -> None:
     pid = targets.daemon.controller()
     os.kill(pid, signal.SIGKILL)
     until(lambda: targets.daemon.children("controller") not in ([], [pid]), "another controller")
+
+
+def kill_controller_during_ejection(targets: FaultTargets) -> None:
+    """Kill the controller while a backend is ejected. The next controller must restore the ejection."""
+    daemon, before = targets.daemon, targets.daemon.config
+
+    def load(config: str) -> None:
+        daemon.write(config)
+        assert daemon.admin("/v1/config/reload", "POST").status == 200
+
+    def is_ejected() -> bool:
+        return bool(daemon.admin(f"/v1/upstreams/ejecting/backends/{REFUSING}").json()["ejected"])
+
+    config = before + EJECTING_UPSTREAM.format(good=targets.backends[0].address, refusing=REFUSING)
+    load(config)
+    until(lambda: daemon.ask("/ejecting").status and is_ejected(), "the ejection")
+    # A reload returns only after its snapshot, which includes the ejection, has been published.
+    load(config + 'balance = "random"\n')
+    kill_controller(targets)
+    targets.wait_for_recovery()
+    assert is_ejected(), "the new controller has lost the ejection"
+    load(before)
 
 
 def reload(targets: FaultTargets) -> None:
@@ -216,6 +248,7 @@ FAULTS = (
     Fault("a worker killed", kill_worker, is_interrupted, failures_max=16),
     Fault("a worker paused", hang_worker, is_interrupted, failures_max=16),
     Fault("the controller killed", kill_controller),
+    Fault("the controller killed during an ejection", kill_controller_during_ejection),
     Fault("reloads", reload),
     Fault("an invalid config", reload_invalid_config),
     Fault("a drain", drain),

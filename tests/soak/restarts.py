@@ -5,9 +5,10 @@ Each client occasionally sends a POST on a keep-alive connection. It first check
 connection is readable, which means closed, and reconnects if so. A POST without a response is lost,
 because it cannot be retried. Meanwhile two instances are restarted alternately behind a simulated
 balancer that polls `/readyz`, or one instance is repeatedly upgraded in place. The exit status is 1
-if any request is lost.
+if any request is lost. `--how reload` instead reloads the config and a plugin under load, and also checks
+that no memory or file descriptor leaks.
 
-    PYTHONPATH=tests python -m soak.restarts [--how stop] [--clients 10000] [--times 30]
+    PYTHONPATH=tests python -m soak.restarts [--how stop upgrade reload] [--clients 10000] [--times 30]
 """
 
 from __future__ import annotations
@@ -23,11 +24,14 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
-from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, free_ports, until
+from e2e.faults.test_faults_processes import check_many_reloads
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, until
 from soak.clients import pass_time
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
@@ -210,12 +214,60 @@ def report(what: str, clients: Clients) -> None:
     )
 
 
+def run_restarts(how: str, count: int, times: int, interval: float) -> bool:
+    """Stop or upgrade instances that have `count` clients, and return whether no request was lost."""
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-restarts-")))
+        addresses = [stack.enter_context(backend(name)) for name in "ab"]
+        config = (
+            '[access_log]\noutput = "off"\n[listener.web]\naddress = "127.0.0.1:{port}"\n'
+            f"limits = {{ connections = {2 * count} }}\n"
+            f"[upstream.app]\nbackends = {addresses}\n"
+        )
+        node = f'shutdown_delay = "{SHUTDOWN_DELAY:g}s"\ndrain_timeout = "{DRAIN:g}s"'
+        instances = [
+            Daemon(directory / name, config, name=name, workers=1, node=node)
+            for name in ("ab" if how == "stop" else "a")
+        ]
+        for daemon in instances:
+            stack.callback(daemon.end)
+            daemon.start()
+        clients = Clients(count, interval, [instances[0].port])
+        clients.start()
+        stack.callback(clients.stop)
+        until(lambda: clients.open_connections >= count, "all connections", 10 * WAIT_TIMEOUT_S)
+        report("all clients are connected", clients)
+        if how == "stop":
+            restart_alternately(instances, clients, times, interval)
+        else:
+            upgrade(instances[0], clients, times, interval)
+        clients.stop()
+    print(f"{how}: {clients.lost.total()} of {clients.succeeded + clients.lost.total()} POSTs lost")
+    return clients.succeeded > 0 and not clients.lost
+
+
+def run_reloads(count: int) -> None:
+    """Reload one instance `count` times. A failed check raises AssertionError."""
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-reloads-")))
+        backends = [stack.enter_context(contextlib.closing(Backend(name))) for name in "ab"]
+
+        def make(config: str, **more: Any) -> Daemon:
+            daemon = Daemon(directory, config, **more)
+            stack.callback(daemon.end)
+            return daemon
+
+        check_many_reloads(make, backends, count)
+    print(f"reload: no request lost in {count} reloads")
+
+
 def main() -> int:
-    """Run the scenario and count the lost requests."""
+    """Run each scenario, even after a failure. Return 1 if any of them failed."""
     parser = argparse.ArgumentParser(description="Count the requests that are lost during restarts.")
-    parser.add_argument("--how", choices=["stop", "upgrade"], default="stop")
+    parser.add_argument("--how", nargs="+", choices=["stop", "upgrade", "reload"], default=["stop"])
     parser.add_argument("--clients", type=int, default=10_000)
     parser.add_argument("--times", type=int, default=30)
+    parser.add_argument("--reloads", type=int, default=1000)
     parser.add_argument("--interval", type=float, default=15.0, help="seconds between a client's POSTs")
     arguments = parser.parse_args()
     # Also clean up child processes on SIGTERM.
@@ -224,34 +276,17 @@ def main() -> int:
     if hard_limit < arguments.clients + SPARE_DESCRIPTORS:
         parser.error(f"{hard_limit} file descriptors are too few; lower --clients or raise `ulimit -n`")
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-restarts-")))
-        addresses = [stack.enter_context(backend(name)) for name in "ab"]
-        config = (
-            '[access_log]\noutput = "off"\n[listener.web]\naddress = "127.0.0.1:{port}"\n'
-            f"limits = {{ connections = {2 * arguments.clients} }}\n"
-            f"[upstream.app]\nbackends = {addresses}\n"
-        )
-        times = f'shutdown_delay = "{SHUTDOWN_DELAY:g}s"\ndrain_timeout = "{DRAIN:g}s"'
-        instances = [
-            Daemon(directory / name, config, name=name, workers=1, node=times)
-            for name in ("ab" if arguments.how == "stop" else "a")
-        ]
-        for daemon in instances:
-            stack.callback(daemon.end)
-            daemon.start()
-        clients = Clients(arguments.clients, arguments.interval, [instances[0].port])
-        clients.start()
-        stack.callback(clients.stop)
-        until(lambda: clients.open_connections >= arguments.clients, "all connections", 10 * WAIT_TIMEOUT_S)
-        report("all clients are connected", clients)
-        if arguments.how == "stop":
-            restart_alternately(instances, clients, arguments.times, arguments.interval)
-        else:
-            upgrade(instances[0], clients, arguments.times, arguments.interval)
-        clients.stop()
-    print(f"{clients.lost.total()} of {clients.succeeded + clients.lost.total()} POSTs lost")
-    return 1 if clients.lost or not clients.succeeded else 0
+    failed = False
+    for how in arguments.how:
+        try:
+            if how == "reload":
+                run_reloads(arguments.reloads)
+            elif not run_restarts(how, arguments.clients, arguments.times, arguments.interval):
+                failed = True
+        except AssertionError:
+            traceback.print_exc()
+            failed = True
+    return int(failed)
 
 
 if __name__ == "__main__":

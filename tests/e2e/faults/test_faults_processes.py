@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import itertools
+import math
 import os
 import signal
 import socket
@@ -33,7 +34,7 @@ from harness.daemons.daemon import (
 )
 from harness.daemons.programs import lb, pressed
 
-RELOADS = int(os.environ.get("RELOADS", "16"))
+RELOADS = 16
 KILOBYTE = 1024
 SOON = 20.0  # Timeout for steps that normally take a second. It is shorter than a drain.
 
@@ -193,6 +194,11 @@ class Stamp(Plugin[None]):
 
 
 def test_many_reloads_cost_no_request_and_leave_nothing_behind(daemon: Make, backends: list[Backend]) -> None:
+    check_many_reloads(daemon, backends, RELOADS)
+
+
+def check_many_reloads(daemon: Make, backends: list[Backend], count: int) -> None:
+    """Reload at least `count` times under load, and check that no request fails and nothing leaks."""
     to_app = 'upstream = "app"\nplugins = "stamp"\n[plugins]\ndirs = "plugins"\n'
     one = daemon(config_of(backends, listener=to_app), node='drain_timeout = "1s"')
     plugin = one.directory / "plugins" / "stamp.py"
@@ -225,7 +231,7 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(daemon: Make, bac
     processes = [one.supervisor, one.controller(), *one.workers()]
     before = [(descriptors(pid), memory(pid)) for pid in processes]
     with under_load(one.port, fresh=True) as load, posting(one.port) as posts:
-        for _ in range(max(4, RELOADS // 4) * 4):
+        for _ in range(math.ceil(count / 4) * 4):  # End with the same file as the warm-up.
             reload()
         load.wait_for_more(10)
     assert (load.failures, posts.failures) == ([], [])

@@ -112,7 +112,7 @@ def test_sdk_clients_receive_slow_model_responses(daemon: Make) -> None:
     try:
         instance.start()
         asked = subprocess.run(
-            [CLIENTS, ROOT / "tests/soak/apps/ask_models.py", f"http://127.0.0.1:{instance.port}"],
+            [CLIENTS, ROOT / "tests/e2e/http/ask_models.py", f"http://127.0.0.1:{instance.port}"],
             capture_output=True,
             check=False,
             timeout=2 * THINKS_S,

@@ -6,7 +6,7 @@ routes and a backend's weight. No request may fail, and the p99 with reloads may
 `RATIO_MAX` times the p99 without. The median over the rounds counts, because other load on the
 machine can distort either run.
 
-    PYTHONPATH=tests python -m soak.reloads [--rounds 3] [--seconds 20]
+    python bench/reload_latency.py [--rounds 3] [--seconds 20]
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ import tempfile
 import time
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+
+from soak.clients import Client, pass_time, running_clients
+
 from e2e.conftest import config_of
 from harness.daemons.daemon import Backend, Daemon
-from soak.clients import Client, pass_time, running_clients
 
 RELOADS = 20
 RATIO_MAX = 1.5

@@ -5,7 +5,7 @@ Clients send requests simultaneously and then pause for about the server's keep-
 that a proxy may reuse a connection just as it closes. The exit status is 1 if Accord loses more
 requests than nginx does, with or without upstream keep-alive.
 
-    PYTHONPATH=tests python -m soak.servers [--seconds 60] [--seed 7] [--only gunicorn]
+    python bench/app_servers.py [--seconds 60] [--seed 7] [--only gunicorn]
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+
+from soak.clients import pass_time
+
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, ask, free_ports, until
 from harness.daemons.programs import TEMPORARY
 from harness.needs import program
-from soak.clients import pass_time
 
 APPS = Path(__file__).parent / "apps"
 CLIENTS = 6  # Per server and proxy.
@@ -55,6 +58,7 @@ def python(module: str, *options: str) -> Callable[[int, Path], Sequence[str | P
 
 
 def uwsgi(port: int, _: Path) -> Sequence[str | Path]:
+    """Return the command that runs uWSGI."""
     return [
         *(program("uwsgi"), "--plugin", "python3", "--http-socket", f"127.0.0.1:{port}"),
         *("--wsgi-file", "app.py", "--callable", "wsgi", "--master", "--processes", "2"),
@@ -63,6 +67,7 @@ def uwsgi(port: int, _: Path) -> Sequence[str | Path]:
 
 
 def apache(port: int, directory: Path) -> Sequence[str | Path]:
+    """Write a config for Apache, and return the command that runs it."""
     modules = "".join(
         f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n"
         for name in ("mpm_event", "authz_core", "lua")
@@ -149,6 +154,7 @@ http {{
 
 
 def accord(ports: Sequence[int], listeners: Sequence[int]) -> str:
+    """Return a config with one listener for each server."""
     return '[access_log]\noutput = "off"\n' + "".join(
         f'[listener.l{port}]\naddress = "127.0.0.1:{listener}"\nupstream = "u{port}"\n'
         f'[upstream.u{port}]\nbackends = ["127.0.0.1:{port}"]\n'

@@ -1,5 +1,5 @@
 """
-The application for the servers of `soak.servers`. Each response identifies its request.
+The application for the servers of app_servers.py. Each response identifies its request.
 
 `/read/NAME` returns `NAME` and the size of the request body. `/unread/NAME` does not read the body.
 app.js and app.lua do the same. This file imports nothing from the project, because uWSGI runs it
