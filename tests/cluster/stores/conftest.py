@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness import admin_harness
+from harness import admin_api
 from lb.cluster.embedded import raft_replica
 from lb.cluster.operations import leader_rpc
 from lb.cluster.stores import etcd, journal_replica, redis, zookeeper
@@ -17,7 +17,7 @@ WAIT_TIMEOUT_S = 60.0
 @pytest.fixture(scope="package", autouse=True)
 def _wait_timeout_s() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admin_harness, "WAIT_TIMEOUT_S", WAIT_TIMEOUT_S)
+        patch.setattr(admin_api, "WAIT_TIMEOUT_S", WAIT_TIMEOUT_S)
         for module in (etcd, redis, zookeeper):
             patch.setattr(module, "CALL_TIMEOUT_S", WAIT_TIMEOUT_S)
         for module in (journal_replica, raft_replica):
