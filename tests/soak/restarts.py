@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from e2e.faults.test_faults_processes import check_many_reloads
-from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, ask, free_ports, until
 from soak.clients import pass_time
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
@@ -48,6 +48,7 @@ def backend(name: str) -> Iterator[str]:
     command = [sys.executable, "-m", "lb.cli.demo.demo_backend", name, str(port)]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
         try:
+            until(lambda: ask(port).status, f"backend {name} responds")
             yield f"127.0.0.1:{port}"
         finally:
             process.terminate()
@@ -242,6 +243,7 @@ def run_restarts(how: str, count: int, times: int, interval: float) -> bool:
         else:
             upgrade(instances[0], clients, times, interval)
         clients.stop()
+        report("all clients have stopped", clients)
     print(f"{how}: {clients.lost.total()} of {clients.succeeded + clients.lost.total()} POSTs lost")
     return clients.succeeded > 0 and not clients.lost
 
