@@ -48,7 +48,7 @@ instructions-python: $(VENV)/.installed instructions-packages ## Count the instr
 	$(BIN)/python bench/instructions.py $(OPTIONS)
 
 reloads: $(VENV)/.installed-dev test-packages ## Measure the effect of reloads on traffic
-	PYTHONPATH=tests $(BIN)/python -m soak.reloads $(OPTIONS)
+	$(BIN)/python bench/reload_latency.py $(OPTIONS)
 
 servers: $(VENV)/.installed-dev servers-packages ## Count the requests that Accord and nginx lose when backends close idle connections
-	PYTHONPATH=tests $(BIN)/python -m soak.servers $(OPTIONS)
+	$(BIN)/python bench/app_servers.py $(OPTIONS)
