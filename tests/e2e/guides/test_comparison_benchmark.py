@@ -6,22 +6,27 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from harness.daemons.daemon import ROOT
-from harness.tested_build import SCRIPT_PYTHON
 
 ONE_SHORT_ROUND = ("--rounds", "1", "--seconds", "1")
 # The benchmarks pin each process to one core, so they cannot avoid a core that other tests keep busy.
 TIMEOUT_S = 280
 
 
+@pytest.fixture(autouse=True)
+def _scripts_import_their_neighbours(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONSAFEPATH", raising=False)
+
+
 def run_benchmark(directory: Path, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run a script in `bench/`. If it times out, also stop the servers that it started."""
-    command = [*SCRIPT_PYTHON, str(ROOT / "bench" / script), *arguments]
+    command = [sys.executable, str(ROOT / "bench" / script), *arguments]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=directory, process_group=0
     ) as process:
@@ -57,7 +62,7 @@ def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], option
 
 @pytest.mark.long("runs a benchmark")
 def test_tcp_table_has_a_row_for_each_workload(tmp_path: Path) -> None:
-    command = [*SCRIPT_PYTHON, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "3"]
+    command = [sys.executable, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "3"]
 
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=150, check=False)
 

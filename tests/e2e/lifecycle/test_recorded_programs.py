@@ -6,6 +6,7 @@ import compileall
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from tempfile import mkdtemp
 
 import pytest
 
@@ -28,6 +29,7 @@ def shared_program(tmp_path_factory: pytest.TempPathFactory, version: Path | Non
     return program
 
 
+@pytest.mark.expects_crash("process died")  # A config parser may start while its package is replaced.
 def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     daemon: Make, backends: list[Backend], tmp_path: Path, version: Path | None, shared_program: Path
 ) -> None:
@@ -38,8 +40,9 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     assert before == (version.name.removesuffix(".tar.xz") if version else SECOND_BUILD)
     with under_load(one.port, fresh=True) as load:
         for source, expected in ((IMPORT_PATH / "lb", __version__), (shared_program / "lb", before)):
-            shutil.rmtree(program / "lb")
-            shutil.copytree(source, program / "lb")
+            copy = shutil.copytree(source, tmp_path / "next")
+            (program / "lb").rename(mkdtemp(dir=tmp_path))
+            copy.rename(program / "lb")
             until(lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left")
             one.wait_upgraded()
             assert one.admin("/v1/status").json()["version"] == expected
