@@ -147,7 +147,11 @@ def test_callers_share_a_response_until_something_changes(
         return written(self, *args)  # type: ignore[arg-type]
 
     monkeypatch.setattr(OverviewHandlers, "_render_overview", counted)
-    for name in ("cluster_figures.REFRESH_MIN_S", "cluster_figures.REFRESH_MAX_S", "overview.SLOW_BUILD_S"):
+    for name in (
+        "peers.cluster_figures.REFRESH_MIN_S",
+        "peers.cluster_figures.REFRESH_MAX_S",
+        "endpoints.overview.SLOW_BUILD_S",
+    ):
         monkeypatch.setattr(f"lb.admin.{name}", 60.0)
 
     first = admin_api.get("/v1/overview").body
@@ -210,7 +214,7 @@ EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
 LONG = {  # The steps that take a second with thousands of upstreams.
     "GET /v1/config": "lb.config.sections.schema:Config.model_dump_json",
     "POST /v1/explain": "lb.admin.endpoints.instance_actions:explain_request",
-    "GET /v1/cluster/backup": "admin_harness:to_dict",
+    "GET /v1/cluster/backup": "harness.admin_api:to_dict",
     "POST /v1/cluster/restore": "lb.admin.endpoints.cluster:parse_new_backup",
     "GET /metrics": "lb.admin.endpoints.metrics:controller_metrics",
 }

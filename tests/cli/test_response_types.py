@@ -15,8 +15,8 @@ from lb.ipc import worker_reports
 # The commands that use the admin API.
 COMMANDS = {
     path.stem: ast.parse(text)
-    for path in Path(lb.cli.__file__).parent.glob("*.py")
-    if re.search(r"import api_types|lb\.cli\.admin_client", text := path.read_text())
+    for path in Path(lb.cli.__file__).parent.rglob("*.py")
+    if re.search(r"import api_types|lb\.cli\.toolkit\.admin_client", text := path.read_text())
 }
 UNTYPED = {
     "cluster_backup": "a backup has the registry's storage format",
@@ -55,7 +55,7 @@ def test_only_optional_fields_are_looked_up_with_a_default() -> None:
 
     # These required fields tell a response from another one: `Registered` from `Backend`, and so on.
     assert {each for each in looked_up if each[1] not in optional} == {
-        ("backends", "expires"),
+        ("writes", "expires"),
         ("demo", "leader"),
     }
 

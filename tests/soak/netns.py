@@ -90,7 +90,7 @@ class MemberNamespace:
 
 
 class NamespaceNetwork:
-    """The network of one cluster. It implements `PartitionableNetwork` and `cluster_harness.Network`."""
+    """The network of one cluster. It implements `PartitionableNetwork` and the harness's `Network`."""
 
     def __init__(self) -> None:
         self.places: dict[str, MemberNamespace] = {}

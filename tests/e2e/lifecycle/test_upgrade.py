@@ -408,7 +408,7 @@ def test_a_version_with_another_upgrade_protocol(lasting: Daemon) -> None:
             "    sys.exit(3)\n",
         ),
         pytest.param(
-            "cli/run.py",
+            "cli/instance/run.py",
             "    validate_run_options(",
             "    ctx.exit(3)\n    validate_run_options(",
         ),

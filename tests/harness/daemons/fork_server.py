@@ -156,7 +156,7 @@ def belongings() -> set[str]:
 
 def serve(way: socket.socket) -> None:
     """Serve fork requests until the client disconnects."""
-    commands = {each.name for each in pkgutil.iter_modules(lb.cli.__path__, "lb.cli.")}
+    commands = {each.name for each in pkgutil.walk_packages(lb.cli.__path__, "lb.cli.")}
     for name in (*IMPORTED, *commands - {"lb.cli.__main__"}):  # `__main__` is the entry point.
         import_module(name)
     gc.collect()
