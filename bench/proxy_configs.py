@@ -285,7 +285,7 @@ backends = [{", ".join(f'"127.0.0.1:{backend}"' for backend in backends)}]
 
 def checkout_lb() -> str:
     """Return a command that runs this checkout's `lb` with the current interpreter."""
-    return shlex.join([sys.executable, "-c", "from lb.cli import main; main()"])
+    return shlex.join([sys.executable, "-P", "-c", "from lb.cli import main; main()"])
 
 
 def program(name: str) -> str:

@@ -67,8 +67,8 @@ def event(number: int, text: str, **more: Any) -> str:
     [
         ("wide", "light"),
         ("narrow", "dark"),
-        ("wide", "dark"),
-        ("narrow", "light"),
+        pytest.param("wide", "dark", marks=pytest.mark.long("only combines the other cases differently")),
+        pytest.param("narrow", "light", marks=pytest.mark.long("only combines the other cases differently")),
     ],
 )
 def test_every_view_fits_and_is_rendered(

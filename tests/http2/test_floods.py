@@ -279,6 +279,7 @@ def test_connection_has_no_request_limit() -> None:
 
 
 @pytest.mark.parametrize("attack", [rapid_reset, made_you_reset, continuations, settings, pings])
+@pytest.mark.long("compares latencies, which needs an idle machine")
 def test_flood_barely_affects_the_latency_of_other_clients(
     tmp_path: Path, attack: Callable[[int], bytes]
 ) -> None:

@@ -18,6 +18,7 @@ from lb.errors import ExitCode
 
 OPTIONS = ("--steps=50", "--step-time=4s", "--by=request")
 DEPLOY_TIMEOUT_S = 60
+OTHER_STAGE = pytest.mark.long("only varies the stage of the deploy")
 
 
 def wait_for(instance: Instance, stage: str, percentage: int) -> None:
@@ -31,13 +32,13 @@ def wait_for(instance: Instance, stage: str, percentage: int) -> None:
 @pytest.mark.parametrize(
     ("stage", "percentage", "is_good"),
     [
-        ("waiting", 0, True),
+        pytest.param("waiting", 0, True, marks=OTHER_STAGE),
         ("shifting", 50, True),
-        ("shifting", 100, True),
+        pytest.param("shifting", 100, True, marks=OTHER_STAGE),
         ("draining", 100, True),
-        ("waiting", 0, False),
+        pytest.param("waiting", 0, False, marks=OTHER_STAGE),
         ("shifting", 50, False),
-        ("shifting", 100, False),  # A bad release never reaches the drain.
+        pytest.param("shifting", 100, False, marks=OTHER_STAGE),  # A bad release never reaches the drain.
     ],
 )
 def test_killing_the_command_and_the_leader_changes_no_outcome(

@@ -60,8 +60,10 @@ def in_front_of(daemon: Make, port: int) -> Daemon:
     [
         ("upload", "chunked"),
         ("download", "length"),
-        ("upload", "length"),
-        ("download", "chunked"),
+        pytest.param("upload", "length", marks=pytest.mark.long("only combines the other cases differently")),
+        pytest.param(
+            "download", "chunked", marks=pytest.mark.long("only combines the other cases differently")
+        ),
     ],
 )
 def test_huge_body_is_streamed_in_bounded_memory(daemon: Make, tmp_path: Path, kind: str, how: str) -> None:

@@ -102,7 +102,9 @@ def upgrade(instance: Daemon, workers: int) -> None:
     until(lambda: not any(map(is_alive, old)), "the old workers to exit")
 
 
-@pytest.mark.parametrize("counts", [(2,), (3, 1, 2)])
+@pytest.mark.parametrize(
+    "counts", [(2,), pytest.param((3, 1, 2), marks=pytest.mark.long("only repeats the upgrade"))]
+)
 def test_reloads_and_upgrades_under_load(daemon: Make, config: str, counts: tuple[int, ...]) -> None:
     instance = daemon(config, workers=1).start()
     with lossless_load(instance.port) as load:

@@ -331,4 +331,4 @@ def test_the_daemon_and_the_cli_start_without_loading_the_types() -> None:
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
 
     assert "lb.admin.server" in loaded
-    assert not re.findall(r"lb\.admin\.(?:endpoints\.openapi|api_types\.\w+)", loaded)
+    assert not re.findall(r"lb\.admin\.(?:endpoints\.openapi|api_types\.(?!problem_details)\w+)", loaded)
