@@ -43,7 +43,7 @@ LOWEST = {
     "google-crc32c": ("1.6", UNTESTED),
     "google-re2": ("1.1.20240702", UNTESTED),
     "hatchling": ("1.27", "1.25 cannot read the list in license-files"),
-    "httptools": ("0.6.4", UNTESTED),
+    "httptools": ("0.8", "older versions refuse a tab next to the value of Content-Length"),
     "isal": ("1.7", UNTESTED),
     "kazoo": ("2.10", UNTESTED),
     "orjson": ("3.11.6", "older versions have a security advisory"),
