@@ -184,7 +184,8 @@ class AdminClient:
                 if response.status >= 400:
                     parsed = _parse_json(_read_body(response), self.address)
                     raise ApiProblemError(response.status, parsed)
-            yield response
+            with response:  # A response without a length takes the socket over from its connection.
+                yield response
 
     def _send_request(
         self,
