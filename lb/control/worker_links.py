@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -27,7 +27,8 @@ class WorkerConnections:
     """
     The streams to the connected workers, by slot.
 
-    `replace` is called with a worker's slot `REPLACE_DELAY_S` after its stream has closed.
+    `replace` is called with a worker's slot `REPLACE_DELAY_S` after its stream has closed, unless
+    the slot has a new worker by then.
     `on_unusable_certificate` is called with a runtime host name whose file a worker cannot load.
     """
 
@@ -43,14 +44,21 @@ class WorkerConnections:
         self._replace = replace
         self._on_unusable_certificate = on_unusable_certificate
         self._streams: dict[int, FrameStream] = {}
+        self._latest: dict[int, socket.socket] = {}  # Identifies the newest worker of each slot.
         self._query_ids = count(1)
         self._pending: dict[int, tuple[set[int], list[Any], asyncio.Future[None]]] = {}
 
     def __contains__(self, slot: int) -> bool:
         return slot in self._streams
 
-    async def open(self, slot: int, sock: socket.socket) -> None:
-        """Open a stream to a worker that has just started, or that outlived a controller."""
+    def open(self, slot: int, sock: socket.socket) -> Coroutine[Any, Any, object]:
+        """Return a coroutine that opens a stream to a new worker, or to one that outlived a controller."""
+        # A new worker can report that it is serving before its stream is open, so it is recorded at once.
+        self._latest[slot] = sock
+
+        def replace_unless_restarted() -> None:
+            if self._latest[slot] is sock:
+                self._replace(slot)
 
         def on_close(stream: FrameStream) -> None:
             if self._streams.get(slot) is stream:
@@ -58,9 +66,9 @@ class WorkerConnections:
                 self._publisher.detach(slot)
                 for number in tuple(self._pending):
                     self._on_response(slot, number, [])
-                asyncio.get_running_loop().call_later(REPLACE_DELAY_S, self._replace, slot)
+                asyncio.get_running_loop().call_later(REPLACE_DELAY_S, replace_unless_restarted)
 
-        await channel.open_frame_stream(sock, link.FromWorker, partial(self._on_frame, slot), on_close)
+        return channel.open_frame_stream(sock, link.FromWorker, partial(self._on_frame, slot), on_close)
 
     def _on_frame(self, slot: int, stream: FrameStream, message: link.FromWorker, body: bytes) -> None:
         match message:

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from harness.waiting import async_until
 from lb.control import worker_links
 from lb.control.publisher import SnapshotPublisher
 from lb.control.worker_links import WorkerConnections
@@ -28,11 +29,11 @@ class NoPublisher:
         self.attached.clear()
 
 
-@pytest.mark.parametrize("closed_by", ["worker", "controller"])
+@pytest.mark.parametrize("closed_by", ["worker", "controller", "worker that is restarted"])
 async def test_only_a_worker_that_ends_its_stream_is_replaced(
     monkeypatch: pytest.MonkeyPatch, closed_by: str
 ) -> None:
-    """Regression: an upgrade killed serving workers if the controller took a second to exit."""
+    """Regressions: a controller that was slow to exit, or to greet a restarted worker, had it killed."""
     monkeypatch.setattr(worker_links, "REPLACE_DELAY_S", 0.0)
     publisher, replaced = NoPublisher(), asyncio.Queue[int]()
     links = WorkerConnections(
@@ -49,9 +50,16 @@ async def test_only_a_worker_that_ends_its_stream_is_replaced(
         if closed_by == "worker":
             worker.close()
             assert await replaced.get() == 3
-        else:
+            return
+        if closed_by == "controller":
             links.close()
             await ended.wait()
-            for _ in range(10):
-                await asyncio.sleep(0)
-            assert replaced.empty()
+        else:
+            worker.close()
+            ours, silent = socket.socketpair()
+            await links.open(3, ours)
+            await async_until(lambda: 3 not in links)
+            silent.close()
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert replaced.empty()
