@@ -27,7 +27,7 @@ from lb.cluster.transport.handshake import PROTOCOL
 UNUSED = "127.0.0.1:9"
 DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
 BULKY = [f"10.9.9.{number}:80" for number in range(60)]  # Their labels total half a megabyte.
-BULKS_MAX = 60  # Enough such writes to fill a segment.
+FILL_TIMEOUT_S = 120.0  # Time for enough such writes to fill a segment.
 SLOW_S = 0.3  # Duration of one sync on a slow disk.
 HOUR = 3600
 
@@ -118,14 +118,19 @@ def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Cluster) -> Non
     assert three.leader().status()["term"] == term, "no election for it"
 
 
-def fill(instance: Instance) -> Path:
-    """Fill a member's disk."""
-    path = instance.data_dir / "filler"
-    with open(path, "wb") as file, contextlib.suppress(OSError):
-        while True:
-            file.write(b"x" * (1 << 16))
-            file.flush()
-    return path
+@contextlib.contextmanager
+def filled(*instances: Instance) -> Iterator[None]:
+    """Fill these members' disks, and free them afterwards, so that a failure spares the next test."""
+    paths = [each.data_dir / "filler" for each in instances]
+    try:
+        for path in paths:
+            with open(path, "wb", buffering=0) as file, contextlib.suppress(OSError):
+                while True:
+                    file.write(b"x" * (1 << 16))
+        yield
+    finally:
+        for path in paths:
+            path.unlink(missing_ok=True)
 
 
 def write_much(instance: Instance) -> int:
@@ -135,38 +140,40 @@ def write_much(instance: Instance) -> int:
     return instance.admin(path, "PATCH", body={"backends": edits}, timeout=15.0).status
 
 
+def write_until_full(cluster: Cluster, *members: Instance) -> None:
+    """Write until the cluster knows that these disks are full, which each notices at its next segment."""
+    names = ", ".join(sorted(each.name for each in members))
+    warning = f"{names}: the disk of node.data_dir is nearly full"
+
+    def write_and_check() -> bool:
+        # Writes fail while a leader with a full disk transfers leadership.
+        assert write_much(cluster.leader()) in (200, 503)
+        return all(warning in each.cluster_view()["detail"] for each in cluster)
+
+    until(write_and_check, lambda: f"{warning}\n{cluster.log()}", FILL_TIMEOUT_S)
+
+
 def test_full_disks_move_leadership_and_then_reject_writes(three: Cluster) -> None:
     """A leader with a full disk transfers leadership. If all disks are full, writes fail."""
     for key in BULKY:
         assert write(three["a"], key) in (200, 201)
     controllers = [each.controller() for each in three]
     first = three.leader()
-    writes = iter(range(BULKS_MAX))
-    fillers = []
     with in_use(three):
-        fillers.append(fill(first))
-        # A write may need a retry during the leadership transfer.
-        while three.leader() is first and next(writes) is not None:
-            assert write_much(first) in (200, 503)
-        full = f"{first.name}: the disk of node.data_dir is nearly full"
-        three.wait_on_all(lambda each: full in each.cluster_view()["detail"], "whose disk it is")
-        until(lambda: write(first, weight=1) in (200, 201), lambda: f"goes on\n{three.log()}")
-        fillers += [fill(each) for each in three if each is not first]
-        refused = False
-        while not refused and next(writes) is not None:
-            instance = three.leader()
-            status = write_much(instance)
-            assert status in (200, 503)
-            refused = status == 503 and instance.put(UNUSED, state="disabled", weight=2).status == 503
-        response = three.leader().put(UNUSED, state="disabled", weight=2)
-        assert response.status == 503
-        assert "disk" in response.text
-        for each in three:
-            assert each.admin("/v1/upstreams/app").status == 200
-            assert each.admin("/readyz").status == 200
-        for filler in fillers:
-            filler.unlink()
-        until(lambda: write(three["b"], weight=3) in (200, 201), "there is room again")
+        with filled(first):
+            write_until_full(three, first)
+            until(lambda: three.leader() is not first, lambda: f"another leader\n{three.log()}")
+            until(lambda: write(first, weight=1) in (200, 201), lambda: f"goes on\n{three.log()}")
+            with filled(*(each for each in three if each is not first)):
+                write_until_full(three, *three)
+                response = three.leader().put(UNUSED, state="disabled", weight=2)
+                assert response.status == 503
+                assert "disk" in response.text
+                for each in three:
+                    assert each.admin("/v1/upstreams/app").status == 200
+                    assert each.admin("/readyz").status == 200
+        three.wait_on_all(lambda each: "disk" not in each.cluster_view()["detail"], "there is room again")
+        until(lambda: write(three["b"], weight=3) in (200, 201), "writes succeed again")
     three.wait_on_all(lambda each: each.backends()[UNUSED]["weight"] == 3, "what was written last")
     assert [each.controller() for each in three] == controllers, "no controller crashed"
 
