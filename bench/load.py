@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -23,15 +22,18 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+
 from compare import running
 from proxy_configs import Proxy, accord, checkout_lb, free_port
+
+from harness.crash_watcher import CRASH
 
 ROOT = Path(__file__).resolve().parent.parent
 OUT = ROOT / "out"
 START_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 40.0
 SLACK_SECONDS = 60.0
-CRASH = re.compile(r"Traceback|\(pid \d+\) (was killed|exited)")
 
 
 def free_ports(count: int) -> list[int]:

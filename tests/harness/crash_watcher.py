@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+EXIT_CRASHED = 70  # EX_SOFTWARE in sysexits.h; pytest's own statuses end at 5.
 CRASH = re.compile(
     r"""
     Traceback\ \(most\ recent\ call\ last\).*(?:\n[ \t].*)*(?:\n.*)?  # up to the line with the exception

@@ -18,9 +18,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.crash_watcher import WATCHER
+from harness.crash_watcher import EXIT_CRASHED, WATCHER
 
-EXIT_CRASHED = 70  # EX_SOFTWARE in sysexits.h; pytest's own statuses end at 5.
 CRASHED = "crashed"  # The user property that carries a crash from an xdist worker to the main process.
 
 _crashed_tests: list[str] = []

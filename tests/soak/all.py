@@ -22,13 +22,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness.crash_watcher import EXIT_CRASHED
+
 TESTS = Path(__file__).resolve().parents[1]
 LOGS = TESTS.parent / "out/soak"
 SECONDS = 600.0
 RESTARTS, RELOADS = 6, 1000  # In a run of SECONDS. Other runs scale these numbers.
 OVERTIME_SECONDS_MAX = 3600.0  # A part is stopped if it takes this much more than twice its time.
 CLEAN_UP_SECONDS_MAX = 60.0
-EXIT_CRASHED = 70  # EX_SOFTWARE in sysexits.h
 
 
 @dataclass(frozen=True)

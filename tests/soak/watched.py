@@ -18,9 +18,8 @@ from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
-from harness.crash_watcher import WATCHER
+from harness.crash_watcher import EXIT_CRASHED, WATCHER
 from lb.ipc.build_id import is_compiled
-from soak.all import EXIT_CRASHED
 
 REPORTS_MAX = 20
 

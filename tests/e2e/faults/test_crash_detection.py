@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.crash_watcher import CrashWatcher
-from harness.crashes import EXIT_CRASHED
+from harness.crash_watcher import EXIT_CRASHED, CrashWatcher
 from harness.daemons.daemon import ROOT
 
 pytestmark = pytest.mark.core
