@@ -155,12 +155,13 @@ class AccessLogWriter:
         return lost
 
     def _warn_about_losses(self, writer: LineWriter, lost: int, now: float) -> None:
-        if lost:
+        if lost or writer.is_waiting:
             if self._log_throttle.allow(now):
                 _log.warning(
-                    "access log %s: %s; lines are being dropped and counted in %s",
+                    "access log %s: %s; lines are %s and counted in %s",
                     writer.target,
                     writer.problem or "writing failed temporarily",
+                    "being dropped" if lost else "queued until the queue is full, and then dropped",
                     "lb_access_log_dropped_total",
                 )
         elif self._log_throttle.would_allow(now) and self._log_throttle.reset():

@@ -19,7 +19,7 @@ import os
 import select
 import stat
 from collections.abc import Iterable, Iterator, Sequence
-from queue import Full, Queue
+from queue import Empty, Full, Queue
 from select import PIPE_BUF
 from threading import Thread
 from time import monotonic
@@ -68,8 +68,14 @@ class LineWriter:
 
     @property
     def problem(self) -> str:
-        """The reason why the last line was dropped, or "" if it was not."""
+        """The reason why the last line was dropped or waits for an absent receiver, or ""."""
         return self._problem or (self._writer.output.problem if self._writer else "")
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether lines are waiting for an absent receiver."""
+        output = self._writer.output if self._writer else None
+        return output is not None and bool(output.problem) and output.retry_in is not None
 
     @property
     def line_max(self) -> int | None:
@@ -174,6 +180,8 @@ class LineWriter:
 class _Descriptor:
     """A pipe, terminal or socket. `problem` is why the last piece was lost."""
 
+    retry_in = None  # See `ReceiverSocket`.
+
     def __init__(self, fd: int, *, owned: bool) -> None:
         self.problem = ""
         self._fd = fd
@@ -194,10 +202,11 @@ class _Descriptor:
         self.problem = ""
         return 0
 
-    def close(self) -> None:
-        """Close the descriptor, unless it was inherited."""
+    def close(self) -> int:
+        """Close the descriptor, unless it was inherited. Return 0, because no lines are waiting."""
         if self._owned:
             os.close(self._fd)
+        return 0
 
 
 class _WriterThread:
@@ -228,8 +237,12 @@ class _WriterThread:
 
     def _run(self) -> None:
         while not (self._stopping and self._queue.empty()):
-            self.dropped += self.output.write(*self._queue.get())
-        self.output.close()
+            try:
+                chunk, count = self._queue.get(timeout=self.output.retry_in)
+            except Empty:
+                chunk, count = b"", 0
+            self.dropped += self.output.write(chunk, count)
+        self.dropped += self.output.close()
 
 
 def batch_lines_for_pipe(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:

@@ -15,9 +15,11 @@ import os
 import re
 import select
 import socket
+from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import islice
 from time import monotonic
 from typing import Final, Literal
 from urllib.parse import parse_qsl, urlsplit
@@ -29,7 +31,10 @@ JOURNAL_SOCKET: Final = "/run/systemd/journal/socket"
 SYSLOG_PORT: Final = 514
 SOCKET_TIMEOUT_S = 10.0  # The limit for connecting, and the interval for checking a stalled receiver.
 UNANSWERED_PACKETS_MAX: Final = 3  # After this many, a stalled TCP receiver counts as absent.
-RECONNECT_DELAY_S = 1.0  # After a failure, lines are dropped for this long.
+RECONNECT_DELAY_S = 1.0
+UNSENT_BYTES_MAX = 4 << 20  # Messages that wait for an absent receiver. Any more are dropped.
+MESSAGES_PER_SEND_MAX: Final = 32  # If a TCP connection fails, this many may arrive twice.
+REJECTION_WAIT_S = 0.5  # How long a TCP receiver may take to reject the first message.
 RESOLVE_INTERVAL_S: Final = 60.0  # UDP does not notice that a name has moved, so it is resolved again.
 INFO: Final = 6  # The severity of access log lines (RFC 5424, section 6.2.1).
 FACILITIES: Final = {"user": 1, "daemon": 3} | {f"local{number}": 16 + number for number in range(8)}
@@ -129,7 +134,11 @@ def frame_line(receiver: Receiver, sender: Sender, severity: int, text: bytes) -
 
 
 class ReceiverSocket:
-    """A connection to a receiver, which is opened on demand. `problem` is why the last line was lost."""
+    """
+    A connection to a receiver, which is opened on demand, and the messages that wait for it.
+
+    `problem` is why the receiver does not get them, or "".
+    """
 
     def __init__(self, receiver: Receiver, *, is_daemon_log: bool) -> None:
         """Each line of the daemon log starts with its severity, such as `<6>`."""
@@ -140,26 +149,51 @@ class ReceiverSocket:
         self._hostname = re.sub(r"[^!-~]", "", socket.gethostname()).encode() or b"-"
         self._socket: socket.socket | None = None
         self._connected_at = self._retry_at = 0.0
+        self._unsent: deque[bytes] = deque()
+        self._unsent_bytes = 0
+        self._rejections = 0  # Consecutive connections that the receiver closed after the first message.
+        self._lost = 0  # Lines that `write` has not reported yet.
+
+    @property
+    def retry_in(self) -> float | None:
+        """The seconds after which `write` must be called even without new lines, or None."""
+        return max(0.0, self._retry_at - monotonic()) if self._unsent else None
 
     def write(self, chunk: bytes, count: int) -> int:
-        """Send the `count` lines of `chunk`, and return how many were lost."""
+        """Send the `count` lines of `chunk` after any that are waiting, and return how many were lost."""
         lines = chunk.split(b"\n")[:count]
-        unsent = self._frame(lines)
-        if unsent and monotonic() >= self._retry_at:
-            try:
-                self._send_or_reconnect(unsent)
-                self.problem = ""
-            except OSError as error:
-                self.close()
-                self.problem = f"the receiver is not available: {error.strerror or error}"
-                self._retry_at = monotonic() + RECONNECT_DELAY_S
-        if unsent and self._is_daemon_log:  # Otherwise, nothing could report that the log is lost.
+        messages = self._frame(lines)
+        self._unsent += messages
+        self._unsent_bytes += sum(map(len, messages))
+        if monotonic() >= self._retry_at:
+            self._try_to_send()
+        if self.problem and self._is_daemon_log:  # Otherwise, nothing could report the problem.
             with suppress(OSError):
-                os.write(2, b"".join(line[3:] + b"\n" for line in lines[-len(unsent) :]))
-        return len(unsent)
+                os.write(2, b"".join(line[3:] + b"\n" for line in lines))
+        # Over UDP, each retry would lose a line unnoticed.
+        while self._unsent_bytes > (0 if self._receiver.transport == "udp" else UNSENT_BYTES_MAX):
+            self._unsent_bytes -= len(self._unsent.pop())
+            self._lost += 1
+        lost, self._lost = self._lost, 0
+        return lost
 
-    def close(self) -> None:
-        """Close the connection, if there is one."""
+    def close(self) -> int:
+        """Try once more to send the waiting messages, close the connection, and return how many were lost."""
+        self._try_to_send()
+        self._disconnect()
+        return self._lost + len(self._unsent)
+
+    def _try_to_send(self) -> None:
+        try:
+            if self._unsent:
+                self._send_or_reconnect()
+                self.problem = ""
+        except OSError as error:
+            self._disconnect()
+            self.problem = f"the receiver is not available: {error.strerror or error}"
+            self._retry_at = monotonic() + RECONNECT_DELAY_S
+
+    def _disconnect(self) -> None:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
@@ -171,39 +205,52 @@ class ReceiverSocket:
             return [frame_line(self._receiver, sender, int(line[1:2]), line[3:]) for line in lines]
         return [frame_line(self._receiver, sender, INFO, line) for line in lines]
 
-    def _send_or_reconnect(self, unsent: list[bytes]) -> None:
+    def _send_or_reconnect(self) -> None:
         if self._socket is not None and not self._is_stale(self._socket):
-            try:
-                self._send(self._socket, unsent)
-            except ConnectionError:  # The receiver may have restarted since the last message.
-                pass
-            else:
-                return
-        self.close()
-        self._socket, self._connected_at = self._connect(), monotonic()
-        self._send(self._socket, unsent)
+            # The receiver may have restarted since the last message.
+            with suppress(ConnectionError):
+                self._send(self._socket, len(self._unsent))
+        while self._unsent:
+            self._disconnect()
+            self._socket, self._connected_at = self._connect(), monotonic()
+            if self._receiver.transport != "tcp" or self._accepts_first_message(self._socket):
+                self._send(self._socket, len(self._unsent))
+
+    def _accepts_first_message(self, sock: socket.socket) -> bool:
+        """
+        Send one message over TCP, and return whether the receiver keeps the connection open.
+
+        Syslog has no acknowledgements, so a receiver that expects another framing can only close the
+        connection. One such connection may be a restart, but a second in a row raises ConnectionError.
+        """
+        self._send(sock, 1)
+        self._rejections = self._rejections + 1 if _is_closed_within(sock, REJECTION_WAIT_S) else 0
+        if self._rejections < 2:
+            return self._rejections == 0
+        self._lost += 2 if self._rejections == 2 else 1
+        raise ConnectionError(
+            "it closes each connection after the first message; configure it to accept one message per line"
+        )
 
     def _is_stale(self, sock: socket.socket) -> bool:
         if self._receiver.transport == "udp":
             return monotonic() - self._connected_at >= RESOLVE_INTERVAL_S
         # The first write to a connection that the receiver has closed would be lost without an error.
-        poll = select.poll()
-        poll.register(sock, select.POLLRDHUP)
-        return bool(poll.poll(0))
+        return _is_closed_within(sock, 0.0)
 
-    def _send(self, sock: socket.socket, unsent: list[bytes]) -> None:
-        """Send the messages, and remove each one from `unsent` once it has been sent."""
-        if self._receiver.transport == "tcp":
-            data = b"".join(unsent)
+    def _send(self, sock: socket.socket, count: int) -> None:
+        """Send the first `count` waiting messages, and remove them once they have been sent."""
+        unsent, is_stream = self._unsent, self._receiver.transport == "tcp"
+        while count:
+            size = min(count, MESSAGES_PER_SEND_MAX) if is_stream else 1
+            data = b"".join(islice(unsent, size))
             while data:
                 data = data[self._send_when_ready(sock, data) :]
-            unsent.clear()
-        while unsent:
-            self._send_when_ready(sock, unsent[0])
+            count -= size
             # A closed UDP port is reported only after the datagram has been sent.
-            if len(unsent) == 1 and (code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+            if not (count or is_stream) and (code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
                 raise OSError(code, os.strerror(code))
-            del unsent[0]
+            self._unsent_bytes -= sum(len(unsent.popleft()) for _ in range(size))
 
     def _send_when_ready(self, sock: socket.socket, data: bytes) -> int:
         """
@@ -231,6 +278,13 @@ class ReceiverSocket:
         # UDP cannot try one address after another, and most syslog servers listen on IPv4.
         family, _, _, _, endpoint = min(found, key=lambda each: each[0] != socket.AF_INET)
         return _connect_datagram_socket(family, endpoint)
+
+
+def _is_closed_within(sock: socket.socket, seconds: float) -> bool:
+    """Whether the peer has closed the connection, or does so within this time."""
+    poll = select.poll()
+    poll.register(sock, select.POLLRDHUP)
+    return bool(poll.poll(seconds * 1000))
 
 
 def _is_unreachable(sock: socket.socket) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import socket
 import subprocess
 import tempfile
@@ -118,11 +119,54 @@ def test_journald_gets_the_severity_as_a_field(directory: Path, monkeypatch: pyt
 
 @pytest.mark.parametrize("scheme", ["syslog", "syslog+tcp"])
 def test_lines_for_an_absent_receiver_are_counted(scheme: str) -> None:
-    with closing(LineWriter(f"{scheme}://127.0.0.1:{free_ports(1)[0]}")) as writer:
-        writer.write([b"one\n"])
-        until(lambda: writer.dropped == 1, "the line is counted")
+    writer = LineWriter(f"{scheme}://127.0.0.1:{free_ports(1)[0]}")
+    writer.write([b"one\n"])
+    until(lambda: "refused" in writer.problem, "the problem is known")
 
-        assert "refused" in writer.problem
+    writer.close(wait=30)
+
+    assert writer.dropped == 1
+
+
+@pytest.mark.parametrize("transport", ["tcp", "unix"])
+def test_lines_wait_for_an_absent_receiver_up_to_a_limit(
+    transport: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_receiver, "RECONNECT_DELAY_S", 0.01)
+    monkeypatch.setattr(log_receiver, "UNSENT_BYTES_MAX", 3500)
+    [port] = free_ports(1)
+    address = f"127.0.0.1:{port}" if transport == "tcp" else directory / "log"
+    with ExitStack() as stack:
+        writer = stack.enter_context(closing(LineWriter(f"syslog+{transport}://{address}")))
+        writer.write([b"x" * 1000 + b"#%d\n" % number for number in range(5)])
+        until(lambda: writer.dropped == 2 and writer.is_waiting, "three lines are waiting")
+
+        if transport == "tcp":
+            server = stack.enter_context(socket.create_server(("127.0.0.1", port)))
+            receiver = stack.enter_context(server.accept()[0])
+        else:
+            receiver = stack.enter_context(bound_datagram_socket(directory / "log"))
+        received = b""
+        while b"#2" not in received:  # No new line is needed for this.
+            received += receiver.recv(4096)
+
+        assert re.findall(rb"#(\d)", received) == [b"0", b"1", b"2"]
+        until(lambda: not writer.problem, "the problem is over")
+
+
+def test_a_receiver_that_rejects_every_message_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_receiver, "REJECTION_WAIT_S", 30)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(30)
+        writer = LineWriter(f"syslog+tcp://127.0.0.1:{server.getsockname()[1]}")
+        writer.write([b"line\n"] * 2)
+        for _ in range(2):
+            with server.accept()[0] as connection:
+                connection.recv(4096)
+
+        until(lambda: writer.dropped == 2, "both lines are counted")
+        assert "closes each connection after the first message" in writer.problem
+        writer.close()
 
 
 def test_daemon_log_falls_back_to_stderr(directory: Path, capfd: pytest.CaptureFixture[str]) -> None:
