@@ -193,11 +193,12 @@ def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
         responses.flush()
 
 
-def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFiles | None:
+def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFiles | str | None:
     """
     Do the part of a request that runs no plugin code, and update `cache`.
 
-    Returns None after any failure. The fork then loads the config without the cache, and reports why.
+    After any failure, the fork loads the config without the cache. The result is then None if the config
+    is invalid, or else a warning about the internal error.
     """
     try:
         with redirect_stderr(io.StringIO()):  # Nothing reads the pipe, so warnings could fill it.
@@ -207,12 +208,23 @@ def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFil
             # What the fork caches is lost with it, so fill these caches here.
             config_to_dict(validated.config)
             preload_builtin_plugins(validated.config)
-    except Exception:
+    except ConfigErrors:
         return None
+    except Exception as error:
+        return (
+            f"internal error in the validation cache ({type(error).__name__} in {_origin_of(error)}):"
+            " the config was validated without the cache, which is only slower; please report this as a bug"
+        )
     return validated
 
 
-def parse_in_fork(request: ParseRequest, validated: ValidatedFiles | None) -> bytes:
+def _origin_of(error: Exception) -> str:
+    """Return where an exception was raised. Its message might quote a secret from the config."""
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{os.path.basename(frame.filename)}, line {frame.lineno}"
+
+
+def parse_in_fork(request: ParseRequest, validated: ValidatedFiles | str | None) -> bytes:
     """Run `parse` in a fork. Return its JSON response, or its last output if it died."""
     with open(create_memfd("response"), "w+b") as response, open(create_memfd("output"), "w+b") as output:
         parser, child = os.getpid(), os.fork()
@@ -236,13 +248,17 @@ def describe_exit(status: int) -> str:
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
 
-def parse(request: ParseRequest, validated: ValidatedFiles | None = None) -> ConfigValid | ConfigInvalid:
+def parse(
+    request: ParseRequest, validated: ValidatedFiles | str | None = None
+) -> ConfigValid | ConfigInvalid:
     """Load the config in this process. `validated` is the result of `validate_with_cache`."""
     build = build_id_on_disk()
     try:
-        loaded = _load_config_with_rollout(request, validated)
+        loaded = _load_config_with_rollout(request, None if isinstance(validated, str) else validated)
     except ConfigErrors as errors:
         return ConfigInvalid(build, errors.problems, errors.count)
+    if isinstance(validated, str):
+        loaded = replace(loaded, warnings=(*loaded.warnings, validated))
     data = loaded_config_to_dict(loaded)
     if request.at_start:
         data["checked_pairs"] = loaded.checked_pairs
@@ -338,7 +354,7 @@ def _die_with_parent(parent: int) -> None:
 
 
 def _parse_and_exit(
-    request: ParseRequest, validated: ValidatedFiles | None, response: int, output: int
+    request: ParseRequest, validated: ValidatedFiles | str | None, response: int, output: int
 ) -> NoReturn:
     """Parse in the fork and exit. The response goes to fd `response`, other output to `output`."""
     status = 1

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
+from lb.config.checks import lint_unprotected_routes
+from lb.config.checks.cross_checks import LISTED_MAX
 
 OFFICE = 'upstream = "app", plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
 OPEN = 'upstream = "app"'
@@ -37,3 +39,13 @@ def test_lost_protection_causes_a_warning(workdir: ConfigDir, first: str, second
     warnings = workdir.load(f"route.a = {{ {first} }}\nroute.b = {{ {second} }}\n{SMALLEST}").warnings
 
     assert [warning in each for each in warnings] == [True] * bool(warning), warnings
+
+
+def test_the_lint_says_where_it_stops(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    routes = "".join(f'route.b{n} = {{ path = "/a/{n}/", {OPEN} }}\n' for n in range(LISTED_MAX + 1))
+    config = f'route.a = {{ path = "/a/", {OFFICE} }}\n{routes}{SMALLEST}'
+    assert f"only the first {LISTED_MAX} warnings" in workdir.load(config).warnings[LISTED_MAX]
+
+    monkeypatch.setattr(lint_unprotected_routes, "COMPARISONS_MAX", 1)
+    [warning] = workdir.load(config).warnings
+    assert warning.startswith("route.a and later routes were not checked")

@@ -9,6 +9,7 @@ import pytest
 from config.harness import ConfigDir
 from harness.worker_config import build_worker_config
 from lb import model
+from lb.config.checks import lint_rewritten_paths
 from lb.config.load import ConfigErrors, load
 from lb.config.source.rollout import StoredRollout
 from lb.errors import ClientError
@@ -120,6 +121,14 @@ def test_a_rewrite_to_a_protected_path_gets_a_warning(workdir: ConfigDir, text: 
     warnings = workdir.load(SHOP + text).warnings
 
     assert [f'rewrites "{url}" to' in each for each in warnings] == ([True] if url else [])
+
+
+def test_the_rewrite_lint_says_where_it_stops(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lint_rewritten_paths, "PROBES_MAX", 0)
+
+    [warning] = workdir.load(f'{SHOP}deny = "/admin/"\n{STRIP}').warnings
+
+    assert warning.startswith("site.shop and later routes were not checked")
 
 
 def prepare(

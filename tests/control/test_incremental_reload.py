@@ -236,3 +236,18 @@ def test_password_in_a_table_is_neither_in_the_diff_nor_in_the_hash() -> None:
 
     assert diff(old, new).changed == ['upstream.NAME.health.path "/?token=***" -> "/?token=***"']
     assert config_hash(old) == config_hash(new)
+
+
+def test_a_fault_of_the_cache_causes_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    instance = Instance(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(TableCache, "validate", lambda *_, **__: {}["a secret"])
+        validated = validate_with_cache(instance.request, instance.parser_cache)
+
+    response = encode_message(parse(instance.request, validated))
+
+    assert (
+        "internal error in the validation cache (KeyError in"
+        in json.loads(response)["loaded"]["warnings"][-1]
+    )
+    assert b"a secret" not in response

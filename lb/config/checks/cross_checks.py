@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
@@ -105,13 +105,13 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
     """Return warnings about settings that are valid but probably unintended."""
     return (
         *_routing_warnings(config),
-        *islice(tcp_warnings(config), LISTED_MAX),
+        *_first_warnings(tcp_warnings(config)),
         *_undefined_token_scope_warnings(config),
         *_unrestricted_token_warnings(config),
-        *islice(_primary_token_warnings(config), LISTED_MAX),
+        *_first_warnings(_primary_token_warnings(config)),
         *_cluster_warnings(config),
         *config.kubernetes.warnings(),
-        *islice(unused_section_warnings(config), LISTED_MAX),
+        *_first_warnings(unused_section_warnings(config)),
     )
 
 
@@ -425,11 +425,11 @@ def _routing_warnings(config: Config) -> Iterator[str]:
         for name, route in config.route.items()
         if not config.relays_tcp(route) and route.refusal != DENIED
     }
-    yield from islice(find_shadowed_routes(http_routes), LISTED_MAX)
-    yield from islice(find_unprotected_routes(http_routes), LISTED_MAX)
-    yield from islice(find_rewrites_to_protected_paths(config.route), LISTED_MAX)
-    yield from islice(find_auth_bypasses(config), LISTED_MAX)
-    yield from islice(find_spoofable_header_matches(config), LISTED_MAX)
+    yield from _first_warnings(find_shadowed_routes(http_routes))
+    yield from _first_warnings(find_unprotected_routes(http_routes))
+    yield from _first_warnings(find_rewrites_to_protected_paths(config.route))
+    yield from _first_warnings(find_auth_bypasses(config))
+    yield from _first_warnings(find_spoofable_header_matches(config))
     bouncing = [
         route.key_path(name)
         for name, route in config.route.items()
@@ -553,3 +553,11 @@ def _cluster_warnings(config: Config) -> Iterator[str]:
         for key in STORE_KEYS:
             if getattr(cluster, key):
                 yield f"cluster.{key} is not used, because cluster.store is not set"
+
+
+def _first_warnings(warnings: Iterable[str]) -> Iterator[str]:
+    """Yield up to `LISTED_MAX` warnings, and then say so if there are more."""
+    remaining = iter(warnings)
+    yield from islice(remaining, LISTED_MAX)
+    if next(remaining, None) is not None:
+        yield f"only the first {LISTED_MAX} warnings of this kind are shown; fix them to see the others"

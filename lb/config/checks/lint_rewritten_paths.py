@@ -35,6 +35,11 @@ def find_rewrites_to_protected_paths(routes: Mapping[str, Route]) -> Iterator[st
         for name in (each for each in own if each in rewriting):
             left -= len(site.protected_paths)
             if left < 0:
+                yield (
+                    f"{routes[name].key_path(name)} and later routes were not checked for rewrites that"
+                    f" reach a protected path, because that takes over {PROBES_MAX:,} comparisons; review"
+                    " their strip_prefix and rewrite"
+                )
                 return
             yield from site.find_second_urls(name)
 

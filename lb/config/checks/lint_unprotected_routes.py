@@ -37,6 +37,11 @@ def find_unprotected_routes(routes: Mapping[str, Route]) -> Iterator[str]:
         others = dict.fromkeys(each for host in guard.host or [""] for each in by_host.get(host, ()))
         left -= len(others)
         if left < 0:
+            yield (
+                f"{guard.key_path(name)} and later routes were not checked for other routes that avoid their"
+                f" protection, because that takes over {COMPARISONS_MAX:,} comparisons; review them with"
+                " `lb explain`"
+            )
             return
         for other in others:
             if other != name and (warning := _describe_loss(name, guard, other, routes[other])):
