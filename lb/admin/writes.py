@@ -24,7 +24,7 @@ from lb.admin.views import (
     upstream_dict,
     upstream_entry,
 )
-from lb.cluster.log.proposal_checks import refuse_invalid_command
+from lb.cluster.log.proposal_checks import refuse_invalid_command, try_on_copy
 from lb.cluster.log.registry_store import RefusedError, UnknownOutcome
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.registry.codec import encode_command
@@ -82,6 +82,8 @@ class RegistryWriter:
         self._check_request(request, command)
         if isinstance(command, BackendCommand):
             command = authorize_host_labels(instance, request[CALLER], command)
+            if query_flag(request, "dry_run"):
+                return await self._dry_run(command)
         reply = await propose_command(instance, await self._force_if_deregistration(command))
         return await self._respond(request, command, reply)
 
@@ -108,6 +110,18 @@ class RegistryWriter:
         except UnknownOutcome as error:
             raise _unknown_outcome_problem(error, command) from None
         return await self._respond(request, command, reply)
+
+    async def _dry_run(self, command: BackendCommand) -> JsonResponse[api.WriteResult]:
+        """Raise the ApiProblem that the write would get. Otherwise, respond with the current revision."""
+        registry = self._instance.store.registry
+        reply = await refuse_invalid_command(encode_command(command), registry) or try_on_copy(
+            command, registry
+        )
+        raise_if_refused(reply)
+        data: api.WriteResult = {"revision": registry.revision, "routed": False}
+        if reply.backend is not None and reply.backend.ttl is not None:
+            data["backend"] = registration_dict(reply.backend)
+        return respond(data)
 
     def _check_request(self, request: web.Request, command: Command) -> None:
         wait = request.query.get("wait")

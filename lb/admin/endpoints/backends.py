@@ -70,7 +70,7 @@ class BackendHandlers:
         Permission.REGISTER,
         body="BackendSpec",
         body_required=False,
-        params=f"{WRITE_PARAMS} if_none_match",
+        params=f"{WRITE_PARAMS} if_none_match dry_run",
         statuses="200 201",
     )
     async def put_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:

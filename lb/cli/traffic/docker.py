@@ -100,9 +100,8 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 @click.option(
     "--check",
     is_flag=True,
-    help="Print what would be registered, and exit. The exit status is 1 if a container would be skipped."
-    " The check covers only labels, ports and upstream names, so Accord can still refuse a container's"
-    " address or host name later.",
+    help="Print what would be registered, and exit. The exit status is 1 if a container would be skipped"
+    " or refused.",
 )
 def docker(
     admins: tuple[str, ...],
@@ -380,7 +379,23 @@ class Registrar:
         self._apply_listing(
             await self._request(api.Agent, "GET", api_path("v1", "agents", self._watcher.agent))
         )
-        return self._plan()
+        plan = self._plan()
+        for key, backend in list(plan.wanted.items()):
+            if reason := await self._find_refusal(key, backend):
+                del plan.wanted[key]
+                plan.skipped.append(f"cannot register container {backend.container}: {reason}")
+        return plan
+
+    async def _find_refusal(self, key: BackendKey, backend: ContainerBackend) -> str:
+        """Return why Accord would refuse a backend or send it no requests, or ""."""
+        path = f"{_backend_path(key)}?dry_run=true"
+        try:
+            result = await self._request(api.WriteResult, "PUT", path, self._backend_spec(backend))
+        except ApiProblemError as error:
+            if error.status not in REFUSAL_STATUSES:
+                raise
+            return _describe(error)
+        return result["backend"]["reason"] or ""
 
     async def run(self) -> None:
         """Keep the registry up to date until cancelled."""
@@ -448,23 +463,25 @@ class Registrar:
                         " the token's `networks`"
                     )
 
-    async def _add(self, key: BackendKey, backend: ContainerBackend) -> None:
+    def _backend_spec(self, backend: ContainerBackend) -> api.BackendSpec:
         labels: dict[str, str | None] = {AGENT_LABEL: self._watcher.agent, "container": backend.container}
         if backend.host:
             labels[HOST_LABEL] = backend.host
         if backend.release:
             labels["release"] = backend.release
-        body: api.BackendSpec = {
+        return {
             "address": backend.address,
             "weight": backend.weight,
             "backup": backend.backup,
             "ttl": f"{TTL_S}s",
             "labels": labels,
         }
+
+    async def _add(self, key: BackendKey, backend: ContainerBackend) -> None:
         has_old_address = key in self._registered
         self._registered[key] = ""  # If no response arrives, the backend may still have to be removed.
         try:
-            await self._request(api.WriteResult, "PUT", _backend_path(key), body)
+            await self._request(api.WriteResult, "PUT", _backend_path(key), self._backend_spec(backend))
         except ApiProblemError as error:
             if error.status not in REFUSAL_STATUSES:
                 raise

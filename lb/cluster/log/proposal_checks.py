@@ -132,7 +132,8 @@ def _invalid(problem: str) -> Refusal:
     return Refusal(RefusalCode.INVALID, f"the change is not valid, so nothing was changed: {problem}")
 
 
-def _try_on_copy(command: Command, registry: Registry) -> Reply:
+def try_on_copy(command: Command, registry: Registry) -> Reply:
+    """Return the reply that a command would get, without changing `registry`."""
     # Recording an idempotency key would write to a list that all versions of the registry share.
     return apply(registry, replace(command, idempotency_key=None))[1]
 
@@ -140,7 +141,7 @@ def _try_on_copy(command: Command, registry: Registry) -> Reply:
 def _specific_refusal(data: bytes, registry: Registry) -> Refusal | None:
     """Return the state machine's own refusal, if it has one, because it knows each field's exact range."""
     try:
-        reply = _try_on_copy(decode_command(data), registry)
+        reply = try_on_copy(decode_command(data), registry)
     except UnknownCommandError:
         return None
     return None if reply.failed else reply.refusal
@@ -189,7 +190,7 @@ def check_backup_backends(saved: Registry) -> None:
 def _try_restore(command: Restore, registry: Registry) -> None:
     check_backup_backends(registry_from_dict(command.content))
     # The guards depend on the latest state, so they must not end the trial early.
-    refusal = _try_on_copy(replace(command, force=True), registry).refusal
+    refusal = try_on_copy(replace(command, force=True), registry).refusal
     if refusal is not None and refusal.code in (RefusalCode.INVALID, RefusalCode.TOO_MANY):
         raise RefusalError(refusal.code, refusal.detail, refusal.hint)
 

@@ -432,6 +432,16 @@ def test_check_prints_the_plan_and_changes_nothing(
     assert bad.process.wait(WAIT_TIMEOUT_S) == 1
     assert 'the label lb.upstream is "shop"' in bad.log()
 
+    for labels, reason in (
+        ({"lb.weight": "6"}, "allows a weight of at most 5"),
+        ({"lb.network": "bridge"}, "outside this token's allowed networks"),
+        ({"lb.upstream": "apps", "lb.host": "foreign.example.org"}, "foreign.example.org cannot be added"),
+    ):
+        docker.play(step_with_labels(labels))
+        refused = start_agent("--check")
+        assert refused.process.wait(WAIT_TIMEOUT_S) == 1
+        assert reason in refused.log()
+
     docker.go_down()
     down = start_agent("--check")
     assert down.process.wait(WAIT_TIMEOUT_S) == 1
