@@ -117,6 +117,7 @@ class Sent:
     id: str
     preferred: str
     forbidden: frozenset[str]
+    user: str = ""
 
 
 @dataclass
@@ -285,8 +286,17 @@ async def _run_hooks(
 
 def _build_sent_request(req: Request, chunks: list[bytes]) -> Sent:
     body = b"".join(chunks) if req.new_body is None else req.new_body
+    user = (req._user or b"").decode()
     return Sent(
-        req.method, req.target, req.host, req.headers, body, req.request_id, req.preferred, req.forbidden
+        req.method,
+        req.target,
+        req.host,
+        req.headers,
+        body,
+        req.request_id,
+        req.preferred,
+        req.forbidden,
+        user,
     )
 
 

@@ -178,6 +178,8 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         return self._authenticate(req, header[0], cache_key)
 
     def _allow_request(self, req: Request, name: str | None) -> None:
+        if name is not None:
+            req.set_user(name.encode("latin-1").decode(errors="replace"))
         if self.config.user_header is not None:
             set_or_remove(req.headers, self.config.user_header, name)
         if self.config.strip:

@@ -104,6 +104,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         self._http = Web(self.config.max_concurrent, self.config.timeout)
         sent = set(self.config.headers)  # These come from the client, like Authorization.
         self.identity_headers = tuple(name for name in self.config.backend_headers if name not in sent)
+        # Such as Remote-User or X-Auth-Request-User.
+        user_headers = (name for name in self.config.backend_headers if name.endswith(("user", "username")))
+        self._user_header = next(user_headers, "")
         self._running = 0
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._denied = self.ctx.count("denied")
@@ -185,6 +188,8 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             for key, value in response.raw_headers if response is not None else ():
                 if key.lower() == raw_name:
                     req.headers.append(name, value.decode("latin-1"))
+                    if name == self._user_header:
+                        req.set_user(value.decode(errors="replace"))
 
     def _on_service_failure(self, req: Request, reason: str) -> Reply | None:
         self._failed()

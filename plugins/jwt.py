@@ -16,7 +16,7 @@ import re
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from lb.http.header_lists import split_cookies
 from lb.http.headers import is_valid_header
@@ -77,7 +77,11 @@ Algorithm = Literal[
 ]  # fmt: skip
 
 
-ClaimHeaders = tuple[tuple[str, str | None], ...]  # Header names and values. None removes the header.
+class Identity(NamedTuple):
+    """What a verified token says about its user."""
+
+    subject: str  # The claim `sub`, or "".
+    headers: tuple[tuple[str, str | None], ...]  # Header names and values. None removes the header.
 
 
 class TokenError(Exception):
@@ -175,9 +179,9 @@ class Jwt(Plugin["Jwt.Config"]):
         """Load the keys, or start fetching them."""
         config = self.config
         self._jwt = library("jwt", "PyJWT")
-        # The expiry time and the claim headers, by token. A lookup compares two tokens only if their
+        # The expiry time and the identity, by token. A lookup compares two tokens only if their
         # randomised hashes are equal, so its duration reveals nothing about a cached token.
-        self._cache: dict[str, tuple[float, ClaimHeaders]] = {}
+        self._cache: dict[str, tuple[float, Identity]] = {}
         self._cached_chars = 0
         self.identity_headers = tuple(config.claims.values())
         self._issuers = tuple(config.issuer)  # A tuple, because the claim may be unhashable.
@@ -257,8 +261,9 @@ class Jwt(Plugin["Jwt.Config"]):
             raise
         except (TokenError, ValueError) as error:
             return self._reject(str(error))
-        self._cache_token(token, claims, values)
-        self._allow_request(req, token, values)
+        identity = Identity(str(claims.get("sub", "")), values)
+        self._cache_token(token, claims, identity)
+        self._allow_request(req, token, identity)
         return None
 
     def _verify_token(self, token: str) -> dict[str, Any]:
@@ -319,13 +324,13 @@ class Jwt(Plugin["Jwt.Config"]):
             return claims
         raise jwt.InvalidSignatureError
 
-    def _cache_token(self, token: str, claims: dict[str, Any], values: ClaimHeaders) -> None:
+    def _cache_token(self, token: str, claims: dict[str, Any], identity: Identity) -> None:
         ttl = CACHE_TTL_S
         if "exp" in claims:
             ttl = int(claims["exp"]) + self.config.leeway - datetime.now(UTC).timestamp()
         if token not in self._cache:  # Requests that waited for the same keys verify it again.
             self._cached_chars += len(token)
-        self._cache[token] = (self.ctx.now() + ttl, values)
+        self._cache[token] = (self.ctx.now() + ttl, identity)
         while len(self._cache) > CACHE_SIZE or self._cached_chars > CACHE_CHARS_MAX:
             self._uncache_token(next(iter(self._cache)))
 
@@ -333,10 +338,11 @@ class Jwt(Plugin["Jwt.Config"]):
         del self._cache[token]
         self._cached_chars -= len(token)
 
-    def _allow_request(self, req: Request, token: str, values: ClaimHeaders) -> None:
+    def _allow_request(self, req: Request, token: str, identity: Identity) -> None:
         """Pass the claims to the backend, replacing the client's values of those headers."""
         config, headers = self.config, req.headers
-        for name, value in values:
+        req.set_user(identity.subject)
+        for name, value in identity.headers:
             set_or_remove(headers, name, value)
         if config.strip:
             headers.remove(config.header)

@@ -174,6 +174,7 @@ class Oidc(Plugin["Oidc.Config"]):
             return reply(
                 401, [_NO_STORE], "This request needs a session cookie. Log in with a browser first.\n"
             )
+        req.set_user(str(claims.get("sub", "")))
         if not self._is_authorized(claims):
             self._denied()
             message = "You are logged in, but you do not have permission to access this page."
@@ -298,7 +299,7 @@ class Oidc(Plugin["Oidc.Config"]):
             claim_as_field(claims.get(name))  # Fail on an invalid claim now, not on every request.
         return {
             name: self._keep_allowed_claim_values(name, claims[name])
-            for name in self._stored_claims
+            for name in ("sub", *self._stored_claims)  # The access log needs `sub`.
             if name in claims
         }
 
@@ -319,7 +320,7 @@ class Oidc(Plugin["Oidc.Config"]):
 
     def _keep_allowed_claim_values(self, name: str, value: object) -> object:
         """Reduce a list claim that is not forwarded, such as groups, to the values in `allow`."""
-        if name in self.config.claims or not isinstance(value, list):
+        if name == "sub" or name in self.config.claims or not isinstance(value, list):
             return value
         wanted = self.config.allow[name]
         return [each for each in value if any(_claim_matches(each, allowed) for allowed in wanted)]

@@ -105,6 +105,7 @@ class ClientInfo:
         host: The X-Forwarded-Host from a trusted proxy, or None.
         request_id: The X-Request-Id from a trusted proxy, or None.
         certificate: The peer's verified client certificate, or None.
+        tls_version: The TLS version of the peer's connection, such as `TLSv1.3`, or "" without TLS.
         trusted: The peer is a trusted proxy.
     """
 
@@ -116,16 +117,23 @@ class ClientInfo:
         "proto",
         "real_ip",
         "request_id",
+        "tls_version",
         "trusted",
     )  # fmt: skip
 
     def __init__(
-        self, address: str, chain: bytes, proto: bytes, certificate: ClientCertificate | None
+        self,
+        address: str,
+        chain: bytes,
+        proto: bytes,
+        certificate: ClientCertificate | None,
+        tls_version: str,
     ) -> None:
         self.address = address
         self.forwarded_for = chain
         self.proto = proto
         self.certificate = certificate
+        self.tls_version = tls_version
         self.real_ip = b"" if address == UNIX else b"\r\nX-Real-IP: " + address.encode()
         self.host: bytes | None = None
         self.request_id: bytes | None = None
@@ -133,17 +141,17 @@ class ClientInfo:
 
     def with_original_host(self, host: bytes | None) -> ClientInfo:
         """Return a copy that records the original host, for use when a plugin rewrites Host."""
-        info = ClientInfo(self.address, self.forwarded_for, self.proto, self.certificate)
+        info = ClientInfo(self.address, self.forwarded_for, self.proto, self.certificate, self.tls_version)
         info.host, info.request_id, info.trusted = host, self.request_id, self.trusted
         return info
 
 
 def direct_client(
-    address: str, proto: bytes = b"http", certificate: ClientCertificate | None = None
+    address: str, proto: bytes = b"http", certificate: ClientCertificate | None = None, tls_version: str = ""
 ) -> ClientInfo:
     """Return the client info for a connection's direct peer."""
     chain = b"unknown" if address == UNIX else address.encode()
-    return ClientInfo(address, chain, proto, certificate)
+    return ClientInfo(address, chain, proto, certificate, tls_version)
 
 
 def forwarded_client(block: bytes, client: ClientInfo, trusted_proxies: Networks) -> ClientInfo:
@@ -170,7 +178,9 @@ def forwarded_client(block: bytes, client: ClientInfo, trusted_proxies: Networks
         chain = ",".join(entries).encode("latin-1")
     proto = _single_header_value(block, b"x-forwarded-proto", _PROTO) or client.proto
     chain = (chain + b", " if chain else b"") + client.forwarded_for
-    info = ClientInfo(address, chain, _PROTO_OF_WEBSOCKET.get(proto, proto), client.certificate)
+    info = ClientInfo(
+        address, chain, _PROTO_OF_WEBSOCKET.get(proto, proto), client.certificate, client.tls_version
+    )
     info.host = _single_header_value(block, b"x-forwarded-host", _HOST)
     info.request_id = _single_header_value(block, b"x-request-id", _REQUEST_ID)
     info.trusted = True

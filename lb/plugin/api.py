@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
 
 API: Final = 1  # A plugin whose `Plugin.api` differs from this is rejected.
+USER_CHARS_MAX: Final = 256  # The access log has only this much of a user name.
 
 
 # --- Messages ---------------------------------------------------------------------------------
@@ -239,6 +240,13 @@ class Request(RequestState):
         if not re.fullmatch(r"[!-~]{1,128}", value):
             raise ValueError("a request ID must have 1 to 128 visible ASCII characters")
         self._id = value
+        self.touched = True
+
+    def set_user(self, name: str) -> None:
+        """Name the user that the plugin has verified, for the field `user` of the access log."""
+        if not isinstance(name, str):
+            raise TypeError(f"a user name must be a string, not {type(name).__name__}")
+        self._user = name[:USER_CHARS_MAX].encode(errors="replace")
         self.touched = True
 
     def rewrite(self, target: str) -> None:

@@ -34,6 +34,7 @@ class RequestState:
     _path: str | None = None
     _state: dict[str, Any] | None = None
     _id: str | None = None
+    _user: bytes | None = None
     new_target: bytes | None = None
     new_host: bytes | None = None
     preferred: str = ""

@@ -77,7 +77,7 @@ from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
 from lb.proxy.clients.null_client import NULL_CLIENT, BackgroundClient
 from lb.proxy.recent_requests import FAILED_STATUS
-from lb.proxy.route_context import RouteContext
+from lb.proxy.route_context import RouteContext, head_for_log
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.static.accel_redirect import AccelFilter
 from lb.proxy.worker_state import WorkerState
@@ -1212,8 +1212,11 @@ class Exchange(FilterExchange):
             return
         self.ended = worker.wall_offset + now
         self.end = outcome
-        self.raw_headers = self.head.raw if worker.log_wants_head and log is not None else b""
-        self.plugin = "" if self.hooks is None else self.hooks.plugin
+        hooks, wants_head = self.hooks, worker.log_wants_head and log is not None
+        self.raw_headers = head_for_log(self.head.raw, route.chain, hooks) if wants_head else b""
+        self.plugin = "" if hooks is None else hooks.plugin
+        self.user = b"" if hooks is None else hooks.user
+        self.tls_version = self.client_info.tls_version
         if monitored:
             # A stream that ends right after its headers, such as a unary gRPC call, can be slow.
             long_lived = self.seconds - seconds > STREAM_MIN_S

@@ -180,6 +180,12 @@ class LiveConfig:
             self._route_contexts[key] = context
         return context
 
+    def maintenance_chain(self, listener: str, route: Route) -> PluginChain | None:
+        """Return the plugins that run for the maintenance response of this listener and route."""
+        return self.plugins.get_maintenance_chain(
+            self._listeners.get(listener) or Listener(listener, ()), route
+        )
+
     def cache_view(
         self, route: Route | None, upstream: str, chain: PluginChain | None
     ) -> RouteCacheView | None:

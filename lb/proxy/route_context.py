@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from lb.model import UPGRADE, Route
-from lb.proxy.bodies.filters import FilterExchange
+from lb.proxy.bodies.filters import FilterExchange, HookFilter
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.static.accel_redirect import AccelRedirectTargets
 from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
@@ -113,3 +113,18 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         self.view[in_slot] += self.bytes_in
         self.view[out_slot] += self.bytes_out
         self.bytes_in = self.bytes_out = 0
+
+
+def head_for_log(raw: bytes, chain: PluginChain | None, hooks: HookFilter | None) -> bytes:
+    """Return a request's raw head, in which the identity headers have only the values that plugins set."""
+    if chain is None or not chain.identity_headers:
+        return raw
+    names = chain.identity_headers
+    lines = [
+        each for each in raw.split(b"\n") if each.partition(b":")[0].decode("latin-1").lower() not in names
+    ]
+    if hooks is not None:
+        lines += [
+            f"{name}: {value}".encode("latin-1") for name in names for value in hooks.plugin_values(name)
+        ]
+    return b"\n".join(lines)

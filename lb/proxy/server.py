@@ -200,7 +200,7 @@ class ProxyServer(AdmissionServer):
         Return a placeholder, which the caller replaces in `clients`, or None if the client gets no response.
         """
         client = ClientConnection(self, self.listener_of(address), address)
-        client.info = direct_client(peer, b"https")
+        client.info = direct_client(peer, b"https", None, "TLSv1.3")  # RFC 9001, section 4.2
         self._count_new_client(client)
         trust = self.config.trusted_proxies_of(client.listener.name)
         is_proxy = trust is not None and peer in trust
@@ -408,8 +408,11 @@ class ProxyServer(AdmissionServer):
         elif route is not None and route.requires_client_cert and client.info.certificate is None:
             upstream, reply, chain = None, _NO_CLIENT_CERT, None
         elif route is not None and self.config.maintenance.refuses(route, info.address):
-            # Only the global and listener plugins run.
-            upstream, reply, chain = None, MAINTENANCE_REPLY, self._no_route_context(client).chain
+            upstream, reply, chain = (
+                None,
+                MAINTENANCE_REPLY,
+                self.config.maintenance_chain(listener.name, route),
+            )
         elif upstream is not None:
             key = self._balancer_key(upstream, info, path, fields)
         elif route is None or route.files is None:

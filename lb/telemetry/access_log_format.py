@@ -197,6 +197,8 @@ class JsonFormat:
             entry["cache"] = record.cache
         if record.site_name:
             entry["site"] = record.site_name
+        if record.user:
+            entry["user"] = _escape_non_ascii(record.user)
         if isinstance(record, TcpRecord):
             entry["closed_by"] = record.closed_by
         if entry["query"] and self._redaction.query:
@@ -340,7 +342,7 @@ def _merge_objects(first: bytes, second: bytes) -> bytes:
 
 
 COMBINED = (
-    '{client} - - [{time}] "{method} {target} {protocol}" {status} {body_out} "{referer}" "{user_agent}"'
+    '{client} - {user} [{time}] "{method} {target} {protocol}" {status} {body_out} "{referer}" "{user_agent}"'
 )
 HEADER_FIELDS = {"user_agent": "user-agent", "referer": "referer"}
 
@@ -357,10 +359,11 @@ class CombinedFormat(TemplateFormat):
             target = self._target(record)
         headers = self._request.values(record.raw_headers)
         client, method, referer, agent = record.client_address.encode(), record.method, headers[0], headers[1]
-        if not consists_of(b"".join([client, method, target, referer, agent]), _SAFE):
+        if not consists_of(b"".join([client, record.user, method, target, referer, agent]), _SAFE):
             return super()._format_line(record)
-        return b'%b - - [%b] "%b %b %b" %d %d "%b" "%b"\n' % (
+        return b'%b - %b [%b] "%b %b %b" %d %d "%b" "%b"\n' % (
             client or b"-",
+            record.user or b"-",
             _combined_log_time(int(record.ended)),
             method or b"-",
             target or b"-",
@@ -530,6 +533,7 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
     "plugin": lambda r: r.plugin,
     "cache": lambda r: r.cache,
     "site": lambda r: r.site_name,
+    "user": lambda r: _escape_non_ascii(r.user),
     "closed_by": lambda r: r.closed_by if isinstance(r, TcpRecord) else "",
 }
 # Spelled as nginx and Apache do, because some log parsers skip lines with any other spelling.
@@ -538,6 +542,7 @@ _PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0", b"HTTP/3.0", b"TCP")
 RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "id": lambda r: r.request_id,
     "client": lambda r: r.client_address.encode(),
+    "user": lambda r: r.user,
     "method": lambda r: r.method,
     "scheme": lambda r: r.scheme,
     "host": lambda r: r.host,
@@ -554,11 +559,12 @@ RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "time": lambda r: _combined_log_time(int(r.ended)),
     "body_out": lambda r: b"%d" % r.body_out,
     "protocol": lambda r: _PROTOCOLS[r.minor],
+    "tls_version": lambda r: r.tls_version.encode(),
 }
-JSON_FIELDS = tuple(name for name in FIELDS if name not in {"plugin", "cache", "site", "closed_by"})
+JSON_FIELDS = tuple(name for name in FIELDS if name not in {"plugin", "cache", "site", "user", "closed_by"})
 TEMPLATE_FIELDS = (
     *JSON_FIELDS, "endpoint", "time", "plugin", "cache", "body_out", "protocol", "target",
-    "user_agent", "referer", "header", "response_header", "closed_by", "site",
+    "user_agent", "referer", "header", "response_header", "closed_by", "site", "user", "tls_version",
 )  # fmt: skip
 # The source of docs/reference/access-log.md. A test requires an entry for every field.
 FIELD_DESCRIPTIONS: Final = {
@@ -595,6 +601,12 @@ FIELD_DESCRIPTIONS: Final = {
     "plugin": "Name of the plugin that produced the response, if any.",
     "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
     "site": "Name of the [site](../how-to/sites.md) that the route belongs to, if any.",
+    "user": (
+        "User name that an authentication plugin has verified, if any. For `jwt` and `oidc`, this is the"
+        " claim `sub`. For `forward_auth`, it is the first of `backend_headers` whose name ends with `user`"
+        " or `username`."
+    ),
+    "tls_version": "TLS version of the client's connection, if any, such as `TLSv1.3`.",
     "closed_by": "The side that closed a TCP connection first: `client`, `backend` or `proxy` (Accord).",
     "endpoint": (
         "Backend address that the last attempt was sent to. A backend with a DNS name can have several"
@@ -609,7 +621,10 @@ FIELD_DESCRIPTIONS: Final = {
     "target": "Path and query string as the client sent them.",
     "user_agent": "The `User-Agent` request header.",
     "referer": "The `Referer` request header.",
-    "header": "Any request header, written as `header:NAME`. Several values are joined with commas.",
+    "header": (
+        "Any request header, written as `header:NAME`. Several values are joined with commas. A header in"
+        " which a plugin passes the user's identity has the plugin's value, and never the client's."
+    ),
     "response_header": (
         "Any response header, written as `response_header:NAME`, after plugins have changed it. "
         "Hop-by-hop headers are not available."
@@ -643,7 +658,7 @@ def _truncate_record(record: Record, max_bytes: int) -> Record:
 
     short = record.copy()
     short.request_id, short.method = cut(record.request_id), cut(record.method)
-    short.host = cut(record.host)
+    short.host, short.user = cut(record.host), cut(record.user)
     path, separator, query = record.target.partition(b"?")
     short.target = cut(path) + separator + cut(query)
     short.tries = record.tries[-TRUNCATED_ATTEMPTS_MAX:]

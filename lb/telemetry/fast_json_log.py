@@ -105,7 +105,7 @@ class FastJsonFormatter:
         return [self._format_line(record) for record in records]
 
     def _format_line(self, record: Record) -> bytes:
-        if record.plugin:
+        if record.plugin or (record.user and record.user.translate(None, SAFE_BYTES)):
             return b""
         if record.tries:
             tried, tried_seconds, tried_end, endpoint = record.tries[-1]
@@ -136,6 +136,8 @@ class FastJsonFormatter:
         seconds = record.seconds
         duration = format_ms(seconds)
         suffix = fragment.suffix
+        if record.user:
+            suffix = b'%b,"user":"%b"}\n' % (suffix[:-2], record.user)
         if isinstance(record, TcpRecord):
             suffix = b'%b,"closed_by":"%b"}\n' % (suffix[:-2], record.closed_by.encode())
         return (

@@ -10,7 +10,7 @@ RECORD_FIELDS: Final = (
     "backend_key", "body_out", "bytes_in", "bytes_out", "cache", "client_address", "connect_s",
     "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
     "request_id", "response_headers", "reused", "route_name", "scheme", "seconds", "site_name",
-    "status", "target", "tries", "upstream_name", "delays",
+    "status", "target", "tries", "upstream_name", "delays", "user", "tls_version",
 )  # fmt: skip
 TCP_VERSION: Final = 4  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
@@ -126,7 +126,9 @@ class Record:
     # The request and its client.
     request_id: bytes
     client_address: str
+    user: bytes  # the name that a plugin has verified, in UTF-8, or b""
     scheme: bytes  # http or https
+    tls_version: str  # "" without TLS
     method: bytes
     host: bytes
     target: bytes
@@ -190,8 +192,8 @@ class TcpRecord(Record):
         self.request_id, self.client_address = request_id, client
         self.listener_name, self.route_name, self.upstream_name = listener, route, upstream
         self.method, self.scheme, self.minor = b"TCP", b"tcp", TCP_VERSION
-        self.host = self.target = self.raw_headers = self.response_headers = b""
-        self.site_name = self.backend_key = self.plugin = self.cache = self.end = ""
+        self.host = self.target = self.raw_headers = self.response_headers = self.user = b""
+        self.site_name = self.backend_key = self.plugin = self.cache = self.end = self.tls_version = ""
         self.status = self.bytes_in = self.bytes_out = self.body_out = 0
         self.ended = self.seconds = 0.0
         self.connect_s = self.first_byte_s = None

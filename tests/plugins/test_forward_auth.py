@@ -145,6 +145,7 @@ async def test_auth_response_headers_replace_client_headers() -> None:
     assert outcome.sent is not None
     headers = outcome.sent.headers
     assert headers.all("x-user") == ["alice"]
+    assert outcome.sent.user == "alice"
     assert headers.all("x-group") == ["a", "b"]
     assert headers.all("x-level") == []
     assert headers.all("x-no") == []

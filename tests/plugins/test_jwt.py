@@ -209,6 +209,7 @@ def test_claims_become_headers_that_clients_cannot_spoof() -> None:
     for _ in range(2):  # The second request uses the cache.
         sent = ask(plugin, good, forged).sent
         assert sent is not None
+        assert sent.user == "Zoë"
         assert {name: sent.headers.all(name) for name in names.values()} == {
             "x-user": ["Zoë".encode().decode("latin-1")],
             "x-admin": ["true"],

@@ -151,6 +151,7 @@ async def test_login_returns_to_the_page_and_passes_the_identity() -> None:
         assert page.sent is not None
         assert page.sent.headers.all("x-user") == ["alice@example.com"]
         assert page.sent.headers.all("x-groups") == ["ops,dev"]
+        assert page.sent.user == "1"
         assert page.sent.headers.all("cookie") == ["theme=dark"], "the plugin's cookies are not forwarded"
 
         again = await browser.ask("GET /-/login?code=code-0\nHost: shop.example")

@@ -93,6 +93,8 @@ def test_json_has_every_field_in_order() -> None:
         {"tries": [], "backend_key": "", "cache": "hit"},
         {"tries": [('a"', 0.1, "backend_reset", "10.0.0.8:80"), ("\u00e9", 2.5, "backend_refused", "")] * 2},
         {"cache": "miss"},
+        {"user": b"alice", "cache": "miss", "site_name": "shop"},
+        {"user": b'"Zo\xc3\xab"\n'},
         {"tries": [("shop", 0.1, "ok", "10.0.0.9:80")]},
         {"first_byte_s": None, "reused": False, "end": "client_closed"},
         {"target": b"*", "method": b"OPTIONS", "minor": 0},
@@ -301,5 +303,6 @@ def test_combined_format_agrees_with_its_template(
 ) -> None:
     head = b"GET / HTTP/1.1%b\r\n\r\n" % b"".join(b"\r\n%b: %b" % each for each in headers)
     changes = {"method": method, "target": target, "raw_headers": head, "client_address": client}
+    changes["user"] = method[::-1]
 
     assert line_of("combined", redact, **changes) == line_of(COMBINED, redact, **changes)

@@ -101,6 +101,15 @@ class HookFilter(ResponseFilter):
 
     @property
     @abstractmethod
+    def user(self) -> bytes:
+        """The user name that a plugin has verified, in UTF-8, or b""."""
+
+    @abstractmethod
+    def plugin_values(self, name: str) -> list[str]:
+        """Return the values that plugins have given the request header with this lower-case name."""
+
+    @property
+    @abstractmethod
     def holds_response(self) -> bool:
         """Whether the backend is paused until a hook has finished with the response headers."""
 

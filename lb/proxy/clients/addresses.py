@@ -49,7 +49,7 @@ def build_client_info(
     """
     address = peer_address(transport) if addresses is None else addresses.source[0]
     if tls is not None:
-        return direct_client(address, b"https", tls.client_certificate)
+        return direct_client(address, b"https", tls.client_certificate, tls.version)
     # nginx, stunnel and AWS load balancers report only the destination port, not whether TLS was
     # used. Assume that a plaintext connection to port 443 had its TLS terminated by that proxy.
     tls_terminated = addresses is not None and (addresses.tls or addresses.target[1] == HTTPS_PORT)

@@ -195,6 +195,7 @@ class PluginChain:
         "cookies",
         "has_finish_hooks",
         "has_late_hooks",
+        "identity_headers",
         "in_flight",
         "only_strips",
         "plugins",
@@ -214,6 +215,10 @@ class PluginChain:
         self.plugins = tuple(plugins)
         self.replaced_statuses = frozenset(replaced)  # Backend statuses that get a custom error page.
         self.stripped_headers = tuple(stripped)  # Identity headers to strip from client requests.
+        # The access log must not show the client's values of these headers.
+        self.identity_headers = frozenset(self.stripped_headers).union(
+            name.lower() for each in self.plugins for name in each.declared.identity_headers
+        )
         # Other plugins' private cookies.
         self.cookies = frozenset(each.encode() for each in cookies)
         # True if the chain runs no plugin, and only strips the headers and cookies of other routes' plugins.

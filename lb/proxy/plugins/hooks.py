@@ -257,6 +257,13 @@ class PluginHooks(HookFilter):
         return () if headers is None else headers.claimed
 
     @property
+    def user(self) -> bytes:
+        return self._state._user or b""
+
+    def plugin_values(self, name: str) -> list[str]:
+        return self._state.headers.all(name) if name in self.claimed else []
+
+    @property
     def holds_response(self) -> bool:
         return self._deferred is not None
 

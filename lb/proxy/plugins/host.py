@@ -42,6 +42,9 @@ from lb.telemetry.metrics import MetricsWriter
 EVENTS_MAX: Final = 100  # Counters per plugin.
 TASKS_MAX: Final = 1000  # Background tasks per plugin.
 PERIOD_MIN: Final = 0.05
+# Without these plugins, a browser would hide the maintenance response from a page on another origin.
+MAINTENANCE_PLUGINS: Final = ("cors", "headers")
+_IN_MAINTENANCE: Final = "in maintenance"  # No upstream can have this name.
 START_RETRY_S = 1.0  # Initial backoff after a failed start; it doubles each time. Tests patch it.
 START_RETRY_S_MAX: Final = 60.0
 START_SHARE_MAX: Final = 0.01  # Fraction of a worker's time for retries, since a start blocks it.
@@ -256,6 +259,15 @@ class PluginHost:
             cookies = _private_cookies(self._plugins.values()) - _private_cookies(plugins) if upstream else ()
             wanted = plugins or stripped or replaced or cookies
             self._chains[key] = PluginChain(plugins, stripped, replaced, cookies) if wanted else None
+        return self._chains[key]
+
+    def get_maintenance_chain(self, listener: Listener, route: Route) -> PluginChain | None:
+        """Return the chain for a route in maintenance mode. Of its own plugins, only a few run."""
+        key = (listener.name, route.name, _IN_MAINTENANCE)
+        if key not in self._chains:
+            own = [self._plugins[use] for use in route.plugins if use.plugin in MAINTENANCE_PLUGINS]
+            plugins = [*self._plugins_for(listener, None), *own]
+            self._chains[key] = PluginChain(plugins) if plugins else None
         return self._chains[key]
 
     def _plugins_for(self, listener: Listener, route: Route | None) -> list[LoadedPlugin]:

@@ -378,7 +378,7 @@ class TcpConnection:
         record = TcpRecord(self.worker.next_request_id(), self._peer, listener, route_name, upstream)
         record.host = self._name.encode()
         if self._phase is _HANDSHAKE:
-            record.scheme = b"tls"
+            record.scheme, record.tls_version = b"tls", self.transport.get_extra_info("tls").version
         self._leave_phase(_RELAYING)
         stats = self._server.tcp_routes.stats_for(listener, route_name, upstream)
         relay = self._relay = Relay(self, record, route, stats)

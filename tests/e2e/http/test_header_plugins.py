@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import time
+from base64 import b64encode
+from pathlib import Path
 
+import bcrypt
 import pytest
 
 from e2e.conftest import Make, Shared
@@ -168,3 +171,31 @@ def test_invalid_plugin_settings_fail_a_reload(
     assert "Traceback" not in response.text
     assert made.ask("/").status == 200, "the old one runs on"
     clean(made)
+
+
+def test_access_log_has_the_verified_user_and_never_the_claimed_one(
+    shared: Shared, backends: list[Backend], tmp_path: Path
+) -> None:
+    password = bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode()
+    auth = f'{{ use = "basic_auth", users = {{ alice = "{password}" }}, user_header = "x-user" }}'
+    log = tmp_path / "access.log"
+    made = shared(
+        config_with(backends[0].address, {"/private": auth, "/public": ""})
+        + f'[route.local]\npath = "/local"\nrespond.status = 204\nplugins = [{auth}]\n'
+        + f'[access_log]\noutput = "{log}"\nformat = "{{path}} {{status}} {{user}} {{header:x-user}}"\n'
+    )
+    expected = []
+    for path, credentials, logged in (
+        ("/private", b"alice:secret", "200 alice alice"),
+        ("/private", b"alice:guess", "401 - -"),
+        ("/public", b"alice:secret", "200 - -"),
+        ("/local", b"alice:secret", "204 alice alice"),
+        ("/local", b"mallory:guess", "401 - -"),
+    ):
+        made.ask(
+            path, fields={"Authorization": f"Basic {b64encode(credentials).decode()}", "X-User": "mallory"}
+        )
+        expected.append(f"{path} {logged}")
+
+    until(lambda: log.read_text().count("\n") == len(expected), "a line for each request")
+    assert sorted(log.read_text().splitlines()) == sorted(expected)

@@ -26,6 +26,8 @@ from http2.test_grpc import Echo
 
 FILE = bytes(range(256)) * (MIB // 64)
 CONFIG = """
+[access_log]
+fields = ["default", "tls_version"]
 [listener.web]
 address = "127.0.0.1:{port}"
 tls = { cert = "../tls.pem", key = "../tls.pem" }
@@ -320,6 +322,7 @@ def test_access_log_and_explain(instance: Daemon, get: Client) -> None:
     get("/?a=1", INTERFACE=get.address(8), POSTFIELDS=bytes(5000))
     line = logged(instance, get.address(8))
     assert (line["proto"], line["scheme"], line["outcome"]) == (f"HTTP/{get.version}", "https", "ok")
+    assert line["tls_version"] == "TLSv1.3"
     assert (5000 <= line["bytes_in"] < 6000, 2000 < line["bytes_out"] < 3000) == (True, True)
     assert f"HTTP/{get.version}" in lb(instance, "explain", line["id"]).out
 

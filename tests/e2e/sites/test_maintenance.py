@@ -28,7 +28,11 @@ backends = "BACKEND"
 cache.default_ttl = "1h"
 error_pages.503 = "PAGE"
 deny = "/private/"
-plugins = { use = "ip_filter", deny = "192.0.2.0/24" }
+plugins = [
+  { use = "ip_filter", deny = "192.0.2.0/24" },
+  { use = "cors", origins = "https://app.example" },
+  { use = "headers", errors = true, response.set.Strict-Transport-Security = "max-age=600" },
+]
 route.files = { path = "/files/", files = "DIRECTORY" }
 route.hooks = { path = "/hooks/", skip = "maintenance" }
 route.ping = { query.do = "ping", skip = "maintenance" }
@@ -52,6 +56,15 @@ def run(instance: Daemon, *words: str) -> str:
     result = CliRunner().invoke(lb, words, env={"LB_ADMIN": f"127.0.0.1:{instance.admin_port}"})
     assert result.exit_code == 0, result.stderr
     return result.stdout
+
+
+def check_that_browsers_can_read_the_response(instance: Daemon) -> None:
+    origin = "https://app.example"
+    fields = {"Host": "shop.example", "Origin": origin, "Access-Control-Request-Method": "PUT"}
+    for method, status in (("OPTIONS", 204), ("PUT", 503)):
+        response = instance.ask("/", method, fields=fields)
+        assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (status, origin)
+    assert response.headers["Strict-Transport-Security"] == "max-age=600"
 
 
 def test_maintenance_mode_closes_only_what_it_should(
@@ -80,6 +93,7 @@ def test_maintenance_mode_closes_only_what_it_should(
     assert (closed.status, closed.text) == (503, "back soon")
     headers = [closed.headers[name] for name in ("Retry-After", "Cache-Control", "X-Global")]
     assert headers == ["60", "no-store", "yes"]
+    check_that_browsers_can_read_the_response(instance)
     for path in (
         "/hooks/../cached",
         "/hooks/%2e%2e/cached",
