@@ -133,6 +133,7 @@ async def build_components(
         lambda: backends.overrides.apply_to(propagator.snapshot_inputs()),
         links.announce_relay_rules,
         propagator.on_backends_change,
+        backends.prober.set_primaries,
     )
     member.subscribe(propagator.on_registry_change)
     member.subscribe_applied(write_audit_lines)

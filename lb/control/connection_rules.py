@@ -56,6 +56,7 @@ class ConnectionRules:
         sources: Returns the current config, registry and health, with the overrides applied.
         notify_workers: Tells the connected workers that the rules have changed.
         on_departed_change: Called when `departed` has been replaced.
+        set_primaries: Gives the health checks the address of each upstream's primary, once that is known.
 
     Attributes:
         departed: The former endpoints that must still be checked, by upstream.
@@ -69,11 +70,13 @@ class ConnectionRules:
         sources: Callable[[], SnapshotInputs],
         notify_workers: Callable[[], None],
         on_departed_change: Callable[[], None],
+        set_primaries: Callable[[Mapping[str, str]], None],
     ) -> None:
         self._memory = memory
         self._sources = sources
         self._notify_workers = notify_workers
         self._on_departed_change = on_departed_change
+        self._set_primaries = set_primaries
         self.agreement = PrimaryAgreement(member, self.schedule_update)
         self._switchovers: dict[str, _Switchover] = {}
         self._departed_at: dict[str, dict[NamedAddress, float]] = {}
@@ -129,6 +132,9 @@ class ConnectionRules:
         for each in self._switchovers.values():
             each.version = memory.version if each.version is None else each.version
         self.agreement.set_views(views)
+        has_lease = now < self.agreement.lease_until
+        known = (name for name in views if has_lease or rules[name].primary or rules[name].alone)
+        self._set_primaries({name: rules[name].primary or "" for name in known})
         self._publish_state(rules, views)
 
     def _restricted_upstreams(self, config: Config) -> dict[str, Upstream]:

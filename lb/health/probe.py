@@ -21,6 +21,7 @@ from lb.config.sections.schema import Health
 from lb.config.values.secrets import reveal
 from lb.health import http1_probe, http2_probe, redis_probe
 from lb.health.connection import ProbeConnection, ProbeError
+from lb.health.redis_masters import Role
 from lb.model import ENABLE_TLS_HINT, HTTPS, endpoint_id, sni_from_host
 from lb.net.tls import alert_hint, alert_name_from_error
 from lb.plugin.loader import (
@@ -45,6 +46,8 @@ PROBE_HEADERS = {
 }
 METHODS_WITH_BODY = frozenset({"POST", "PUT", "PATCH"})  # Servers expect a Content-Length with these.
 LOGIN_STATUSES = frozenset({401, 403})  # These responses say nothing about the server's role.
+# How a closed port, a firewall's rejection over IPv4 or IPv6, and a missing Unix socket fail a connection.
+REFUSALS = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EACCES, errno.ENOENT})
 
 PLAIN_TO_TLS = rb"(?i)plain HTTP request was sent|speaking plain HTTP|HTTP request to an HTTPS"
 BAD_HOST_STATUSES = frozenset({400, 403, 404, 421})  # Typical responses to an unknown Host.
@@ -112,14 +115,14 @@ class ProbeResult(NamedTuple):
         inconclusive: This machine ran out of file descriptors, ports or memory.
         denied: The probe failed although the server gave a valid answer, as a replica does when it is
             asked whether it is the primary. False if the server was unreachable or refused the login.
-        replicas: The number of replicas of a Redis master.
+        role: What a Redis server reported about itself.
     """
 
     ok: bool
     reason: str
     inconclusive: bool = False
     denied: bool = False
-    replicas: int = 0
+    role: Role | None = None
 
 
 async def run_probe(target: ProbeTarget) -> ProbeResult:
@@ -129,6 +132,35 @@ async def run_probe(target: ProbeTarget) -> ProbeResult:
     If the probe is cancelled before it connects, the CancelledError has the note `UNCONNECTED`.
     If it is cancelled while it waits for the rest of an unexpected reply, the note is `WRONG_REPLY`.
     """
+    if not target.has_primary or (target.check.port is None and target.code is None):
+        return await _run_check(target)
+    # The check may not touch the port that clients use, and these upstreams have no outlier detection.
+    refusal = asyncio.create_task(_own_port_refusal(target))  # noqa: TID251  # It is cancelled below.
+    try:
+        result = await _run_check(target)
+        return (await refusal or result) if result.ok else result
+    finally:
+        refusal.cancel()
+
+
+async def _own_port_refusal(target: ProbeTarget) -> ProbeResult | None:
+    """
+    Return a failure if the endpoint's own port refuses a connection, which the server never sees.
+
+    Clients must not be able to cause a failover. Their connections are therefore no evidence, and
+    neither is a timeout, which they can cause by filling the server's backlog.
+    """
+    try:
+        async with asyncio.timeout(target.check.timeout / 2):
+            await _probe_port(target, target.address.removeprefix(HTTPS))
+    except OSError as error:
+        if error.errno in REFUSALS:
+            cause = _format_connect_error(error)
+            return ProbeResult(False, f"the check passes, but the backend's own port does not: {cause}")
+    return None
+
+
+async def _run_check(target: ProbeTarget) -> ProbeResult:
     inconclusive = False
     try:
         if target.code is not None:
@@ -163,18 +195,24 @@ async def _connect(connection: ProbeConnection, target: ProbeTarget, *, half_ope
 
 
 async def _probe_plugin(target: ProbeTarget, code: Mapping[str, str]) -> ProbeResult:
-    """Run a plugin's health check. Any exception that it raises fails the check."""
+    """Run a plugin's health check. It passes only by returning None or True."""
     name = target.check.plugin_check_type
     try:
         check = find_balancers_or_health_checks(load_module(code), "health_check").get(name)
         if check is None:
             return ProbeResult(False, f"plugin check {name} is not in {code['file']}")
-        await check(_probed_address(target), target.check.timeout)
+        returned: object = await check(_probed_address(target), target.check.timeout)
     except PluginError as error:
         return ProbeResult(False, f"plugin check {name}: {error.message}"[:REASON_MAX])
     except PLUGIN_FAILURES as error:  # Plugins report failure by raising.
         return ProbeResult(False, format_error(error)[:REASON_MAX])
-    return ProbeResult(True, f"{name} passed")
+    if returned is None or returned is True:
+        return ProbeResult(True, f"{name} passed")
+    if returned is False:
+        return ProbeResult(False, f"plugin check {name} returned False")
+    # Other values are ambiguous: 0 is false, but it is also the exit code of a program that succeeded.
+    reason = f"plugin check {name} returned a value of type {type(returned).__name__}, so the check fails"
+    return ProbeResult(False, f"{reason}; return None or True to pass"[:REASON_MAX])
 
 
 async def _probe_http1(target: ProbeTarget, *, over_tls: bool = False) -> ProbeResult:
@@ -295,12 +333,10 @@ async def _probe_http2(target: ProbeTarget) -> ProbeResult:
 async def _probe_redis(target: ProbeTarget) -> ProbeResult:
     with ProbeConnection(_probed_address(target)) as connection:
         await _connect(connection, target)
-        replicas = await redis_probe.count_replicas(connection, target.check.username, target.check.password)
-    if replicas is None:
-        return ProbeResult(False, "the server is a replica", denied=True)
-    return ProbeResult(
-        True, f"master with {replicas} replica{'' if replicas == 1 else 's'}", replicas=replicas
-    )
+        role = await redis_probe.ask_role(connection, target.check.username, target.check.password)
+    if not role.is_master:
+        return ProbeResult(False, "the server is a replica", denied=True, role=role)
+    return ProbeResult(True, f"master with {role.replicas} replica{'s' * (role.replicas != 1)}", role=role)
 
 
 async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
@@ -334,14 +370,14 @@ def wrong_reply(check: Health) -> ProbeResult:
     return ProbeResult(False, f"the reply does not contain {check.body!r}"[:REASON_MAX], denied=True)
 
 
-async def _probe_port(target: ProbeTarget) -> ProbeResult:
+async def _probe_port(target: ProbeTarget, address: str = "") -> ProbeResult:
     """
-    Check that the port is open, without making the server accept a connection.
+    Check that the check's port, or `address`, is open, without making the server accept a connection.
 
     MySQL, MariaDB and OpenSSH lock out an address that keeps connecting without logging in. The probe
     therefore answers the server's SYN-ACK with RST instead of ACK, and so needs no PROXY header either.
     """
-    with ProbeConnection(_probed_address(target)) as connection:
+    with ProbeConnection(address or _probed_address(target)) as connection:
         await _connect(connection, target, half_open=True)
         if target.proxy_header and target.address.startswith("unix:"):  # This server does accept.
             await connection.send_proxy_header(target.proxy_header)

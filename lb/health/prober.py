@@ -26,7 +26,8 @@ from lb.balance.health import HealthState, SavedHealth
 from lb.config.sections.schema import Config, Upstream
 from lb.errors import InternalError
 from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, WRONG_REPLY, ProbeResult, ProbeTarget, wrong_reply
-from lb.health.redis_probe import SERVER_FULL, RedisMasters
+from lb.health.redis_masters import RedisMasters
+from lb.health.redis_probe import SERVER_FULL
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
 from lb.ipc.backend_endpoints import backend_hostname, backend_rows
 from lb.ipc.config_snapshot import HealthStatuses, SnapshotInputs
@@ -55,6 +56,7 @@ RECOVERY_LOGS_MAX = 20  # Maximum recoveries logged individually per `LOG_WINDOW
 LOG_WINDOW_S = 1.0  # Seconds. Further recoveries in this time are logged as a count.
 EXHAUSTION_WARN_S = 60.0  # Minimum seconds between warnings about exhausted local resources.
 FIRST_RESULTS_S = 10.0  # Maximum seconds that readiness waits for the first results.
+DENIAL_CHANGES_MAX = 16  # Per endpoint. They explain past connections.
 
 Key = tuple[str, str]  # Upstream, `Endpoint.id`.
 
@@ -79,6 +81,7 @@ class CheckStatus(NamedTuple):
         since: When the health status last changed, in Unix time.
         down_s: The seconds that the endpoint was unhealthy before that change.
         denied: The last probe failed although the server answered; see `ProbeResult.denied`.
+        denial_changes: The Unix time and the new value of each recent change of `denied`, oldest first.
     """
 
     health: Health
@@ -88,6 +91,11 @@ class CheckStatus(NamedTuple):
     since: float | None = None
     down_s: float = 0.0
     denied: bool = False
+    denial_changes: tuple[tuple[float, bool], ...] = ()
+
+    def was_denied(self, at: float) -> bool:
+        """Return whether `denied` is known to have been true at the Unix time `at`."""
+        return next((denied for since, denied in reversed(self.denial_changes) if since <= at), False)
 
 
 class SavedCheck(TypedDict):
@@ -107,6 +115,7 @@ class _ProbeState:
     health: HealthState
     last: LastCheck | None = None
     denied: bool = False
+    denial_changes: tuple[tuple[float, bool], ...] = ()
     passed: int = 0
     failed: int = 0
     in_service: bool = True
@@ -118,6 +127,11 @@ class _ProbeState:
         if not in_service:
             self.health.treat_as_new_if_failing()
             self.cached = None
+
+    def set_denied(self, denied: bool, at: float) -> None:
+        self.denied = denied
+        if denied != (self.denial_changes[-1][1] if self.denial_changes else False):
+            self.denial_changes = (*self.denial_changes, (at, denied))[-DENIAL_CHANGES_MAX:]
 
     def to_dict(self) -> SavedCheck:
         if self.cached is None:  # Needed for thousands of endpoints in every config snapshot.
@@ -299,6 +313,7 @@ class Prober:
         self._locks: dict[str, asyncio.Lock] = {}  # For each address that has several endpoints.
         self._states: dict[Key, _ProbeState] = {}
         self._redis: dict[str, RedisMasters] = {}  # For each upstream with a "redis" check.
+        self._primaries: Mapping[str, str] = {}
         self._batches: dict[int, list[asyncio.Future[None]]] = {}  # By due time, in units of `BATCH_S`.
         self._cancelled: set[asyncio.Task[None]] = set()
         self._restored: dict[Key, SavedCheck] = {}
@@ -329,8 +344,8 @@ class Prober:
         if watch is None:
             return None
         health = watch.health
-        counts = watch.passed, watch.failed
-        return CheckStatus(health.state, watch.last, *counts, health.changed_at, health.down_s, watch.denied)
+        counts, denial = (watch.passed, watch.failed), (watch.denied, watch.denial_changes)
+        return CheckStatus(health.state, watch.last, *counts, health.changed_at, health.down_s, *denial)
 
     def count_awaiting_first_result(self) -> int:
         """Count the endpoints without a first status; 0 after `FIRST_RESULTS_S`."""
@@ -376,6 +391,10 @@ class Prober:
             self._restored = {}  # Endpoints that appear later start without a status.
         self._publish_all_health_statuses()
 
+    def set_primaries(self, primaries: Mapping[str, str]) -> None:
+        """Set the known primaries by upstream, with "" for none. A "redis" check favours them."""
+        self._primaries = primaries
+
     async def close(self) -> None:
         """Stop all probes, and wait until they have stopped."""
         for watch in self._states.values():
@@ -399,7 +418,9 @@ class Prober:
         before = self._restored.pop(key, None)
         if before is not None and before["target"] == target.fingerprint:
             health = HealthState.from_dict(before["health"], check.rise, check.fall)
-            watch = _ProbeState(target, health, before["last_check"], before["denied"])
+            watch = _ProbeState(target, health, before["last_check"])
+            if watch.last is not None:
+                watch.set_denied(before["denied"], watch.last["at"])
         else:
             watch = _ProbeState(target, HealthState(check.rise, check.fall))
             watch.health.was_healthy = before is not None and before["health"]["was_healthy"]
@@ -415,7 +436,7 @@ class Prober:
         else:
             after = _ProbeState(target, HealthState(check.rise, check.fall))
             after.health.was_healthy = watch.health.was_healthy
-        after.passed, after.failed = watch.passed, watch.failed
+        after.passed, after.failed, after.denial_changes = watch.passed, watch.failed, watch.denial_changes
         self._start_probing(key, after)
 
     def _start_probing(self, key: Key, watch: _ProbeState) -> None:
@@ -498,17 +519,9 @@ class Prober:
         target = watch.target
         masters = self._redis.get(target.upstream)
         if masters is not None and not result.inconclusive:
-            masters.record(target.endpoint, result.replicas)
-            is_full_master = result.reason == SERVER_FULL and watch.health.state is Health.HEALTHY
-            if is_full_master and not masters.master_with_replicas:
-                # Failing would reset the connections that work, and there is no other master to use.
-                result = ProbeResult(True, f"presumably still the master, but {result.reason}")
-            elif result.ok and not result.replicas:
-                if other := masters.master_with_replicas:
-                    reason = f"master without replicas, while {other} is a master with replicas"
-                    result = ProbeResult(False, reason, denied=True)
-                elif not masters.is_complete:
-                    return  # A server that has yet to answer may be the real master.
+            if (compared := self._compare_redis_masters(masters, watch, result)) is None:
+                return
+            result = compared
         if result.ok and REDIRECT_MARKER in result.reason and _passed_without_redirect(watch.last):
             self._warn_redirect(target, result.reason)
         watch.cached = None
@@ -523,7 +536,7 @@ class Prober:
             # down.
             self._warn_local_exhaustion(target, result.reason)
             return
-        watch.denied = result.denied
+        watch.set_denied(result.denied, watch.last["at"])
         if result.ok:
             watch.passed += 1
         else:
@@ -532,6 +545,35 @@ class Prober:
             self._log_transition(target, watch.health.state, result.reason)
             watch.set_in_service(watch.in_service)
             self._publish_endpoint_health(target, watch.health.effective_state)
+
+    def _compare_redis_masters(
+        self, masters: RedisMasters, watch: _ProbeState, result: ProbeResult
+    ) -> ProbeResult | None:
+        """Return the result of a "redis" probe in view of the other servers, or None if it is too early."""
+        target, endpoint = watch.target, watch.target.endpoint
+        is_full = result.reason == SERVER_FULL and watch.health.state is Health.HEALTHY
+        if is_full:
+            is_master = masters.record_full(endpoint)
+        else:
+            masters.record(endpoint, result.role)
+            is_master = result.ok
+        if not is_master:
+            return result
+        if objection := masters.judge(endpoint, is_in_use=self._is_in_use(target)):
+            if target.has_primary and target.upstream not in self._primaries and not objection.is_stale:
+                return None  # This instance has yet to learn whether the server is the agreed primary.
+            return result if is_full else ProbeResult(False, objection.reason, denied=not objection.is_stale)
+        if is_full:  # Failing would reset the connections that work, and there is no other master to use.
+            return ProbeResult(True, f"presumably still the master, but {result.reason}")
+        # A server that has yet to answer may be the real master.
+        return result if masters.is_complete or (result.role and result.role.replicas) else None
+
+    def _is_in_use(self, target: ProbeTarget) -> bool:
+        """Return whether an endpoint is the only one of its upstream that gets new connections."""
+        if target.has_primary:
+            return self._primaries.get(target.upstream) == target.address
+        statuses = self.statuses[target.upstream]
+        return [each for each, health in statuses.items() if health is Health.HEALTHY] == [target.endpoint]
 
     def _warn_local_exhaustion(self, target: ProbeTarget, reason: str) -> None:
         if self._exhaustion_throttle.allow(self._loop.time()):

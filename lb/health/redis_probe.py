@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 from lb.health.connection import ProbeConnection, ProbeError
+from lb.health.redis_masters import Role
 
-REPLY_BYTES_MAX: Final = 4096  # The part of the reply that is needed has about 50 bytes.
+REPLY_BYTES_MAX: Final = 4096  # The part of the reply that is needed has about 100 bytes.
 # The reason for a server that refuses the check, but still serves its open connections.
 SERVER_FULL: Final = "the server refuses new connections; raise its maxclients"
-# The start of the reply to ROLE. A master continues with its offset and the list of its replicas.
+# The start of the reply to ROLE. A master's continues with the list of its replicas.
 _ROLE: Final = re.compile(
-    rb"\*\d+\r\n\$\d\r\n(?:master\r\n:\d+\r\n\*(?P<replicas>\d{1,9})|slave|(?P<sentinel>sentinel))\r\n"
+    rb"\*\d+\r\n\$\d\r\n(?:master\r\n:(?P<offset>\d{1,20})\r\n\*(?P<replicas>\d{1,9})"
+    rb"|slave(?:(?:\r\n[^\r]*){5}\r\n:(?P<replica_offset>\d{1,20}))?|(?P<sentinel>sentinel))\r\n"
 )
+# The connection's ID in the reply to HELLO, or an error. The rest of the reply to ROLE may precede it.
+_HELLO: Final = re.compile(rb"\r\nid\r\n:(?P<id>\d{1,20})\r\n|(?:\A|\n)[-+]")
 # ROLE also works while a server loads its data, but PING does not. The other errors here leave ROLE usable.
 _PING: Final = re.compile(rb"(?:\+PONG|-(?:(?P<loading>LOADING)|NOPERM|MASTERDOWN|ERR unknown)[^\r]*)\r\n")
 _FULL: Final = b"-ERR max number of clients"
@@ -29,12 +33,9 @@ _ERROR_HINTS: Final = {
 }
 
 
-async def count_replicas(connection: ProbeConnection, username: str | None, password: str) -> int | None:
+async def ask_role(connection: ProbeConnection, username: str | None, password: str) -> Role:
     """
     Log in if there is a password, and ask for the server's role.
-
-    Returns:
-        The number of replicas that are connected to a master, or None if the server is a replica.
 
     Raises:
         ProbeError: The server returned an error, is a master that is still loading its data, or is not a
@@ -47,20 +48,36 @@ async def count_replicas(connection: ProbeConnection, username: str | None, pass
     role = await _call(connection, ["ROLE"], _ROLE)
     if role["sentinel"]:
         raise ProbeError("the server is a Sentinel; list the Redis servers themselves as backends")
-    if role["replicas"] is None:
-        return None
-    if ping["loading"]:
+    is_master = role["replicas"] is not None
+    if is_master and ping["loading"]:
         raise ProbeError("the master is still loading its data (LOADING)")
-    return int(role["replicas"])
+    offset = int(role["offset"] or role["replica_offset"] or 0)
+    return Role(is_master, int(role["replicas"] or 0), offset, await _ask_connection_id(connection))
+
+
+async def _ask_connection_id(connection: ProbeConnection) -> int:
+    """Return the connection's ID, or 0 before Redis 6. Unlike CLIENT ID, HELLO needs no permission."""
+    reply = b""
+    with suppress(OSError):
+        await _send(connection, ["HELLO", "2"])
+        while len(reply) <= REPLY_BYTES_MAX and (data := await connection.receive()):
+            reply += data
+            if found := _HELLO.search(reply):
+                return int(found["id"] or 0)
+    return 0
+
+
+async def _send(connection: ProbeConnection, command: list[str]) -> None:
+    words = [word.encode() for word in command]
+    strings = b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+    await connection.send(b"*%d\r\n%b" % (len(words), strings))
 
 
 async def _call(
     connection: ProbeConnection, command: list[str], expected: re.Pattern[bytes]
 ) -> re.Match[bytes]:
     """Send a command, and read until the reply starts with `expected`."""
-    words = [word.encode() for word in command]
-    strings = b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
-    await connection.send(b"*%d\r\n%b" % (len(words), strings))
+    await _send(connection, command)
     reply = b""
     while (found := expected.match(reply)) is None:
         if reply.startswith(_FULL):
@@ -75,42 +92,3 @@ async def _call(
             raise ProbeError(f"the backend closed the connection before it answered {command[0]}")
         reply += data
     return found
-
-
-class RedisMasters:
-    """
-    Tells the real master of one upstream from a former one, by the replicas that follow it.
-
-    After a failover, Sentinel leaves the former master writable for about ten seconds, but it moves the
-    other replicas within about two.
-    """
-
-    def __init__(self) -> None:
-        self._endpoints: set[str] = set()
-        self._unprobed: set[str] = set()
-        self._followed: set[str] = set()  # The masters that had replicas at their last probe.
-
-    def set_endpoints(self, endpoints: Iterable[str]) -> None:
-        """Compare exactly these endpoints from now on."""
-        wanted = set(endpoints)
-        self._unprobed = (self._unprobed & wanted) | (wanted - self._endpoints)
-        self._followed &= wanted
-        self._endpoints = wanted
-
-    def record(self, endpoint: str, replicas: int) -> None:
-        """Record a probe. `replicas` is 0 for a server that is not a master or did not answer."""
-        self._unprobed.discard(endpoint)
-        if replicas:
-            self._followed.add(endpoint)
-        else:
-            self._followed.discard(endpoint)
-
-    @property
-    def master_with_replicas(self) -> str | None:
-        """An endpoint that is a master and has replicas, or None."""
-        return min(self._followed, default=None)
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether every endpoint has been probed."""
-        return not self._unprobed

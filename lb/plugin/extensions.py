@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from lb.balance import Balancer
 
 B = TypeVar("B", bound=type[Balancer[Any]])
-Check = Callable[[str, float], Coroutine[Any, Any, None]]
+Check = Callable[[str, float], Coroutine[Any, Any, bool | None]]
 EXTENSION_ATTR: Final = "__accord__"  # The attribute that holds an object's (kind, name).
 
 
@@ -26,8 +26,8 @@ def health_check(name: str) -> Callable[[Check], Check]:
     """
     Register a health check, so that an upstream can select it with `health.type = "NAME"`.
 
-    The check is an `async def` that takes an endpoint's address and a timeout in seconds. To fail the
-    check, raise an exception, which Accord reports as the reason.
+    The check is an `async def` that takes an endpoint's address and a timeout in seconds. It passes if it
+    returns None or True. To fail it, return False, or raise an exception, which Accord reports as the reason.
     """
 
     def register(check: Check) -> Check:

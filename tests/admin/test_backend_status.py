@@ -106,5 +106,7 @@ def test_backend_is_as_healthy_as_its_best_endpoint() -> None:
     healthy = CheckStatus(Health.HEALTHY, EARLIER, passed=3, failed=1, since=5.0, down_s=2.0)
     unhealthy = CheckStatus(Health.UNHEALTHY, LATER, passed=1, failed=4, since=9.0, down_s=7.0)
 
-    assert combine_check_statuses([unhealthy, healthy]) == (Health.HEALTHY, LATER, 4, 5, 5.0, 2.0, False)
+    assert combine_check_statuses([unhealthy, healthy]) == CheckStatus(
+        Health.HEALTHY, LATER, 4, 5, 5.0, 2.0, False
+    )
     assert combine_check_statuses([]) == CheckStatus(Health.CHECKING)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 import ssl
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +122,56 @@ async def test_tcp_check_sends_and_expects(answer: bytes, ok: bool) -> None:
         result = await run_probe(target_of(backend.address, health=check))
     assert (result.ok, result.denied) == (ok, not ok)
     assert backend.header_blocks == [b"ruok\r\n\r\n"]
+
+
+def with_plugin_check(target: ProbeTarget, returned: str) -> ProbeTarget:
+    """Return the target with a plugin's check that returns the expression `returned`."""
+    source = "from lb.plugin import health_check\n@health_check('own')\n"
+    source += f"async def own(address, seconds):\n    return {returned}\n"
+    code = {"stem": "own", "file": "own.py", "source": source, "digest": returned}
+    return replace(target, code=code, check=target.check.model_copy(update={"type": "own"}))
+
+
+@pytest.mark.parametrize(
+    ("returned", "ok", "reason"),
+    [
+        ("None", True, "own passed"),
+        ("True", True, "own passed"),
+        ("False", False, "returned False"),
+        ("0", False, "return None or True to pass"),
+        ("False, 'down'", False, "of type tuple"),
+    ],
+)
+async def test_plugin_check_passes_only_with_none_or_true(returned: str, ok: bool, reason: str) -> None:
+    result = await run_probe(with_plugin_check(target_of("10.0.0.5:80", health={"path": "/"}), returned))
+    assert (result.ok, reason in result.reason) == (ok, True), result
+
+
+@pytest.mark.parametrize("primary", ["elect", "follow", None])
+async def test_refusal_on_the_own_port_overrules_the_check_of_a_primary(primary: str | None) -> None:
+    async with Backend(reply(200)).listening() as checked:
+        with socket.socket() as own:
+            own.bind(("127.0.0.1", 0))
+            address, port = f"127.0.0.1:{own.getsockname()[1]}", int(checked.address.rpartition(":")[2])
+            other_port = target_of(address, primary=primary, health={"path": "/", "port": port})
+            plugin = with_plugin_check(target_of(address, primary=primary, health={"path": "/"}), "None")
+            for target in (other_port, plugin):
+                result = await run_probe(target)
+                assert (result.ok, result.denied) == (primary is None, False)
+            own.listen()
+            assert (await run_probe(other_port)).ok
+            assert (await run_probe(plugin)).ok
+
+
+async def test_clients_that_fill_the_backlog_do_not_fail_a_primary() -> None:
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as own, ExitStack() as clients:
+        for _ in range(4):
+            client = clients.enter_context(socket.socket())
+            client.setblocking(False)
+            client.connect_ex(own.getsockname())
+        health = {"path": "/", "timeout": "200ms"}
+        target = target_of(f"127.0.0.1:{own.getsockname()[1]}", primary="elect", health=health)
+        assert (await run_probe(with_plugin_check(target, "None"))).ok
 
 
 async def test_wrong_greeting_on_an_open_connection_is_a_denial() -> None:

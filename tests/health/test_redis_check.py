@@ -8,6 +8,7 @@ import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from harness.waiting import async_until
 from lb.config.sections.schema import Health as Check
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import Prober
+from lb.health.redis_masters import Role
 from lb.model import Health
 
 PASSWORD = "correct-horse-battery-staple"
@@ -53,8 +55,12 @@ def target_at(port: str, **fields: str) -> ProbeTarget:
 async def test_login(start_redis: Start) -> None:
     users = ["--user", "health", "on", ">other", "+role", "--user", "idle", "on", ">other"]
     port = start_redis("--requirepass", PASSWORD, *users)
-    assert await run_probe(target_at(port, password=PASSWORD)) == ProbeResult(True, "master with 0 replicas")
-    assert (await run_probe(target_at(port, username="health", password="other"))).ok
+    first = await run_probe(target_at(port, password=PASSWORD))
+    second = await run_probe(target_at(port, username="health", password="other"))
+    assert first[:2] == second[:2] == (True, "master with 0 replicas")
+    assert first.role is not None
+    assert second.role is not None
+    assert 0 < first.role.connection_id < second.role.connection_id
     refusals = {
         "NOAUTH": target_at(port),
         "WRONGPASS": target_at(port, password="wrong"),
@@ -64,6 +70,16 @@ async def test_login(start_redis: Start) -> None:
         result = await run_probe(target)
         assert (result.ok, result.denied) == (False, False)
         assert code in result.reason
+
+
+async def test_server_without_hello_reports_its_role_and_offset(start_redis: Start) -> None:
+    master = start_redis("--rename-command", "HELLO", "")
+    replica = start_redis("--rename-command", "HELLO", "", "--replicaof", "127.0.0.1", master)
+    for port, is_master in ((replica, False), (master, True)):
+        async with asyncio.timeout(30):
+            while (role := (await run_probe(target_at(port))).role) is None or not role.offset:
+                redis_cli(master, "INCR", "n")
+        assert role == Role(is_master, int(is_master), role.offset, connection_id=0)
 
 
 async def test_error_that_repeats_the_password_is_not_quoted(start_redis: Start) -> None:
@@ -147,7 +163,7 @@ async def test_former_master_does_not_pass_by_answering_first() -> None:
         probed.append(target)
         if target is real:
             await may_answer.wait()
-        return ProbeResult(True, "master", replicas=int(target is real))
+        return ProbeResult(True, "master", role=Role(True, int(target is real)))
 
     prober = Prober(probe, lambda: None, lambda: 0.0, random.Random(1))
     prober.update([former, real])
@@ -155,4 +171,21 @@ async def test_former_master_does_not_pass_by_answering_first() -> None:
     assert prober.statuses["redis"][former.endpoint] is Health.CHECKING
     may_answer.set()
     await async_until(lambda: prober.statuses["redis"][former.endpoint] is Health.STARTING)
+    await prober.close()
+
+
+async def test_new_instance_waits_for_the_agreed_primary_before_it_prefers_replicas() -> None:
+    former, real = (replace(target_at(port), has_primary=True) for port in "12")
+    probed = []
+
+    async def probe(target: ProbeTarget) -> ProbeResult:
+        probed.append(target)
+        return ProbeResult(True, "master", role=Role(True, int(target is former)))
+
+    prober = Prober(probe, lambda: None, lambda: 0.0, random.Random(1))
+    prober.update([former, real])
+    await async_until(lambda: probed.count(real) > 2)
+    assert prober.statuses["redis"][real.endpoint] is Health.CHECKING
+    prober.set_primaries({"redis": real.address})
+    await async_until(lambda: prober.statuses["redis"][real.endpoint] is Health.HEALTHY)
     await prober.close()

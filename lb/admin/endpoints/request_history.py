@@ -86,7 +86,7 @@ class RecentRequestHandlers:
         start = datetime.fromisoformat(record["ts"]).timestamp() - record["duration_ms"] / 1000
         # Decoding a snapshot is slow with thousands of upstreams.
         explained = await asyncio.to_thread(_add_explanation, record, self._instance.snapshot_at(start))
-        add_past_candidate_roles(self._instance, record["upstream"] or "", explained["candidates"])
+        add_past_candidate_roles(self._instance, record["upstream"] or "", explained["candidates"], start)
         return RequestRecord(cast("api.Request", explained))
 
 

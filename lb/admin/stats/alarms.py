@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, cast
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, PrimaryState, compute_from_counters_in_thread
+from lb.admin.stats.backend_status import unanswered_former_primary
 from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.stats.traffic_rates import STATUS_CLASSES, TrafficHistory
 from lb.cluster.log.status import ClusterStatus
@@ -103,7 +104,9 @@ class AlarmMonitor:
         upstreams = self._instance.config.upstream
         for name, state in self._instance.primaries().items():
             if name in upstreams:
-                for alarm, text in _primary_problems(name, upstreams[name], state):
+                is_vacant = not state.endpoint and not state.candidates
+                unanswered = unanswered_former_primary(self._instance, name) if is_vacant else ""
+                for alarm, text in _primary_problems(name, upstreams[name], state, unanswered):
                     yield Alarm(alarm, text, "upstreams")
 
     def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
@@ -182,15 +185,29 @@ class AlarmMonitor:
                 yield Alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
 
 
-def _primary_problems(name: str, upstream: Upstream, state: PrimaryState) -> Iterator[tuple[str, str]]:
-    """Yield the name and the text of each alarm for an upstream with `primary`."""
+def _primary_problems(
+    name: str, upstream: Upstream, state: PrimaryState, unanswered: str
+) -> Iterator[tuple[str, str]]:
+    """
+    Yield the name and the text of each alarm for an upstream with `primary`.
+
+    Args:
+        unanswered: The backend of the last primary, if its check gets no answer. It may still work.
+    """
     show = f"see `lb upstream show {name} --view cluster`"
     is_stopped = upstream.without_quorum == STOP and not state.has_lease
     if is_stopped:
         text = 'it has without_quorum = "stop" and this instance has no quorum; see `lb cluster status`'
         yield "no-primary", f"{name} HAS NO PRIMARY, because {text}"
     elif not state.endpoint:
-        yield "no-primary", f"{name} HAS NO PRIMARY, so it cannot take connections; {show}"
+        text = f"{name} HAS NO PRIMARY, so it cannot take connections; {show}"
+        if unanswered:
+            text += (
+                f"; if {unanswered} is still the primary and only its health check is broken, run"
+                f" `lb backend force up {name} {unanswered}` on every instance, which prevents a failover"
+                " until you repeat it with `auto`"
+            )
+        yield "no-primary", text
     if upstream.primary == FOLLOW and len(state.candidates) > 1:
         yield (
             "two-primaries",

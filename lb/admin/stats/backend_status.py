@@ -95,7 +95,7 @@ class StatusReader:
         """
         instance, address, ejections = self._instance, backend.address, self._ejections
         endpoints = self._check_statuses(backend)
-        health, last, passed, failed, since, down_s, _ = self._backend_check_status(endpoints.values())
+        health, last, passed, failed, since, down_s, *_ = self._backend_check_status(endpoints.values())
         ejected = bool(ejections and endpoints) and all(each in ejections for each in endpoints)
         forced = self._forced.get(backend.key)
         barred = instance.barred_endpoints(self._upstream, backend)
@@ -120,7 +120,8 @@ class StatusReader:
             problem = _append_dns_problem(
                 problem, _append_dns_problem(barred.reason, instance.dns_problem(address))
             )
-        role = "" if unusable or self._primary is None else self._role(address, health)
+        effective = Health.HEALTHY if forced == UP else health
+        role = "" if unusable or self._primary is None else self._role(address, effective)
         return BackendStatus(
             not unusable, unusable or problem, str(health), ejected, last, passed, failed, since, down_s, role
         )
@@ -133,16 +134,21 @@ class StatusReader:
 
     def endpoint_roles(self, backend: BackendEntry) -> dict[str, str]:
         """Return the `role` of each endpoint of a backend that has one, by address."""
-        if self._primary is None or self._reason_excluded_by_operator(backend, self._forced.get(backend.key)):
+        forced = self._forced.get(backend.key)
+        if self._primary is None or self._reason_excluded_by_operator(backend, forced):
             return {}
-        addresses = endpoints_of(backend.address, self._resolved, self._discovered_tls)
         roles = {}
-        for address, check in zip(addresses, self._check_statuses(backend).values(), strict=True):
-            if check.health is Health.HEALTHY:
+        for address, check in self.checks_by_address(backend).items():
+            if check.health is Health.HEALTHY or forced == UP:
                 roles[address] = "primary" if address == self._primary.endpoint else "standby"
             elif self._follows_role and check.denied:
                 roles[address] = "primary" if address == self._primary.endpoint else "replica"
         return roles
+
+    def checks_by_address(self, backend: BackendEntry) -> dict[str, CheckStatus]:
+        """Return the health check state of each of a backend's endpoints."""
+        addresses = endpoints_of(backend.address, self._resolved, self._discovered_tls)
+        return dict(zip(addresses, self._check_statuses(backend).values(), strict=True))
 
     def endpoint_dicts(self, backend: BackendEntry) -> list[api.Endpoint]:
         """Return the health and ejection status of each endpoint of a backend."""
@@ -213,28 +219,39 @@ def add_candidate_roles(instance: ControllerApi, upstream: str, candidates: Iter
 
 
 def add_past_candidate_roles(
-    instance: ControllerApi, upstream: str, candidates: Sequence[api.Candidate]
+    instance: ControllerApi, upstream: str, candidates: Sequence[api.Candidate], at: float
 ) -> None:
-    """
-    Set the `role` that each candidate had for a past request, before any failover since then.
-
-    A snapshot does not record why a check failed. An endpoint that failed its check then counts as a
-    replica if it responds to its check now.
-    """
+    """Set the `role` that each candidate had at the Unix time `at`, before any failover since then."""
     configured = instance.config.upstream.get(upstream)
     if configured is None or not configured.primary:
         return
-    add_candidate_roles(instance, upstream, candidates)
+    reader, entry = StatusReader(instance, upstream), instance.store.registry.upstreams.get(upstream)
     had_primary = any(each["eligible"] for each in candidates)
     for each in candidates:
-        responds_now = each.pop("role", None) is not None
+        backend = None if entry is None else entry.backends.get(each["backend"])
+        check = None if backend is None else reader.checks_by_address(backend).get(each["address"])
         if each["eligible"]:
             each["role"] = "primary"
-        elif each["health"] == Health.UNHEALTHY:
-            if responds_now and configured.primary == FOLLOW:
-                each["role"] = "replica"
-        elif each["health"] == Health.HEALTHY and each["state"] == State.ACTIVE and had_primary:
+        elif each["state"] != State.ACTIVE:
+            continue
+        elif each["health"] == Health.HEALTHY and had_primary:
             each["role"] = "standby"
+        elif configured.primary == FOLLOW and check is not None and check.was_denied(at):
+            each["role"] = "replica"
+
+
+def unanswered_former_primary(instance: ControllerApi, upstream: str) -> str:
+    """Return the key of the last primary's backend if its check fails without an answer, or else ""."""
+    registry = instance.store.registry
+    record, entry = registry.primaries.get(upstream), registry.upstreams.get(upstream)
+    if record is None or entry is None:
+        return ""
+    reader = StatusReader(instance, upstream)
+    for key, backend in entry.backends.items():
+        check = reader.checks_by_address(backend).get(record.endpoint or record.previous)
+        if check and check.health is Health.UNHEALTHY and not check.denied and backend.state is State.ACTIVE:
+            return key
+    return ""
 
 
 def backend_status(

@@ -106,6 +106,11 @@ class Writers:
 
         return until(agreed, "all instances write to one server", SLOW_S)
 
+    @property
+    def count(self) -> int:
+        """The number of writes that were confirmed."""
+        return sum(map(len, self._confirmed.values()))
+
     def assert_one_writer(self, *servers: str) -> None:
         """Check that the writes went to these servers in turn, and never back to an earlier one."""
         writes = [each for confirmed in self._confirmed.values() for each in confirmed]
@@ -130,14 +135,7 @@ def test_patroni_switchover_and_crash(group: MakeGroup) -> None:
         pem = write_certificate(directory / "api.pem", "patroni.internal", *HOSTS)
         shutil.chown(pem, user)
         shutil.copy(directory / "ca.pem", directory / "internal-ca.pem")
-        etcd_url = f"http://127.0.0.1:{etcd_port}"
-        etcd = [
-            program("etcd"),
-            f"--data-dir={directory}/etcd",
-            f"--listen-peer-urls=http://127.0.0.1:{peer_port}",
-        ]
-        etcd += [f"--listen-client-urls={etcd_url}", f"--advertise-client-urls={etcd_url}"]
-        stack.enter_context(background(etcd, directory / "etcd.log"))
+        stack.enter_context(background(etcd_command(directory, etcd_port, peer_port), directory / "etcd.log"))
 
         def start(host: str) -> subprocess.Popen[bytes]:
             config = directory / f"{host}.json"
@@ -156,6 +154,9 @@ def test_patroni_switchover_and_crash(group: MakeGroup) -> None:
                 return len(members) == 3 and len({(each["State"], each.get("TL")) for each in members}) == 1
 
             until(are_running, lambda: patronictl("list"), SLOW_S)
+
+        def crash(host: str) -> None:
+            kill_tree(servers[host], int((directory / host / "postmaster.pid").read_text().split()[0]))
 
         def write(port: int) -> str:
             sql = "CREATE TEMPORARY TABLE t (); SELECT host(inet_server_addr())"  # A replica refuses this.
@@ -178,12 +179,29 @@ def test_patroni_switchover_and_crash(group: MakeGroup) -> None:
 
         with Writers(three, write).running() as writers:
             writers.wait_for_server()
-            kill_tree(servers[second], int((directory / second / "postmaster.pid").read_text().split()[0]))
+            crash(second)
             successor = writers.wait_for_server(other_than=second)
-            start(second)
+            servers[second] = start(second)
             wait_for_replicas()
             assert writers.wait_for_server() == successor in (first, third)
             writers.assert_one_writer(second, successor)
+
+        with Writers(three, write).running() as writers:  # The primary restarts together with a replica.
+            writers.wait_for_server()
+            for host in (second, successor):
+                crash(host)
+            survivor = writers.wait_for_server(other_than=successor)
+            for host in (second, successor):
+                start(host)
+            wait_for_replicas()
+            assert writers.wait_for_server() == survivor
+            writers.assert_one_writer(successor, survivor)
+
+
+def etcd_command(directory: Path, port: int, peer_port: int) -> list[str]:
+    url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
+    urls = [f"--listen-peer-urls={peer_url}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+    return [program("etcd"), f"--data-dir={directory}/etcd", *urls]
 
 
 def patroni_config(
@@ -265,10 +283,21 @@ def test_redis_sentinel_failover_and_crash(group: MakeGroup, tmp_path: Path) -> 
             writers.wait_for_server()
             kill_tree(servers[second])
             successor = writers.wait_for_server(other_than=second)
-            start(second)  # It starts as a master, until Sentinel demotes it.
+            servers[second] = start(second)  # It starts as a master, until Sentinel demotes it.
             wait_for_replicas(successor)
             assert writers.wait_for_server() == successor
             writers.assert_one_writer(second, successor)
+
+        with Writers(three, write).running() as writers:  # The master restarts together with a replica.
+            writers.wait_for_server()
+            for host in (second, successor):
+                kill_tree(servers[host])
+            survivor = writers.wait_for_server(other_than=successor)
+            for host in (second, successor):
+                start(host)
+            wait_for_replicas(survivor)
+            assert writers.wait_for_server() == survivor
+            writers.assert_one_writer(successor, survivor)
 
 
 def write_row(port: int) -> str:
@@ -317,7 +346,7 @@ def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
             kill_tree(servers[first])
             second = writers.wait_for_server(other_than=first)
             [third] = set(HOSTS) - {first, second}
-            start(first, f"--wsrep-sst-donor={third}")
+            servers[first] = start(first, f"--wsrep-sst-donor={third}")
             assert writers.wait_for_server() == second
             writers.assert_one_writer(first, second)
 
@@ -333,7 +362,38 @@ def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
         with Writers(three, write_row).running() as writers:
             writers.wait_for_server()
             sql(third, "SET GLOBAL wsrep_reject_queries = ALL")
-            writers.assert_one_writer(third, writers.wait_for_server(other_than=third))
+            fourth = writers.wait_for_server(other_than=third)
+            writers.assert_one_writer(third, fourth)
+
+        restart_two_galera_nodes(three, servers, (fourth, third), sql, start)
+
+
+def restart_two_galera_nodes(
+    cluster: Cluster,
+    servers: dict[str, subprocess.Popen[bytes]],
+    hosts: tuple[str, str],
+    sql: Callable[[str, str], str],
+    start: Callable[..., object],
+) -> None:
+    """Crash and restart `hosts`, the primary and another node, and check that no write is lost."""
+    primary, other = hosts
+    rows = "SET wsrep_sync_wait = 1; SELECT COUNT(*) FROM app.t"
+    [survivor] = set(HOSTS) - set(hosts)
+    before = int(sql(survivor, rows))
+    with Writers(cluster, write_row).running() as writers:
+        writers.wait_for_server()
+        for host in hosts:
+            kill_tree(servers[host])
+        status = "SHOW STATUS LIKE 'wsrep_cluster_status'"
+        until(lambda: "non-Primary" in sql(survivor, status), "Galera loses its quorum", SLOW_S)
+        sql(survivor, "SET GLOBAL wsrep_provider_options = 'pc.bootstrap=YES'")
+        assert writers.wait_for_server(other_than=primary) == survivor
+        start(other, "--skip-networking")  # Its check passes, but its SQL port is closed.
+        start(primary, f"--wsrep-sst-donor={other}")
+        assert writers.wait_for_server() == survivor
+        writers.assert_one_writer(primary, survivor)
+    assert int(sql(primary, rows)) >= before + writers.count
+    until(lambda: "own port does not" in lb(cluster["a"], "status").out, "the closed port is noticed")
 
 
 def galera_command(directory: Path, user: str, host: str, sql_port: int, ports: list[int]) -> list[str]:

@@ -88,21 +88,45 @@ def test_connections_wait_during_a_promotion(shared: Shared, db: Databases) -> N
 
 def test_explain_shows_the_roles_at_the_time_of_a_connection(shared: Shared, db: Databases) -> None:
     db.only_pass(db.a)
+    db.c.answers = False
     one = shared(db.config(FOLLOW))
-    until(lambda: "2 replicas" in lb(one, "status").out, "the checks")
+    until(lambda: re.search("1 replica\n.* unhealthy", lb(one, "status").out), "the status")
     logged = len(one.out.read_text())
     assert write_once(one) == "a"
     request_id = until(lambda: re.search(r'"id":"([^"]+)"', one.out.read_text()[logged:]), "the log line")[1]
 
     table = lb(one, "explain", request_id).out
-    assert (table.count(" replica"), "unhealthy" in table) == (2, False), table
+    assert (table.count(" replica"), table.count("unhealthy")) == (1, 1), table
 
+    db.b.answers, db.c.answers = False, True
     db.only_pass(db.c)
     until(lambda: f"app: primary {db.c.address} for " in lb(one, "status").out, "the failover")
-    roles = {
-        each["address"]: each["role"] for each in one.admin(f"/v1/requests/{request_id}").json()["candidates"]
-    }
-    assert roles == {db.a.address: "primary", db.b.address: "replica", db.c.address: "replica"}
+    candidates = one.admin(f"/v1/requests/{request_id}").json()["candidates"]
+    roles = {each["address"]: each.get("role") for each in candidates}
+    assert roles == {db.a.address: "primary", db.b.address: "replica", db.c.address: None}
+
+
+def test_primary_whose_own_port_refuses_is_replaced(shared: Shared, db: Databases) -> None:
+    one = shared(db.config(ELECT))
+    assert write_once(one) == "a"
+    db.a.close_own_port()
+    until(lambda: write_once(one) == "b", "the failover")
+    assert "own port does not: connection refused" in lb(one, "status").out
+
+
+def test_status_names_the_override_for_a_check_without_an_answer(shared: Shared, db: Databases) -> None:
+    db.only_pass(db.a)
+    one = shared(db.config(FOLLOW))
+    assert write_once(one) == "a"
+    db.only_pass()
+    until(lambda: "no-primary" in alarms(one), "the alarm")
+    assert "force up" not in lb(one, "status").out, "a demoted primary must not be forced up"
+
+    db.a.answers = False
+    command = until(lambda: re.search("`lb (backend force up .*?)`", lb(one, "status").out), "the hint")[1]
+    assert lb(one, *command.split()).status == 0
+    assert write_once(one) == "a"
+    assert lb(one, *command.replace(" up ", " auto ").split()).status == 0
 
 
 def test_operator_settles_two_claimants(shared: Shared, db: Databases) -> None:

@@ -40,16 +40,22 @@ class Database:
 
     Attributes:
         may_respond: Checks get no response while this is cleared.
+        answers: Checks are closed without a response while this is false.
         failing_for: Checks fail if their Host header is this one.
     """
 
     def __init__(self, name: str, host: str, ports: list[int], writes: list[Write]) -> None:
         self.name, self.host, self.address = name, host, f"{host}:{ports[0]}"
-        self.passes, self.failing_for = True, "nobody"
+        self.passes, self.answers, self.failing_for = True, True, "nobody"
         self.may_respond = threading.Event()
         self.may_respond.set()
         self._writes = writes
         self.servers = [_Server(host, ports[0], self._session), _Server(host, ports[1], self._check)]
+
+    def close_own_port(self) -> None:
+        """Refuse new connections, while the check still responds."""
+        self.servers[0].shutdown()
+        self.servers[0].server_close()
 
     def _session(self, sock: socket.socket) -> None:
         while sock.recv(1):
@@ -60,7 +66,8 @@ class Database:
         request = sock.recv(4096).lower()
         self.may_respond.wait(WAIT_TIMEOUT_S)
         passes = self.passes and f"host: {self.failing_for}\r".encode() not in request
-        sock.sendall(b"HTTP/1.0 %d X\r\nContent-Length: 0\r\n\r\n" % (200 if passes else 503))
+        if self.answers:
+            sock.sendall(b"HTTP/1.0 %d X\r\nContent-Length: 0\r\n\r\n" % (200 if passes else 503))
 
 
 class Databases:
