@@ -26,7 +26,7 @@ from release_tools import OUT, ROOT, WORK, install, make_tarball, run, sha256_he
 
 BUILD_REQUIREMENTS = ("--require-hashes", "--requirement", ROOT / "requirements/release.txt")
 DEBIAN_RELEASES = {"3.11": "12", "3.13": "13"}  # Python version -> the Debian release that ships it
-HTTP3_RELEASES = ("13",)  # The Debian releases whose own ngtcp2 and nghttp3 are recent enough.
+HTTP3_RELEASES = ("13",)  # The Debian releases whose package includes HTTP/3.
 CURRENT_PYTHON = "{}.{}".format(*sys.version_info)
 # Runs the `lb` of the root file system $0 in the current directory, with what a container engine mounts.
 CHROOT_SCRIPT = """\
@@ -246,6 +246,7 @@ def build_deb(
     environ = {"WHEEL": str(wheel), "PYTHON": str(python), "RELEASE": release}
     environ |= {"ARCH": architecture.debian, "STRIP": architecture.tool("strip")}
     environ["HTTP3_BINDING"] = str(http3.binding) if http3 else ""
+    environ["HTTP3_PACKAGES"] = " ".join(http3.package_urls) if http3 else ""
     if not architecture.is_native:
         environ["WHEEL_PLATFORM"] = architecture.wheel_platform
     output = run(*command, environ=environ)

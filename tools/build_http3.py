@@ -1,8 +1,10 @@
 """
 Builds the optional HTTP/3 binding for the Python that runs this script, which needs Cython.
 
-If the system has the headers of ngtcp2 and nghttp3, the binding uses the system's libraries. Otherwise
-Debian 13's are downloaded and copied next to the binding. GnuTLS always comes from the system that runs it.
+If the system has the headers of a recent ngtcp2 and nghttp3, the binding uses the system's libraries.
+Otherwise the newest in Debian 13's backports are downloaded and copied next to the binding. They are not
+pinned, because Debian removes a backport when it publishes the next one.
+GnuTLS always comes from the system that runs the binding.
 Unknown arguments, such as -fsanitize=address, go to the C compiler. CC and CPPFLAGS apply as usual.
 """
 
@@ -26,7 +28,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SOURCES = ("lb/net/quic.pyx", "lb/net/quic_libraries.pxd")
 LIBRARY_DIR = "quic.libs"  # The binding looks for its libraries here first.
 DEBIAN_ARCHITECTURES = {"x86_64-linux-gnu": "amd64", "aarch64-linux-gnu": "arm64"}
-# Debian 13's package -> the library in it. These libraries also run on Debian 12.
+# The package in Debian 13's backports -> the library in it. These libraries also run on Debian 12.
 QUIC_LIBRARIES = {
     "libngtcp2-16": "libngtcp2.so.16",
     "libngtcp2-crypto-gnutls8": "libngtcp2_crypto_gnutls.so.8",
@@ -35,16 +37,17 @@ QUIC_LIBRARIES = {
 QUIC_HEADERS = ("libngtcp2-dev", "libngtcp2-crypto-gnutls-dev", "libnghttp3-dev")
 # The binding is linked against Debian 12's GnuTLS, so that it needs nothing newer.
 GNUTLS_PACKAGES = ("libgnutls30", "libgnutls28-dev")
-SYSTEM_HEADERS_PROBE = """\
+# Older versions have assertions that can fail and abort the worker.
+HEADERS_PROBE = """\
 #include <nghttp3/nghttp3.h>
 #include <ngtcp2/ngtcp2_crypto_gnutls.h>
-#if NGTCP2_VERSION_NUM < 0x010b00 || NGHTTP3_VERSION_NUM < 0x010800
+#if NGTCP2_VERSION_NUM < 0x011601 || NGHTTP3_VERSION_NUM < 0x010f00
 #error
 #endif
 """
 NO_LIBRARIES = (
     "The libraries for HTTP/3 are missing, so it cannot be built. Install the development packages of"
-    " ngtcp2 1.11 or newer with its GnuTLS helper, nghttp3 1.8 or newer, and GnuTLS. On Ubuntu for x86-64"
+    " ngtcp2 1.22.1 or newer with its GnuTLS helper, nghttp3 1.15 or newer, and GnuTLS. On Ubuntu for x86-64"
     " or ARM64, you can instead install debian-archive-keyring, and the build then downloads Debian's."
 )
 COMPILER_FLAGS = (
@@ -55,8 +58,8 @@ COMPILER_FLAGS = (
 
 
 def source_stamp() -> str:
-    """Return the text by which a binding shows that it was built from the current source."""
-    digest = hashlib.sha256(b"".join((ROOT / name).read_bytes() for name in SOURCES))
+    """Return the text by which a binding shows that it was built from the current source and libraries."""
+    digest = hashlib.sha256(b"".join((ROOT / name).read_bytes() for name in SOURCES) + HEADERS_PROBE.encode())
     return f"accord-source-{digest.hexdigest()}"
 
 
@@ -77,10 +80,10 @@ def compiler() -> list[str]:
     return [*command, *shlex.split(os.environ.get("CPPFLAGS", "")), f"-I{include}"]
 
 
-def system_has_libraries() -> bool:
-    """Whether the C compiler finds recent enough headers."""
-    command = [*compiler(), "-E", "-"]
-    probe = subprocess.run(command, input=SYSTEM_HEADERS_PROBE, text=True, capture_output=True, check=False)
+def has_recent_headers(*flags: str) -> bool:
+    """Whether the C compiler finds recent enough headers, with the additional arguments `flags`."""
+    command = [*compiler(), *flags, "-E", "-"]
+    probe = subprocess.run(command, input=HEADERS_PROBE, text=True, capture_output=True, check=False)
     return probe.returncode == 0
 
 
@@ -91,13 +94,21 @@ def download_libraries(downloads: Path) -> tuple[Path, Path]:
         sys.exit(NO_LIBRARIES)
     architecture = DEBIAN_ARCHITECTURES[triplet]
     root = downloads / architecture
-    if not (root / "packages.txt").exists():  # It is written last.
+    headers = root / "usr/include"
+    if not (root / "packages.txt").exists() or not has_recent_headers(f"-I{headers}"):
+        shutil.rmtree(root, ignore_errors=True)
         urls = [
-            *debian_archive.unpack([*QUIC_LIBRARIES, *QUIC_HEADERS], "13", architecture, root),
+            *debian_archive.unpack(
+                [*QUIC_LIBRARIES, *QUIC_HEADERS], "13", architecture, root, backports=True
+            ),
             *debian_archive.unpack(GNUTLS_PACKAGES, "12", architecture, root),
         ]
-        (root / "packages.txt").write_text("\n".join(urls) + "\n")
-    return root / "usr/include", root / "usr/lib" / triplet
+        if not has_recent_headers(f"-I{headers}"):
+            sys.exit(
+                f"Debian's mirror has only outdated libraries, so HTTP/3 was not built: {' '.join(urls)}"
+            )
+        (root / "packages.txt").write_text("\n".join(urls) + "\n")  # This marks the download as complete.
+    return headers, root / "usr/lib" / triplet
 
 
 def copied_package_urls(root: Path) -> list[str]:
@@ -159,9 +170,9 @@ def main() -> None:
     options, flags = parser.parse_known_args()
     if options.check:
         if not is_current(options.check):
-            sys.exit(f"{options.check} was built from another version of {SOURCES[0]}; run `make http3`")
+            sys.exit(f"{options.check} was built from other source or older libraries; run `make http3`")
         return
-    use_system = not options.always_download and system_has_libraries()
+    use_system = not options.always_download and has_recent_headers()
     print(build(options.output.absolute(), None if use_system else options.downloads.absolute(), flags))
 
 

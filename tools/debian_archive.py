@@ -21,6 +21,7 @@ SOURCES = """\
 deb [signed-by={keyring}] http://deb.debian.org/debian {suite} main
 deb [signed-by={keyring}] http://deb.debian.org/debian-security {suite}-security main
 """
+BACKPORTS = "deb [signed-by={keyring}] http://deb.debian.org/debian {suite}-backports main\n"
 # apt reads this after the system's settings, whose proxy still applies. The system's hooks would
 # change its caches, and its pins would select other versions.
 SETTINGS = """\
@@ -47,17 +48,21 @@ def can_download() -> bool:
     return shutil.which("apt-get") is not None and KEYRING.exists()
 
 
-def unpack(packages: Iterable[str], release: str, architecture: str, destination: Path) -> list[str]:
+def unpack(
+    packages: Iterable[str], release: str, architecture: str, destination: Path, *, backports: bool = False
+) -> list[str]:
     """
     Unpack the newest versions of `packages` into `destination`, without their dependencies.
 
-    `release` is a key of `SUITES`, and `architecture` is Debian's name for one. Return the package URLs
-    for an SBOM, such as `deb/debian/libc6@2.36-9`. Exit if a download or a signature check fails.
+    `release` is a key of `SUITES`, and `architecture` is Debian's name for one. If `backports` is true,
+    the packages come from that release's backports. Return the package URLs for an SBOM, such as
+    `deb/debian/libc6@2.36-9`. Exit if a download or a signature check fails.
     """
+    sources = BACKPORTS if backports else SOURCES
     with TemporaryDirectory() as directory:
         state = Path(directory)
         (state / "lists/partial").mkdir(parents=True)
-        (state / "sources.list").write_text(SOURCES.format(keyring=KEYRING, suite=SUITES[release]))
+        (state / "sources.list").write_text(sources.format(keyring=KEYRING, suite=SUITES[release]))
         (state / "apt.conf").write_text(SETTINGS.format(architecture=architecture, state=state))
         apt = ("apt-get", "--config-file", state / "apt.conf")
         _run(*apt, "update", "--error-on=any", cwd=state)

@@ -5,7 +5,8 @@
 # WHEEL: an existing wheel to use. RELEASE, PYTHON: to build for another Debian release, that
 # release and an interpreter of its Python version. ARCH, WHEEL_PLATFORM, STRIP: to build for
 # another architecture, its names for dpkg and for uv, and its strip command.
-# HTTP3_BINDING: a binding from build_http3.py to add, which then uses Debian's libraries.
+# HTTP3_BINDING: a binding from build_http3.py to add, with the libraries next to it.
+# HTTP3_PACKAGES: the package URLs of those libraries, for the SBOM.
 set -eu
 umask 022
 cd "$(dirname "$0")/../.."
@@ -39,13 +40,15 @@ awk -f packaging/bundled_requirements.awk requirements/run.txt requirements/dev.
 $install --require-hashes --requirement "$stage/bundled.txt"
 $install --no-index "$WHEEL"
 net=$root$home/lib/$target_python/site-packages/lb/net
-[ -z "${HTTP3_BINDING:-}" ] || cp "$HTTP3_BINDING" "$net/"
+[ -z "${HTTP3_BINDING:-}" ] || cp -r "$HTTP3_BINDING" "$(dirname "$HTTP3_BINDING")/quic.libs" "$net/"
 depends="$target_python, libstdc++6"
-if [ -d "$net/quic.libs" ]; then  # The wheel has its own copies of ngtcp2 and nghttp3.
-  depends="$depends, libgnutls30 (>= 3.7.2)"
+gnutls=libgnutls30t64
+[ "$release" != 12 ] || gnutls=libgnutls30
+if [ -d "$net/quic.libs" ]; then  # The binding has its own copies of ngtcp2 and nghttp3.
+  depends="$depends, $gnutls (>= 3.7.2)"
 elif [ -e "$net"/quic.*.so ]; then
-  depends="$depends, libgnutls30t64, libnghttp3-9 (>= 1.8.0), libngtcp2-16 (>= 1.11.0)"
-  depends="$depends, libngtcp2-crypto-gnutls8 (>= 1.11.0)"
+  depends="$depends, $gnutls, libnghttp3-9 (>= 1.15.0~), libngtcp2-16 (>= 1.22.1~)"
+  depends="$depends, libngtcp2-crypto-gnutls8 (>= 1.22.1~)"
 fi
 find "$root$home/bin" -type f ! -name lb -delete
 rm -rf "$root$home/include" "$root$home/.lock"
@@ -70,7 +73,7 @@ completion zsh /usr/share/zsh/vendor-completions/_lb
 completion fish /usr/share/fish/vendor_completions.d/lb.fish
 mkdir -p "$root/usr/share/man/man1" "$root/usr/share/doc/accord-lb"
 "$venv/bin/python" packaging/man_page.py | gzip -9n >"$root/usr/share/man/man1/lb.1.gz"
-"$root$home/bin/python" packaging/sbom.py >"$root/usr/share/doc/accord-lb/sbom.cdx.json"
+"$root$home/bin/python" packaging/sbom.py ${HTTP3_PACKAGES:-} >"$root/usr/share/doc/accord-lb/sbom.cdx.json"
 cp -r README.md CHANGELOG.md docs conf "$root/usr/share/doc/accord-lb/"
 cp LICENSE "$root/usr/share/doc/accord-lb/copyright"
 

@@ -100,33 +100,29 @@ MALFORMED = {
     **{repr(more[-1])[:40]: request(b"/", *more) for more, _ in OVERSIZED_OR_INVALID},
 }
 TOO_LARGE = MALFORMED.pop("a head of 100 KB")
-# nghttp3 1.8 removes a field with invalid characters, instead of rejecting the request.
+# nghttp3 removes a field with invalid characters, instead of rejecting the request.
 REMOVED = {b"1\r\nhost: b", b"1\nx", b"x:a"}
 
 
 @pytest.mark.parametrize("what", MALFORMED)
-def test_malformed_head_of_http2_fails_only_its_stream(shared: Server, what: str) -> None:
+def test_malformed_head_of_http2_is_rejected(shared: Server, what: str) -> None:
+    """nghttp3 closes the connection for the faults that it finds. The others fail only their stream."""
     client = shared.connect()
     shared.origin.requests.clear()
     reply = client.wait(client.open(head(MALFORMED[what])))
 
-    assert client.ask().body == b"ok"
+    assert (client if client.close_code is None else shared.connect()).ask().body == b"ok"
     *forwarded, valid = (re.sub(rb"(?im)^x-request-id:.*", b"", each) for each in shared.origin.requests)
     if any(REMOVED.intersection(field) for field in MALFORMED[what]):
         assert forwarded in ([], [valid])
     else:
-        assert (reply.reset or reply.status) in (MESSAGE_ERROR, 400, 431)
+        assert (client.close_code or reply.reset or reply.status) in (MESSAGE_ERROR, 400, 431)
         assert not forwarded
 
 
-@pytest.mark.parametrize(
-    "data",
-    [head(POST) + head(request()), head(POST) + head([(b"x", b"1")] * 1000), head(POST) + head([POST[2]])],
-    ids=["a second head", "a thousand trailers", "odd trailers"],
-)
-def test_malformed_trailers_fail_only_their_stream(shared: Server, data: bytes) -> None:
+def test_too_many_trailers_fail_only_their_stream(shared: Server) -> None:
     client = shared.connect()
-    assert client.wait(client.open(data)).reset == MESSAGE_ERROR
+    assert client.wait(client.open(head(POST) + head([(b"x", b"1")] * 1000))).reset == MESSAGE_ERROR
     assert client.ask().body == b"ok"
 
 
@@ -136,10 +132,15 @@ def test_malformed_trailers_fail_only_their_stream(shared: Server, data: bytes) 
         (head([*POST, (b"content-length", b"1")]), MESSAGE_ERROR),
         (head([*POST, (b"content-length", b"9")]) + frame(DATA, b"abc"), MESSAGE_ERROR),
         (head([*POST, (b"content-length", b"1")]) + frame(DATA, b"abc"), MESSAGE_ERROR),
+        (head(POST) + head(request()), MESSAGE_ERROR),
+        (head(POST) + head([POST[2]]), MESSAGE_ERROR),
         (frame(DATA, b"abc"), FRAME_UNEXPECTED),
         (head(TOO_LARGE), EXCESSIVE_LOAD),
     ],
-    ids=["a missing body", "a shorter body", "a longer body", "no head", "a field of 100 KB"],
+    ids=[
+        *("a missing body", "a shorter body", "a longer body", "a second head", "odd trailers"),
+        *("no head", "a field of 100 KB"),
+    ],
 )
 def test_faults_that_nghttp3_cannot_skip_close_the_connection(shared: Server, data: bytes, code: int) -> None:
     client = shared.connect()
@@ -322,7 +323,7 @@ def test_data_beyond_the_window_closes_the_connection(shared: Server) -> None:
 
 def test_rejected_uploads_do_not_leak_connection_window(shared: Server) -> None:
     client = shared.connect()
-    for fields in ([*POST, (b"X", b"1")], [*POST, (b"x", b"x" * 9000)]) * 4:
+    for fields in ([*POST, (b"host", b"b.example")], [*POST, (b"x", b"x" * 9000)]) * 4:
         client.wait(client.open(head(fields) + frame(DATA, bytes(40 * KIB))))
     for _ in range(8):
         stream = client.open(head(POST) + frame(DATA, bytes(10 * KIB)), end=False)
