@@ -60,6 +60,7 @@ from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder
 from lb.ipc.relay_rules import RelayRules
 from lb.storage.data_dir import load_or_store_name, lock_data_dir
+from lb.storage.quic_reset_key import load_reset_key
 from lb.support.host_shards import acme_directory_in
 from lb.support.wall_clock import wall_time
 
@@ -171,6 +172,7 @@ async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool)
     name, warning = load_or_store_name(directory, node.name)
     if warning:
         log.warning("%s", warning)
+    reset_key = await asyncio.to_thread(load_reset_key, directory)
     member = ClusterMember(directory, name, lambda: deps.current.get().cluster, wall_time)
     operations = ClusterOperations(member)
     deps.resources.push_async_callback(member.close)
@@ -182,7 +184,7 @@ async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool)
     address_cache = AddressCache(directory)
     if last_applied.warning:
         log.warning("%s", last_applied.warning)
-    return StorageComponents(member, operations, changes, last_applied, address_cache)
+    return StorageComponents(member, operations, changes, last_applied, address_cache, reset_key)
 
 
 async def _load_tls(deps: AssemblyDeps, member: ClusterMember) -> TlsComponents:

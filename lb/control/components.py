@@ -78,6 +78,7 @@ class StorageComponents:
     changes: ChangeHistory
     last_applied: LastAppliedStore
     address_cache: AddressCache
+    quic_reset_key: str = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ class ChangePropagator:
         components = self._components
         components.current.active = active
         config = active.loaded.config
-        components.supervisor.send_settings(config)
+        components.supervisor.send_settings(config, components.storage.quic_reset_key)
         components.storage.member.apply_config()
         components.backends.dns.set_servers(config.node.resolver)
         components.backends.kubernetes.configure(config.kubernetes)

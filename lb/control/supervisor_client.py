@@ -131,10 +131,13 @@ class SupervisorClient:
         if removed := list(addresses):
             self._channel.send(msg.Unbind(removed))
 
-    def send_settings(self, config: Config) -> None:
-        """Send the config settings that the supervisor uses."""
+    def send_settings(self, config: Config, quic_reset_key: str) -> None:
+        """Send the config settings that the supervisor uses, and the result of `load_reset_key`."""
         node, log = config.node, log_settings(config)
-        self._channel.send(msg.Settings(node.worker_count(), node.shutdown_delay, node.drain_timeout, log))
+        settings = msg.Settings(
+            node.worker_count(), node.shutdown_delay, node.drain_timeout, log, quic_reset_key
+        )
+        self._channel.send(settings)
 
     def save_snapshot(self, snapshot: ConfigSnapshot) -> None:
         """Send the latest config snapshot, for processes that start later."""

@@ -5,6 +5,8 @@ A child is controlled only by these messages and by the closing of its channel. 
 part of the upgrade protocol, which restricts how they may change; see `lb.supervisor.handover`.
 """
 
+from dataclasses import field
+
 from lb.ipc.message import Message
 from lb.telemetry.daemon_log import LogSettings
 
@@ -40,6 +42,7 @@ class Settings(Message):
     shutdown_delay_s: float
     drain_timeout_s: float
     log: LogSettings
+    quic_reset_key: str = field(default="", repr=False)  # It is hexadecimal, or "" if the sender has none.
 
 
 class Snapshot(Message):
@@ -142,11 +145,17 @@ class OpenQueues(Message):
 
 
 class OpenQuicSocket(Message):
-    """Serve HTTP/3 on the UDP socket at `index` in its group. `secret` is hexadecimal, and signs tokens."""
+    """Serve HTTP/3 on the UDP socket at `index` in its group. The hexadecimal `secret` signs Retry tokens."""
 
     address: str
     index: int
     secret: str
+
+
+class QuicIndexes(Message):
+    """The indexes in a UDP group at which a worker of any version may hold connections, or None for all."""
+
+    in_use: list[int] | None
 
 
 class ReturnQueues(Message):
@@ -257,6 +266,7 @@ ToWorker = (
     | Snapshot
     | OpenQueues
     | OpenQuicSocket
+    | QuicIndexes
     | ReturnQueues
     | CloseQueues
     | DrainClients

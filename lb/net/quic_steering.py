@@ -8,6 +8,7 @@ an upgrade. See docs/decisions/0121.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from lb.support.host_port import split_host_port
@@ -46,6 +47,11 @@ def id_prefix(index: int) -> bytes:
     return index.to_bytes(2) + _MARK.to_bytes(2)
 
 
+def socket_index(connection_id: bytes) -> int | None:
+    """Return the index of the socket that has issued a connection ID, or None if it is not one of ours."""
+    return int.from_bytes(connection_id[:2]) if int.from_bytes(connection_id[2:4]) == _MARK else None
+
+
 def destination_id(datagram: bytes) -> bytes:
     """Return the connection ID to which a datagram of at least six bytes is sent (RFC 8999 5)."""
     if datagram[0] & LONG_HEADER:
@@ -58,29 +64,36 @@ def first_free_index(used_first: int, used_count: int, count: int) -> int:
     return 0 if count <= used_first else used_first + used_count
 
 
-def steering_program(first: int, count: int, total: int) -> list[tuple[int, int, int, int]]:
+def steering_program(accepting: range, in_use: Collection[int]) -> list[tuple[int, int, int, int]]:
     """
-    Return a classic BPF program for a group of `total` sockets.
+    Return a classic BPF program that selects a datagram's socket in a group.
 
-    New connections go to the `count` sockets from index `first`. The choice depends only on the client's
-    ID, because a ClientHello can span several datagrams.
+    A connection stays with its socket if that index is `in_use`. All other datagrams go to the `accepting`
+    sockets. The choice depends only on the ID, because a ClientHello can span several datagrams.
     """
-    return [
+    by_hash = [
+        (_LOAD_WORD, 0, 0, 6),
+        (_MODULO, 0, 0, len(accepting)),
+        (_ADD, 0, 0, accepting.start),
+        (_RETURN, 0, 0, 0),
+    ]
+    program = [
         (_LOAD_BYTE, 0, 0, 0),
         (_IF_ANY_BIT, 4, 0, LONG_HEADER),
         (_LOAD_HALF, 0, 0, 3),  # This is a short header, whose ID starts at byte 1.
-        (_IF_EQUAL, 0, 9, _MARK),
+        (_IF_EQUAL, 0, 8, _MARK),
         (_LOAD_HALF, 0, 0, 1),
-        (_JUMP, 0, 0, 5),
+        (_JUMP, 0, 0, 6 + len(by_hash)),
         (_LOAD_BYTE, 0, 0, 5),  # This is a long header, whose ID starts at byte 6, after its length.
-        (_IF_EQUAL, 0, 5, ID_BYTES),
+        (_IF_EQUAL, 0, 4, ID_BYTES),
         (_LOAD_HALF, 0, 0, 8),
-        (_IF_EQUAL, 0, 3, _MARK),
+        (_IF_EQUAL, 0, 2, _MARK),
         (_LOAD_HALF, 0, 0, 6),
-        (_IF_AT_LEAST, 1, 0, total),
-        (_RETURN, 0, 0, 0),
-        (_LOAD_WORD, 0, 0, 6),  # The ID is not ours.
-        (_MODULO, 0, 0, count),
-        (_ADD, 0, 0, first),
-        (_RETURN, 0, 0, 0),
+        (_JUMP, 0, 0, len(by_hash)),
+        *by_hash,  # The ID is not ours. These steps repeat below, because a condition cannot jump far.
     ]
+    starts = sorted(index for index in in_use if index - 1 not in in_use)
+    stops = sorted(index + 1 for index in in_use if index + 1 not in in_use)
+    for start, stop in zip(starts, stops, strict=True):
+        program += [(_IF_AT_LEAST, 0, 2, start), (_IF_AT_LEAST, 1, 0, stop), (_RETURN, 0, 0, 0)]
+    return program + by_hash

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 import logging
 import os
 import socket
@@ -15,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from lb.net import quic
 from lb.net.ip import client_network
+from lb.net.quic_resets import StatelessResets
 from lb.net.quic_steering import LONG_HEADER, RANDOM_ID_BYTES, covers, destination_id, id_prefix
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.clients.http3 import Http3Connection
@@ -50,7 +50,13 @@ class QuicListener(QuicServer):
     """Serves HTTP/3 on one socket. `index` is its position in the address's SO_REUSEPORT group."""
 
     def __init__(
-        self, server: ProxyServer, address: str, sock: socket.socket, index: int, secret: bytes
+        self,
+        server: ProxyServer,
+        address: str,
+        sock: socket.socket,
+        index: int,
+        secret: bytes,
+        resets: StatelessResets,
     ) -> None:
         self.loop = server.worker.loop
         self.socket = QuicSocket(sock)
@@ -59,7 +65,8 @@ class QuicListener(QuicServer):
         self._overlapping: list[QuicListener] = []
         self._server = server
         self._address = address
-        self._prefix = id_prefix(index)
+        self._index = index
+        self._resets = resets
         self.secret = secret
         self._handshakes: dict[QuicTransport, str] = {}  # Each has its client's network, if that is proven.
         self._handshakes_by_network: Counter[str] = Counter()
@@ -115,10 +122,11 @@ class QuicListener(QuicServer):
             if self._is_replaced_by(other):
                 return other._on_unknown_id(datagram, path)
         if not datagram[0] & LONG_HEADER:
-            if connection_id.startswith(self._prefix):  # Another socket's connection may still be open.
+            if self._resets.may_reset(connection_id, self._index):
+                token = self._resets.token(connection_id, endpoints(path)[0])
                 padding = os.urandom(min(len(datagram) - 1, RESET_BYTES_MAX) - 17)
                 first = bytes([0x40 | padding[0] >> 2])
-                self.socket.send(first + os.urandom(len(padding)) + self._reset_token(connection_id), path)
+                self.socket.send(first + os.urandom(len(padding)) + token, path)
         elif len(datagram) >= INITIAL_BYTES_MIN and datagram[1:5] == _VERSION_1:
             return self._start_handshake(datagram, path)
         elif len(datagram) >= INITIAL_BYTES_MIN and any(datagram[1:5]):  # RFC 9000 17.2.1
@@ -157,7 +165,7 @@ class QuicListener(QuicServer):
         ):
             reply = initial.refusal(_CONNECTION_REFUSED)
         elif not is_validated and self._needs_proof(now):
-            reply = initial.retry(self.secret, self.new_id()[0], now)
+            reply = initial.retry(self.secret, self._random_id(), now)
         else:
             limits = QuicLimits(
                 streams=listener.limits.concurrent_streams,
@@ -165,7 +173,7 @@ class QuicListener(QuicServer):
                 handshake_ns=int(listener.timeouts.header * 1e9),
                 idle_ns=int(max(listener.timeouts.idle, IDLE_MIN_S) * 1e9),
             )
-            transport = QuicTransport(self, initial, datagram, limits)
+            transport = QuicTransport(self, initial, datagram, path, limits)
             self._handshakes[transport] = network
             server.quic_handshakes += 1
             self._handshakes_by_network[network] += 1
@@ -179,18 +187,18 @@ class QuicListener(QuicServer):
             self._failed_at.popleft()
         return len(self._handshakes) + len(self._failed_at) >= RETRY_FROM_HANDSHAKES
 
-    def _reset_token(self, connection_id: bytes) -> bytes:
-        return hmac.digest(self.secret, connection_id, "sha256")[:16]
+    def _random_id(self) -> bytes:
+        return id_prefix(self._index) + os.urandom(RANDOM_ID_BYTES)
 
     # Called by transports.
 
-    def new_id(self) -> tuple[bytes, bytes]:
-        connection_id = self._prefix + os.urandom(RANDOM_ID_BYTES)
-        return connection_id, self._reset_token(connection_id)
+    def new_id(self, local: tuple[str, int]) -> tuple[bytes, bytes]:
+        connection_id = self._random_id()
+        return connection_id, self._resets.token(connection_id, local)
 
     def send_retry(self, datagram: bytes, path: bytes) -> None:
         with suppress(ValueError):  # The datagram is too small, or starts with another kind of packet.
-            retry = quic.Initial(datagram, path).retry(self.secret, self.new_id()[0], monotonic_ns())
+            retry = quic.Initial(datagram, path).retry(self.secret, self._random_id(), monotonic_ns())
             self.socket.send(retry, path)
 
     def select_certificate(self, server_name: str) -> tuple[ssl.SSLContext, quic.Credentials] | None:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from lb.ipc.supervisor_messages import OpenQuicSocket
+from lb.net.quic_resets import StatelessResets
 from lb.net.quic_steering import UDP_PREFIX
 from lb.proxy.server import ProxyServer
 
@@ -18,8 +19,9 @@ if TYPE_CHECKING:
 class QuicSockets:
     """The HTTP/3 listeners of a worker, by their address with `UDP_PREFIX`."""
 
-    def __init__(self, server: ProxyServer) -> None:
+    def __init__(self, server: ProxyServer, resets: StatelessResets) -> None:
         self._server = server
+        self._resets = resets
         self._listeners: dict[str, QuicListener] = {}
         self._closing: dict[str, asyncio.TimerHandle] = {}  # The removed addresses, which are draining.
 
@@ -36,7 +38,7 @@ class QuicSockets:
                 return
             self._close_address(message.address)
         address, secret = message.address.removeprefix(UDP_PREFIX), bytes.fromhex(message.secret)
-        listener = QuicListener(self._server, address, sock, message.index, secret)
+        listener = QuicListener(self._server, address, sock, message.index, secret, self._resets)
         for other in self._listeners.values():
             listener.link_if_overlapping(other)
         self._listeners[message.address] = listener

@@ -32,6 +32,7 @@ from lb.ipc.shared_counts import SharedCounts
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.snapshot_files import read_snapshot
 from lb.ipc.worker_reports import WorkerCacheState
+from lb.net.quic_resets import StatelessResets
 from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
 from lb.proxy.quic_sockets import QuicSockets
@@ -61,6 +62,7 @@ class Worker:
 
     def __init__(self, slot: int) -> None:
         self._slot = slot
+        self._resets = StatelessResets()
         # None only wakes the main loop, so that it runs `_reconcile_accept_queues`.
         self._inbox: asyncio.Queue[tuple[msg.ToWorker | None, list[int]]] = asyncio.Queue(MESSAGES_MAX)
         self._pending_sockets: dict[AcceptQueue, socket.socket] = {}  # Received, but not yet accepting.
@@ -145,7 +147,7 @@ class Worker:
             self._loop.call_later(ORPHAN_QUIC_S, self._quic.close)
         self._inbox.put_nowait((msg.DrainClients(self._default_drain_s, has_successor=False), []))
 
-    async def _run_command(self, message: msg.ToWorker, fds: list[int]) -> None:  # noqa: C901
+    async def _run_command(self, message: msg.ToWorker, fds: list[int]) -> None:  # noqa: C901, PLR0912
         match message:
             case msg.InitWorker():
                 self._initialise(message, fds)
@@ -159,6 +161,8 @@ class Worker:
                 self._receive_sockets(message, fds)
             case msg.OpenQuicSocket():
                 self._quic.open(message, socket.socket(fileno=fds[0]))
+            case msg.QuicIndexes(in_use):
+                self._resets.in_use = in_use
             case msg.ReturnQueues(slot):
                 borrowed = {queue for queue in self._all_accept_queues() if queue[1] == slot}
                 self._mark_accept_queues_closing(borrowed, permanent=False)
@@ -176,6 +180,7 @@ class Worker:
 
     def _apply_settings(self, settings: msg.Settings) -> None:
         self._default_drain_s = settings.drain_timeout_s
+        self._resets.key = bytes.fromhex(settings.quic_reset_key)
         daemon_log.apply_settings(settings.log)
 
     def _load_upgrade_snapshot(self) -> None:
@@ -235,7 +240,7 @@ class Worker:
             lambda: (*server.config.upstreams.values(), *server.config.removed_upstreams),
         )
         self._listeners = Listeners(self._loop, server)
-        self._quic = QuicSockets(server)
+        self._quic = QuicSockets(server, self._resets)
         if message.stopping:
             self._listeners.start_closing_clients(0.0)
         # Freeze the long-lived objects so that the garbage collector never scans them. There is no

@@ -64,7 +64,7 @@ class Supervisor:
         self._control = ControllerManager(instance, self._workers, self)
         self._shutdown = Shutdown(instance, self._workers, self)
         self._service = SystemdNotifier(os.environ, loop)
-        self._upgrader = Upgrader(instance, self._control, self._shutdown, self._service)
+        self._upgrader = Upgrader(instance, self._control, self._shutdown, self._service, self._workers)
         self._not_ready = {"the controller", "all workers"}
         self._takeover: Takeover | None = None
         if fd is not None:
@@ -153,6 +153,7 @@ class Supervisor:
 
     def on_worker_exit(self) -> None:
         """Continue a shutdown after a worker has exited."""
+        self._upgrader.report_draining_workers()
         self._shutdown.advance()
 
     def on_controller_exit(self) -> None:

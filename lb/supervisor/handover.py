@@ -10,7 +10,7 @@ includes renaming a class, and applies to the messages from `lb.ipc.supervisor_m
     new -> old   Serving            all new workers are serving, and the new controller is on standby
     old -> new   TakeControl
     new -> old   ControllerReady
-    old -> new   HandoverComplete, Drained; and each `Signal` that the old supervisor still receives
+    old -> new   HandoverComplete, StillDraining, Drained; and each `Signal` that it still receives
 
 A failed upgrade ends with `Failed`, `Abort` and `Released`. The new supervisor passes on a `StopRequest`
 from its controller, which the old one carries out if the upgrade fails.
@@ -87,6 +87,12 @@ class TakeControl(Message):
     disk_failed: bool
 
 
+class StillDraining(Message):
+    """The indexes in a UDP group of the old workers that have not exited. It is sent only for HTTP/3."""
+
+    indexes: list[int]
+
+
 class Drained(Message):
     """The old workers have exited."""
 
@@ -126,7 +132,7 @@ class Exit(Message):
 StateChange = msg.Settings | msg.Snapshot | Sockets | msg.Unbind
 Signal = msg.Reload | msg.ReopenLogs | Stop | msg.StopNow
 Step = Begin | Counters | StartChildren | TakeControl | msg.HandoverComplete | Drained | Abort | Exit
-FromOld = Step | StateChange | Signal
+FromOld = Step | StillDraining | StateChange | Signal
 FromNew = (
     Hello | msg.Serving | msg.ControllerReady | msg.StopRequest | Failed | Released | Superseded | Successor
 )

@@ -76,7 +76,7 @@ class AddressSockets:
     activated: bool = False  # from socket activation; the service manager keeps it open
     # Our workers' part of a UDP group. Its other sockets are for the previous or the next version.
     indexes: range | None = None
-    secret: str = field(default_factory=lambda: os.urandom(32).hex(), repr=False)  # This signs QUIC tokens.
+    secret: str = field(default_factory=lambda: os.urandom(32).hex(), repr=False)  # It signs Retry tokens.
 
     def for_slot(self, slot: int) -> socket.socket:
         """Return the socket on which a slot's worker accepts connections."""
@@ -95,6 +95,8 @@ class ListenSockets:
     foreign_owned: bool = False  # During an upgrade, the other supervisor owns the socket files.
     # Removed UDP groups, on which workers may still finish requests.
     retired: dict[str, AddressSockets] = field(default_factory=dict)
+    # The indexes in a UDP group at which the previous version's workers may still hold connections.
+    predecessor_indexes: set[int] = field(default_factory=set)
 
     async def ensure_bound(
         self, addresses: Iterable[str], *, own: bool = False, retry_s: float = BIND_TIMEOUT_S
@@ -163,11 +165,13 @@ class ListenSockets:
         for address, group in tuple(self.retired.items()):
             self._close_retired(address, group)
 
-    def steer_to_own_workers(self) -> None:
-        """Send new QUIC connections to our workers instead of the previous version's."""
-        for bound in self.bound.values():
+    def steer_to_own_workers(self) -> list[int]:
+        """Send our workers all datagrams that are not for a draining worker. Return the indexes in use."""
+        in_use = {*(self.udp_indexes() or ()), *self.predecessor_indexes}
+        for bound in (*self.bound.values(), *self.retired.values()):
             if bound.indexes is not None:
-                steer(bound.sockets, bound.indexes.start, len(bound.indexes))
+                steer(bound.sockets, bound.indexes, in_use)
+        return sorted(in_use)
 
     def adopt(self, address: str, bound: AddressSockets) -> None:
         """
@@ -181,13 +185,14 @@ class ListenSockets:
             if (old := bound.indexes) is not None:  # The old workers keep their UDP sockets.
                 first = first_free_index(old.start, len(old), self.slots)
                 bound.indexes = range(first, first + self.slots)
+                self.predecessor_indexes.update(old)
             while bound.indexes is None and len(bound.sockets) > self.slots:
                 bound.sockets.pop().close()
             try:
                 missing = (self.slots if bound.indexes is None else bound.indexes.stop) - len(bound.sockets)
                 bound.sockets += _bind_reuseport_sockets(parse_listen_address(address), missing, listen=False)
                 if old is not None:  # If steering is impossible, fail while the old version still serves.
-                    steer(bound.sockets, old.start, len(old))
+                    steer(bound.sockets, old)
             except OSError as error:
                 for sock in bound.sockets:
                     sock.close()
@@ -221,7 +226,7 @@ class ListenSockets:
                 if not self._overlaps_own_wildcard(addr):
                     _check_port_free(addr)
                 if addr.udp:
-                    return _bind_udp_group(address, addr, self._udp_indexes())
+                    return _bind_udp_group(address, addr, self.udp_indexes() or range(self.slots))
                 return AddressSockets(
                     _bind_reuseport_sockets(addr, 1 if own else self.slots), for_controller=own
                 )
@@ -230,15 +235,15 @@ class ListenSockets:
                     raise _bind_error(address, error) from None
             await asyncio.sleep(BIND_RETRY_S)
 
-    def _udp_indexes(self) -> range:
+    def udp_indexes(self) -> range | None:
         """
-        Return our workers' part of a new UDP group.
+        Return our workers' part of the UDP groups, or None if there are no groups.
 
         It is the same in all groups, so that a connection still reaches its worker if a more specific address
         starts to get its datagrams.
         """
         groups = (*self.bound.values(), *self.retired.values())
-        return next((each.indexes for each in groups if each.indexes is not None), range(self.slots))
+        return next((each.indexes for each in groups if each.indexes is not None), None)
 
     def _overlaps_own_wildcard(self, addr: SocketAddress) -> bool:
         """
@@ -296,7 +301,7 @@ def _bind_reuseport_sockets(addr: SocketAddress, slots: int, *, listen: bool = T
 def _bind_udp_group(address: str, addr: SocketAddress, indexes: range) -> AddressSockets:
     group = _bind_reuseport_sockets(addr, indexes.stop, listen=False)
     try:
-        steer(group, indexes.start, len(indexes))
+        steer(group, indexes)
     except OSError:
         for sock in group:
             sock.close()

@@ -90,6 +90,8 @@ class InstanceState:
     grace: float = DEFAULT_GRACE_S
     drain: float = DEFAULT_DRAIN_S
     log: daemon_log.LogSettings | None = None  # for children started later
+    # This random key lasts until a controller has read the one in the data_dir.
+    quic_reset_key: str = field(default_factory=lambda: os.urandom(32).hex(), repr=False)
     probed_at: float = float("-inf")  # event loop time of the last readiness probe
     retired_metrics: list[int] = field(default_factory=list)  # metrics memory from before an upgrade
     new_supervisor: Child | None = None  # the new supervisor, until its upgrade succeeds or fails
@@ -110,11 +112,12 @@ class InstanceState:
     def settings(self) -> msg.Settings:
         """Return the current settings, for a worker or a new supervisor."""
         assert self.log is not None, "internal error: no config is loaded"
-        return msg.Settings(len(self.slots), self.grace, self.drain, self.log)
+        return msg.Settings(len(self.slots), self.grace, self.drain, self.log, self.quic_reset_key)
 
     def apply_settings(self, settings: msg.Settings) -> None:
         """Apply all settings except the worker count, which changes only in an upgrade."""
         self.grace, self.drain, self.log = settings.shutdown_delay_s, settings.drain_timeout_s, settings.log
+        self.quic_reset_key = settings.quic_reset_key or self.quic_reset_key
         daemon_log.apply_settings(settings.log)
 
     def reopen_logs(self) -> None:

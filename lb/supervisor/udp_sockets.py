@@ -12,6 +12,7 @@ import errno
 import logging
 import socket
 import struct
+from collections.abc import Collection
 from typing import Final
 
 from lb.net.quic_steering import steering_program
@@ -52,9 +53,9 @@ def report_small_buffer(address: str, sock: socket.socket) -> None:
         )
 
 
-def steer(group: list[socket.socket], first: int, count: int) -> None:
-    """Send new connections to the `count` sockets from index `first`. Raise OSError if that fails."""
-    steps = steering_program(first, count, len(group))
+def steer(group: list[socket.socket], accepting: range, in_use: Collection[int] | None = None) -> None:
+    """Attach the `steering_program`, in which all sockets are in use by default. Raise OSError on failure."""
+    steps = steering_program(accepting, range(len(group)) if in_use is None else in_use)
     program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
     option = struct.pack("HP", len(steps), ctypes.addressof(program))
     try:

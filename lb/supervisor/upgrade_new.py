@@ -32,6 +32,7 @@ ROLLBACK_TIMEOUT_S = 2.0  # Seconds for our controller to release the data_dir w
 # A terminal signals both supervisors, so a direct and a forwarded stop within this many seconds
 # count as one.
 DUPLICATE_STOP_S = 1.0
+ORPHANS_WAIT_S = 5.0  # Workers close their QUIC connections a second after their supervisor has died.
 
 
 class TakeoverStage(Enum):
@@ -100,7 +101,10 @@ class Takeover:
                     self._control.activate(disk_failed=disk_failed)
             case msg.HandoverComplete():
                 self._on_ownership_granted()
+            case handover.StillDraining(indexes):
+                self._set_predecessor_indexes(indexes)
             case handover.Drained():
+                self._set_predecessor_indexes([])
                 self._on_predecessor_drained()
             case handover.Abort():
                 if self._instance.phase is Phase.TAKING_OVER:
@@ -194,13 +198,17 @@ class Takeover:
             self.has_succeeded = True
             self._instance.phase = Phase.SERVING
             self._instance.sockets.foreign_owned = False
-            self._instance.sockets.steer_to_own_workers()
+            self._workers.update_quic_routing()
             self._instance.predecessor_until = self._instance.loop.time() + self._instance.drain
             log.info("upgrade: this process has taken over the instance")
             self._workers.announce_if_all_serving()
             self._control.notify_takeover_complete()
             if self._deferred_stop is not None:
                 self._deferred_stop()
+
+    def _set_predecessor_indexes(self, indexes: list[int]) -> None:
+        self._instance.sockets.predecessor_indexes = set(indexes)
+        self._workers.update_quic_routing()
 
     def _on_predecessor_drained(self) -> None:
         if self._instance.predecessor_until is not None:
@@ -211,6 +219,8 @@ class Takeover:
 
     def _on_channel_closed(self) -> None:
         """Handle the old supervisor's exit: take over if we have all its state, or else exit."""
+        if self._instance.sockets.predecessor_indexes:
+            self._instance.loop.call_later(ORPHANS_WAIT_S, self._set_predecessor_indexes, [])
         if self._instance.phase is not Phase.TAKING_OVER:
             self._on_predecessor_drained()
         elif self._stage is not TakeoverStage.RECEIVING:

@@ -32,6 +32,7 @@ from lb.supervisor.controller import ControllerManager
 from lb.supervisor.shutdown import Shutdown
 from lb.supervisor.state import InstanceState, Phase
 from lb.supervisor.systemd import SystemdNotifier
+from lb.supervisor.workers import WorkerManager
 from lb.support.linux import set_subreaper
 from lb.support.typed_json import from_json
 
@@ -67,11 +68,13 @@ class Upgrader:
         control: ControllerManager,
         shutdown: Shutdown,
         service: SystemdNotifier,
+        workers: WorkerManager,
     ) -> None:
         self._instance = instance
         self._control = control
         self._shutdown = shutdown
         self._service = service
+        self._workers = workers
         self._step = UpgradeStep.NONE
         self._request_ids: list[int] = []  # IDs of the controller's requests that still need a reply
         self._timer: asyncio.TimerHandle | None = None
@@ -176,6 +179,7 @@ class Upgrader:
         except OSError as error:
             self._fail(f"cannot start a process: {error.strerror}")
             return
+        self._workers.update_quic_routing()
         self._schedule_failure_timeout(
             WORKERS_TIMEOUT_S, f"the new workers did not start serving within {WORKERS_TIMEOUT_S:g} s"
         )
@@ -286,6 +290,7 @@ class Upgrader:
         if self.predecessor is not None:
             self.predecessor.send(handover.Superseded())
         self._control.stop_standby()
+        self.report_draining_workers()
         self._shutdown.drain_for_handover(self._worker_count)
 
     # Failure
@@ -350,6 +355,7 @@ class Upgrader:
                     )
             return
         instance.new_supervisor = None
+        self._workers.update_quic_routing()
         self._fail(f"the new supervisor {child.describe_exit()}; see its log for details")
         self._resume_controller()
         self._shutdown.advance()
@@ -363,6 +369,12 @@ class Upgrader:
         self._fail("the instance is shutting down")
 
     # After the upgrade
+
+    def report_draining_workers(self) -> None:
+        """Tell any successor which workers remain, so that it can reset the others' QUIC connections."""
+        if self._successor is not None and (indexes := self._instance.sockets.udp_indexes()) is not None:
+            remaining = [indexes[slot.number] for slot in self._instance.slots if slot.worker is not None]
+            self._successor.channel.send(handover.StillDraining(remaining))
 
     def exit_unless_staying_alive(self) -> None:
         """Exit now that our workers have drained, unless our parent needs this process to stay."""

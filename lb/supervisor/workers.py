@@ -41,6 +41,7 @@ class WorkerManager:
         self._instance = instance
         self._supervisor = supervisor
         self._announced = False
+        self._quic_indexes = msg.QuicIndexes(None)
 
     # Starting and exiting
 
@@ -145,6 +146,7 @@ class WorkerManager:
             msg.InitWorker(os.getpid(), instance.settings(), stopping=instance.phase is Phase.GRACE),
             [slot.metrics, *shared, *instance.snapshot_fds],
         )
+        child.channel.send(self._quic_indexes)
         self._send_sockets(slot, slot.number, instance.sockets.listeners())
         self.connect_to_controller(slot)
 
@@ -172,6 +174,23 @@ class WorkerManager:
         for worker in self._instance.workers():
             if worker.is_initialized:
                 worker.channel.send_latest(msg.Snapshot(), snapshot_fds)
+
+    def update_quic_routing(self) -> None:
+        """
+        Let our workers reset the QUIC connections at every index that no worker of any version uses.
+
+        During an upgrade, the other supervisor may take further indexes, so each worker resets only its own.
+        """
+        instance = self._instance
+        if instance.sockets.udp_indexes() is None:
+            return
+        is_upgrading = instance.sockets.foreign_owned or instance.new_supervisor is not None
+        self._quic_indexes = msg.QuicIndexes(
+            None if is_upgrading else instance.sockets.steer_to_own_workers()
+        )
+        for worker in instance.workers():
+            if worker.is_initialized:
+                worker.channel.send(self._quic_indexes)
 
     def close_listeners(self, addresses: list[str], activated: list[str]) -> None:
         """Make the workers close removed listeners. The service manager keeps `activated` open."""
@@ -212,6 +231,8 @@ class WorkerManager:
 
     def distribute_sockets(self, addresses: list[str]) -> None:
         """Pass the sockets of new addresses to the workers."""
+        if addresses:
+            self.update_quic_routing()
         for slot in self._instance.slots:
             self._send_sockets(slot, slot.number, addresses)
             if slot.borrower is not None:

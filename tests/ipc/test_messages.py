@@ -58,6 +58,7 @@ settings workers shutdown_delay_s drain_timeout_s log
 snapshot
 sockets sockets.address
 start-children
+still-draining indexes
 stop
 stop-now
 stop-request drain_timeout_s

@@ -15,6 +15,7 @@ from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, 
 from harness.wire.tls import PEM_FILES, TLS
 from lb.ipc.supervisor_messages import OpenQuicSocket
 from lb.model import Listener
+from lb.net.quic_resets import StatelessResets
 from lb.net.quic_steering import UDP_PREFIX
 from lb.proxy.quic_sockets import QuicSockets
 from lb.supervisor.udp_sockets import configure_udp_socket
@@ -126,7 +127,7 @@ class Server:
         sock.bind(("127.0.0.1", 0))
         self.port: int = sock.getsockname()[1]
         message = OpenQuicSocket(UDP_PREFIX + proxy.listener.addresses[0], 0, os.urandom(32).hex())
-        sockets = proxy.call(lambda: QuicSockets(proxy.server))
+        sockets = proxy.call(lambda: QuicSockets(proxy.server, StatelessResets()))
         proxy.call(lambda: sockets.open(message, sock))
         stack.callback(proxy.call, sockets.close)
         self.listener: QuicListener = sockets._listeners[message.address]

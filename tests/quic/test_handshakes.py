@@ -218,7 +218,7 @@ def test_failure_in_one_connection_leaves_no_other_behind(monkeypatch: pytest.Mo
     with serving(listener=replace(LISTENER, timeouts=ListenerTimeouts(header=0.2))) as server:
         clients = server.client(), server.client()
         new_id, calls = server.listener.new_id, iter((True, False))
-        monkeypatch.setattr(server.listener, "new_id", lambda: new_id() if next(calls, True) else 1 // 0)
+        monkeypatch.setattr(server.listener, "new_id", lambda at: new_id(at) if next(calls, True) else 1 // 0)
         server.proxy.call(lambda: list(map(Client.flush, clients)))  # Both arrive in one batch.
 
         until(lambda: server.proxy.errors, "the failure")

@@ -13,8 +13,9 @@ import pytest
 
 from lb.ipc.channel import close_fds, make_channel_sockets
 from lb.supervisor import Supervisor
+from lb.supervisor.sockets import ListenSockets
 from lb.supervisor.state import Phase
-from lb.supervisor.upgrade_new import DUPLICATE_STOP_S, Takeover
+from lb.supervisor.upgrade_new import DUPLICATE_STOP_S, ORPHANS_WAIT_S, Takeover
 
 
 class Loop:
@@ -42,9 +43,7 @@ def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str
     instance = SimpleNamespace(
         loop=loop,
         phase=Phase.TAKING_OVER,
-        sockets=SimpleNamespace(
-            steer_to_own_workers=lambda: None,
-        ),
+        sockets=ListenSockets(),
     )
     instance.predecessor_until = None
     shutdown = SimpleNamespace(stop_now=lambda: calls.append("stop now"))
@@ -67,7 +66,7 @@ def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     instance = SimpleNamespace(
         loop=Loop(),
         phase=Phase.TAKING_OVER,
-        sockets=SimpleNamespace(steer_to_own_workers=lambda: None, slots=4),
+        sockets=ListenSockets(slots=4),
     )
     instance.slots, instance.predecessor_until = [None] * 4, None
     shutdown = SimpleNamespace(drain_for_handover=slot_counts.append)
@@ -90,14 +89,12 @@ def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
     stops = list[tuple[Phase, float | None]]()
     instance = SimpleNamespace(
         loop=Loop(),
-        sockets=SimpleNamespace(
-            steer_to_own_workers=lambda: None,
-        ),
+        sockets=ListenSockets(),
         drain=30.0,
         predecessor_until=None,
     )
     shutdown = SimpleNamespace(stop=lambda drain: stops.append((instance.phase, drain)))
-    workers = SimpleNamespace(announce_if_all_serving=lambda: None)
+    workers = SimpleNamespace(announce_if_all_serving=lambda: None, update_quic_routing=lambda: None)
     control = SimpleNamespace(notify_takeover_complete=lambda: None)
     old, new = make_channel_sockets()
     with closing(old):
@@ -117,9 +114,7 @@ def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
 def test_stop_request_during_a_rollback_reaches_the_old_supervisor() -> None:
     instance = SimpleNamespace(
         loop=Loop(),
-        sockets=SimpleNamespace(
-            steer_to_own_workers=lambda: None,
-        ),
+        sockets=ListenSockets(),
         predecessor_until=None,
     )
     old, new = make_channel_sockets()
@@ -130,3 +125,26 @@ def test_stop_request_during_a_rollback_reaches_the_old_supervisor() -> None:
         assert json.loads(old.recv(1000))["kind"] == "hello"
         assert json.loads(old.recv(1000)) == {"kind": "stop-request", "drain_timeout_s": 1.0}
     instance.loop.readable()  # The channel sees that its peer closed, and closes too.
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_quic_indexes_of_old_workers_stay_in_use_until_they_have_exited(is_killed: bool) -> None:
+    loop: Any = Loop()
+    timers, seen, sockets = list[Any](), list[set[int]](), ListenSockets(predecessor_indexes={0, 1})
+    loop.call_later = lambda *args: timers.append(args)
+    instance = SimpleNamespace(loop=loop, sockets=sockets, predecessor_until=None)
+    workers = SimpleNamespace(update_quic_routing=lambda: seen.append(sockets.predecessor_indexes))
+    old, new = make_channel_sockets()
+    with closing(old):
+        Takeover(new.detach(), *cast(Any, (instance, workers, None, None, None)))
+        instance.phase = Phase.SERVING
+        old.recv(1000)
+        old.send(b'{"kind":"still-draining","indexes":[1]}')
+        if not is_killed:
+            old.send(b'{"kind":"drained"}')
+    loop.readable()
+    if is_killed:  # Its workers outlive it.
+        [(seconds, callback, *args)] = timers
+        assert (seen, seconds) == ([{1}], ORPHANS_WAIT_S)
+        callback(*args)
+    assert seen == [{1}, set()]

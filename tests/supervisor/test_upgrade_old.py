@@ -59,7 +59,7 @@ def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
     async def work() -> int:
         exit_status = asyncio.get_running_loop().create_future()
         instance = SimpleNamespace(stay_alive=True, set_exit_status=exit_status.set_result)
-        upgrader = Upgrader(*cast(Any, (instance, None, None, None)))
+        upgrader = Upgrader(*cast(Any, (instance, None, None, None, None)))
         upgrader._step = UpgradeStep.DONE
 
         def on_message(child: Child, message: handover.FromNew, fds: list[int]) -> None:
@@ -92,7 +92,7 @@ def test_hung_new_process_does_not_block_later_upgrades(step: UpgradeStep, drain
     program = SimpleNamespace(channel=channel, kill=lambda: killed.append("it"))
     state = {"loop": loop, "drain": 30.0, "controller": None}
     instance = SimpleNamespace(new_supervisor=program, **state)
-    upgrader = Upgrader(*cast(Any, (instance, None, None, SimpleNamespace(notify_status=len))))
+    upgrader = Upgrader(*cast(Any, (instance, None, None, SimpleNamespace(notify_status=len), None)))
     upgrader._step = step
     upgrader._fail("the new workers did not start serving")
 
@@ -109,7 +109,7 @@ async def test_trial_run_without_output_fails_the_upgrade(monkeypatch: pytest.Mo
     statuses = list[str]()
     instance = SimpleNamespace(config_path="", new_supervisor=None, controller=None)
     service = SimpleNamespace(notify_status=statuses.append)
-    upgrader = Upgrader(*cast(Any, (instance, None, None, service)))
+    upgrader = Upgrader(*cast(Any, (instance, None, None, service, None)))
     upgrader._step = UpgradeStep.PREFLIGHT
     await upgrader._run_preflight()
 
@@ -125,7 +125,7 @@ def test_newest_exit_status_is_known_before_its_predecessor_exits(args: list[str
     async def work() -> int:
         exit_status = asyncio.get_running_loop().create_future()
         instance = SimpleNamespace(stay_alive=True, set_exit_status=exit_status.set_result)
-        upgrader = Upgrader(*cast(Any, (instance, None, None, None)))
+        upgrader = Upgrader(*cast(Any, (instance, None, None, None, None)))
         upgrader._step = UpgradeStep.DONE
         upgrader._successor = Child(
             "the new supervisor", [], handover.FromNew, upgrader._on_message, upgrader._on_child_exit, start
@@ -147,7 +147,8 @@ async def test_stop_request_to_the_new_controller_survives_a_failed_upgrade(even
     instance = SimpleNamespace(new_supervisor=child, loop=loop, controller=None, phase=Phase.SERVING)
     control = SimpleNamespace(activate=lambda: calls.append("resume the controller"))
     shutdown = SimpleNamespace(stop=calls.append, advance=lambda: None)
-    upgrader = Upgrader(*cast(Any, (instance, control, shutdown, SimpleNamespace(notify_status=len))))
+    service, workers = SimpleNamespace(notify_status=len), SimpleNamespace(update_quic_routing=lambda: None)
+    upgrader = Upgrader(*cast(Any, (instance, control, shutdown, service, workers)))
     upgrader._step = UpgradeStep.WAITING
     messages: dict[str, handover.FromNew] = {
         "stopping": msg.StopRequest(1.5),

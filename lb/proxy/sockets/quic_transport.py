@@ -49,8 +49,8 @@ class QuicServer(ABC):
     transports: dict[bytes, QuicTransport]  # The open connections, by each of their IDs.
 
     @abstractmethod
-    def new_id(self) -> tuple[bytes, bytes]:
-        """Return a connection ID that leads to this socket, and its stateless reset token."""
+    def new_id(self, local: tuple[str, int]) -> tuple[bytes, bytes]:
+        """Return a connection ID that leads to this socket, and its stateless reset token at `local`."""
 
     @abstractmethod
     def select_certificate(self, server_name: str) -> tuple[ssl.SSLContext, quic.Credentials] | None:
@@ -98,7 +98,7 @@ class QuicTransport(asyncio.Transport):
     client_certificate: Final = None
 
     def __init__(
-        self, server: QuicServer, initial: quic.Initial, datagram: bytes, limits: QuicLimits
+        self, server: QuicServer, initial: quic.Initial, datagram: bytes, path: bytes, limits: QuicLimits
     ) -> None:
         self._server = server
         self._ids = {destination_id(datagram)}  # ngtcp2 issues at most eight at a time.
@@ -109,15 +109,15 @@ class QuicTransport(asyncio.Transport):
         self.protocol: QuicProtocol | None = None
         self.context: ssl.SSLContext | None = None
         self.close_code = H3_NO_ERROR
+        self.local, self.peer = endpoints(path)
         self.connection = quic.Connection(self, initial, limits, monotonic_ns())
         self._path = self.connection.path
-        self.local, self.peer = endpoints(self._path)
         server.transports[destination_id(datagram)] = self
 
     # Called by the binding.
 
     def issue_id(self) -> tuple[bytes, bytes]:
-        connection_id, token = self._server.new_id()
+        connection_id, token = self._server.new_id(self.local)
         self._ids.add(connection_id)
         self._server.transports[connection_id] = self
         return connection_id, token

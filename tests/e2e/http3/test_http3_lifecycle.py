@@ -16,16 +16,16 @@ import pycurl
 import pytest
 
 from e2e.conftest import Make
-from e2e.http3.test_http3 import HTTP3_ONLY, PAGE, assert_no_errors, fetch, held_downloads
+from e2e.http3.test_http3 import HTTP3_ONLY, PAGE, Origin, assert_no_errors, fetch, held_downloads
 from e2e.http3.test_http3 import config as config  # noqa: PLC0414  # A fixture.
 from e2e.http3.test_http3 import pytestmark as pytestmark  # noqa: PLC0414
 from e2e.lifecycle.test_systemd import activate
 from e2e.lifecycle.test_upgrade import change, of
 from harness.daemons.daemon import BREATH, Daemon, copy_of_package, free_ports, is_alive, until
 from harness.daemons.programs import lb
-from lb.net.quic_steering import covers
+from lb.net.quic_steering import covers, id_prefix, socket_index
 from lb.supervisor.udp_sockets import report_small_buffer
-from quic.harness import Client
+from quic.harness import Client, udp_socket, waiting_datagrams
 from quic.peer import Peer, head, request
 
 REQUEST_TIMEOUT_S = 20  # This is less than the idle timeout, after which libcurl would silently retry.
@@ -126,6 +126,9 @@ def test_failed_upgrade_under_load(daemon: Make, config: str, tmp_path: Path) ->
             result = lb(instance, "upgrade")
             assert (result.status, "a test" in result.err) == (1, True)
             load.wait_for_more()
+        with udp_socket(instance.port) as sock:  # The failed version's socket is unused again.
+            stray = b"\x40" + id_prefix(instance.workers_count) + bytes(40)
+            until(lambda: sock.send(stray) and waiting_datagrams(sock), "a stateless reset")
         change(package, "supervisor/upgrade_new.py", old=failure, new=ready)
         upgrade(instance, 3)
     assert_no_errors(instance)
@@ -188,10 +191,56 @@ def test_replacement_worker_resets_the_connections_of_a_killed_one(daemon: Make,
             os.kill(worker, signal.SIGKILL)
             until(lambda: not is_alive(worker), "the worker to die")  # noqa: B023
         for client in clients:
-            token = client.quic._peer_cid.stateless_reset_token
-            assert len(token) == 16
-            client.send()
-            client.run_until(lambda: client.received[-1].endswith(token))  # noqa: B023
+            wait_for_reset(client)
+    assert_no_errors(instance)
+
+
+def wait_for_reset(client: Client) -> None:
+    """Send a request as if the server's close had been lost, and wait for a valid stateless reset."""
+    token = client.quic._peer_cid.stateless_reset_token
+    assert len(token) == 16
+    waiting_datagrams(client.sock)
+    client.send()
+    client.run_until(lambda: client.received[-1].endswith(token))
+
+
+def client_of_each_worker(instance: Daemon, stack: ExitStack) -> list[Client]:
+    """Return one connected client for each worker."""
+    clients: dict[int | None, Client] = {}
+
+    def add() -> bool:
+        client = stack.enter_context(Client(instance.port, server_name="localhost")).connect()
+        assert client.ask().status == 200
+        if clients.setdefault(socket_index(client.quic._peer_cid.cid), client) is not client:
+            client.quic.close()
+            client.flush()
+        return len(clients) == instance.workers_count
+
+    until(add, "a connection to each worker")
+    return [*clients.values()]
+
+
+def test_connections_are_reset_after_an_upgrade_and_a_crash(daemon: Make, config: str) -> None:
+    instance = daemon(config, workers=2).start()
+    with ExitStack() as stack:
+        idle, busy = client_of_each_worker(instance, stack)
+        download, old = busy.send(b"/held"), instance.workers()
+        busy.run_until(lambda: busy.responses[download].raw)
+        assert instance.admin("/v1/upgrade", "POST").status < 300
+        instance.wait_upgraded()
+        busy.run_until(lambda: sum(map(is_alive, old)) == 1)
+        wait_for_reset(idle)  # Its worker has exited, while the other is still draining.
+        Origin.resume.set()
+        assert busy.wait(download).ended
+        assert not any(each.endswith(busy.quic._peer_cid.stateless_reset_token) for each in busy.received)
+
+        clients = client_of_each_worker(instance, stack)
+        instance.end()
+        instance.workers_count = 1  # The sockets of these clients will not exist again.
+        instance.write(config.replace('":{port}"', '"127.0.0.1:{port}"'))
+        instance.start()
+        for client in clients:
+            wait_for_reset(client)
     assert_no_errors(instance)
 
 
