@@ -172,7 +172,7 @@ class Listener(SectionWithInternalFields):
     http3: Bool = setting(
         False,
         "Also serve HTTP/3, on UDP at the same addresses, and advertise it in the Alt-Svc header. This"
-        " requires tls, and an installation that includes HTTP/3.",
+        " requires tls, and an installation that includes HTTP/3. HTTP/3 support is experimental.",
     )
     http3_port: Annotated[int, Integer(1, 65535)] | None = setting(
         None,

@@ -145,7 +145,8 @@ class _SiteScope(Section):
     http3: Bool = setting(
         False,
         "Enable HTTP/3 on the TLS listeners of this site, including the listener that Accord creates"
-        " automatically on port 443. HTTP/3 is then enabled for all sites on those listeners.",
+        " automatically on port 443. HTTP/3 is then enabled for all sites on those listeners."
+        " HTTP/3 support is experimental.",
     )
     deny: OneOrMany[Annotated[str, PathPattern()]] = setting(
         [],
