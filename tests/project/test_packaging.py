@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
@@ -130,7 +129,7 @@ def test_sbom_lists_installed_and_declared_packages() -> None:
         ("missing", "", "1 skipped"),
         ("missing", "1", "built without HTTP/3"),
         ("broken", "", "cannot be loaded"),
-        ("stale", "", "was built from another version"),
+        ("stale", "", "was built from other source"),
     ],
 )
 def test_http3_tests_are_skipped_only_if_the_binding_is_absent_and_optional(
@@ -144,7 +143,7 @@ def test_http3_tests_are_skipped_only_if_the_binding_is_absent_and_optional(
         (tmp_path / ("quic.so" if binding == "broken" else "quic.py")).write_text("# An old binding.\n")
     environ = {**os.environ, "ACCORD_HTTP3": required, "PYTHONPATH": str(tmp_path)}
     environ.pop("PYTEST_XDIST_WORKER", None)
-    test = f"{__file__}::test_binding_is_built_from_the_current_source"
+    test = f"{__file__}::test_binding_loads_recent_libraries"
     command = [sys.executable, "-m", "pytest", "-p", "redirect", "-p", "no:cacheprovider", test]
 
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
@@ -154,11 +153,12 @@ def test_http3_tests_are_skipped_only_if_the_binding_is_absent_and_optional(
 
 
 @pytest.mark.http3
-def test_binding_is_built_from_the_current_source() -> None:
-    binding = Path(str(import_module("lb.net.quic").__file__))
-    sources = [(ROOT / "lb/net" / name).read_bytes() for name in ("quic.pyx", "quic_libraries.pxd")]
+def test_binding_loads_recent_libraries() -> None:
+    """The setup of every HTTP/3 test has already checked the binding's source."""
+    loaded = import_module("lb.net.quic").library_versions()
 
-    assert hashlib.sha256(b"".join(sources)).hexdigest().encode() in binding.read_bytes()
+    for name, minimum in {"ngtcp2": (1, 22, 1), "nghttp3": (1, 15, 0)}.items():
+        assert tuple(map(int, re.findall(r"\d+", loaded[name]))) >= minimum
 
 
 def test_release_inputs_are_pinned_by_hash() -> None:
