@@ -260,6 +260,7 @@ def backend_dict(
         "reason": status.reason,
         "health": status.health,
         "ejected": status.ejected,
+        "replaced": status.replaced,
         "forced": instance.forced().get(upstream, {}).get(backend.key),
         "last_check": status.last_check,
         "in_flight": int(reading.total("lb_backend_requests_in_flight", **labels)),

@@ -29,9 +29,9 @@ from lb.cluster.log.registry_store import RefusedError, UnknownOutcome
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.registry.codec import encode_command
 from lb.registry.commands import BackendCommand, Command, IfMatch, Outcome, PatchUpstream, Reply, Restore
-from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
 from lb.registry.hosts import HostTable
+from lb.registry.ownership import force_if_deregistration, removed_backend_keys
 from lb.registry.restore import restorable_parts, split_restore
 from lb.registry.type_check import INTEGER_MAX
 from lb.registry.values import Actor

@@ -36,7 +36,7 @@ from lb.registry.commands import ApplyFile, Outcome, RemoveUpstream, Reply, Sync
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.state import Registry
 from lb.registry.state_machine import apply
-from lb.registry.values import Actor, DeclaredBackends, FileBackend, backends_by_key
+from lb.registry.values import Actor, DeclaredBackends, FileBackend, Source, backends_by_key
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass
@@ -187,6 +187,42 @@ def runtime_change_warnings(before: Container[str], file: FileUpstreams, registr
                 f"upstream {name} was changed at runtime before it was added to the config file, "
                 f"and those changes are kept: {', '.join(drift[:LISTED_MAX])}{more}; see `lb "
                 f"backend list {name}`"
+            )
+
+
+def kept_backend_warnings(
+    before: FileUpstreams, file: FileUpstreams, registry: Registry, pending: Container[str] = ()
+) -> Iterator[str]:
+    """
+    Yield a warning for each upstream that keeps backends although the file has dropped them.
+
+    `before` is the previous config, and `pending` has the upstreams whose changes are not decided yet.
+    """
+    for name, backends in file.upstreams.items():
+        entry, deploy = registry.upstreams.get(name), registry.deploys.get(name)
+        if backends is None or entry is None or name in pending:
+            continue
+        listed, previous = backends_by_key(backends), backends_by_key(before.upstreams.get(name) or ())
+        applied = entry.last_applied.declared if entry.last_applied else {}
+        is_deploying = deploy is not None and deploy.is_running
+        kept = []
+        for key, backend in entry.backends.items():
+            if (wanted := listed.get(key)) is None:
+                is_kept = key in previous or (backend.source is Source.FILE and key not in applied)
+            else:  # A weight of 0 or the role of a backup would also take it out of service.
+                is_ignored = (wanted.backup and not backend.backup) or wanted.weight == 0 < backend.weight
+                is_kept = is_deploying and is_ignored and wanted != previous.get(key)
+            if is_kept:
+                kept.append(key)
+        if kept:
+            more = f" and {len(kept) - LISTED_MAX} more" if len(kept) > LISTED_MAX else ""
+            hint = (
+                f"to remove a backend, stop any agent that registers it, and run `lb backend remove {name}`"
+            )
+            reason = "the running deploy needs both versions" if is_deploying else hint
+            yield (
+                f"upstream {name} keeps {', '.join(kept[:LISTED_MAX])}{more}, although the config has "
+                f"dropped {'it' if len(kept) == 1 else 'them'}; {reason}"
             )
 
 

@@ -45,6 +45,9 @@ def decide_stage_change(view: DeployView, elapsed_s: float) -> StageChange | Non
     """Return what happens to a deploy that has been in its stage or step for `elapsed_s`, if anything."""
     if len(view.reports) <= len(view.missing):
         return None
+    if view.shared:  # During the drain, it is too late to abort, so the deploy waits.
+        reason = f"the old backends could not be stopped afterwards, because {'; '.join(view.shared)}"
+        return StageChange(DeployStage.ABORTED, reason=reason) if view.deploy.is_undecided else None
     if view.deploy.stage is DeployStage.DRAINING:
         has_requests = any(each.in_flight for each in view.reports.values())
         is_drained = not (has_requests or view.missing or view.members_with_old_workers)

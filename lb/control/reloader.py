@@ -34,6 +34,7 @@ from lb.control.backend_sync import (
     FileUpstreams,
     LastAppliedStore,
     dry_run_file_commands,
+    kept_backend_warnings,
     plan_apply_file_commands,
     plan_sync_file_commands,
     propose_file_commands,
@@ -246,6 +247,9 @@ class Reloader:
                 live = _describe_backend_drift(config, deps.store.registry)
                 return _build_config_sync_response(outcome, dry_run=True) | {"live": live}
             outcome = await propose_file_commands(deps.store, deps.memory, commands)
+            outcome.warnings += kept_backend_warnings(
+                declared, declared, deps.store.registry, outcome.pending
+            )
             return _build_config_sync_response(outcome, dry_run=False)
 
     async def close(self) -> None:
@@ -302,6 +306,9 @@ class Reloader:
             outcome.warnings += runtime_change_warnings(
                 before.loaded.config.upstream, FileUpstreams.from_config(loaded.config), deps.store.registry
             )
+            for warning in _kept_backends(before.loaded, loaded, deps.store.registry, outcome):
+                log.warning("%s", warning)
+                outcome.warnings.append(warning)
             snapshot = deps.publisher.publish()
             timeout = max(APPLY_TIMEOUT_S, loop.time() - start) + APPLY_S_PER_ROUTE * len(loaded.config.route)
             lagging = await deps.publisher.wait_acked(snapshot.number, timeout)
@@ -353,6 +360,7 @@ class Reloader:
             self._deps.store.registry, await self._plan_evictions(loaded, commands)
         )
         outcome, after = dry_run_file_commands(registry, commands)
+        outcome.warnings += _kept_backends(self._active.loaded, loaded, after, outcome)
         live = _describe_backend_drift(
             loaded.config, after
         )  # The file's own changes are reported under `changed`.
@@ -468,6 +476,13 @@ def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:
         if key not in reported and key[0] not in new
     ]
     return lines
+
+
+def _kept_backends(
+    before: LoadedConfig, after: LoadedConfig, registry: Registry, outcome: FileSyncResult
+) -> Iterable[str]:
+    previous, file = FileUpstreams.from_config(before.config), FileUpstreams.from_config(after.config)
+    return kept_backend_warnings(previous, file, registry, outcome.pending)
 
 
 def _backend_addresses(config: Config) -> Collection[str]:

@@ -59,6 +59,17 @@ def is_event_stream(head: ResponseHead) -> bool:
     )
 
 
+def is_reconnecting_event_stream(method: bytes, head: ResponseHead) -> bool:
+    """
+    Whether a response has server-sent events for a client that reconnects by itself (HTML 9.2.3).
+
+    An EventSource always uses GET. Other streams, such as an LLM's answer to a POST, usually finish, and
+    would be lost if they were closed early.
+    """
+    types = header_values(head.fields.forwarded, b"content-type")
+    return method == b"GET" and any(each.lower().startswith(b"text/event-stream") for each in types)
+
+
 def _has_stream_type(values: list[bytes]) -> bool:
     return any(_STREAM_TYPES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in split_list_header(values))
 

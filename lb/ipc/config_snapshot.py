@@ -7,7 +7,7 @@ parts, so that only changes are sent and each part is quick to decode:
 - `config`: a `model.WorkerConfig`. Its long lists are decoded item by item; see `_separated_list`.
 - `upstream/<name>/<k>`: up to 500 backends each.
 - `health`: the results of active health checks.
-- `ejections`, `blocks`, `deploys` and `purges`: present only while they are not empty.
+- `ejections`, `blocks`, `deploys`, `versions` and `purges`: present only while they are not empty.
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
 - `hosts/<shard>`: runtime host names.
 - `tickets`: the secrets for TLS session tickets.
@@ -49,7 +49,7 @@ from lb.ipc.backend_endpoints import (
     endpoint_weight_multiplier,
     needs_resolving,
 )
-from lb.ipc.deploy_plans import DeployPlan, decode_deploy_plans, deploy_plans
+from lb.ipc.deploy_plans import DeployPlan, decode_deploy_plans, deploy_plans, encode_versions
 from lb.ipc.purge_history import PurgeHistory, decode_purges
 from lb.ipc.runtime_hosts import HOSTS, HostParts, decode_hosts
 from lb.ipc.worker_config import (
@@ -91,6 +91,7 @@ HEALTH = "health"
 EJECTIONS = "ejections"
 BLOCKS = "blocks"
 DEPLOYS = "deploys"
+VERSIONS = "versions"
 PURGES = "purges"
 TICKETS = "tickets"
 UPSTREAM = "upstream/"
@@ -262,6 +263,8 @@ class SnapshotBuilder:
             parts[BLOCKS] = self._cached_part(BLOCKS, sources.registry.blocks, _encode_blocks)
         if plans := deploy_plans(sources.registry):
             parts[DEPLOYS] = dumps_to_keep(plans)
+        if sources.registry.deploys:
+            parts[VERSIONS] = self._cached_part(VERSIONS, sources.registry.deploys, encode_versions)
         self._purges.update(sources.registry.purges, monotonic())
         if self._purges.body:
             parts[PURGES] = self._purges.body
@@ -548,6 +551,7 @@ _DECODERS: dict[str, Callable[[bytes], Any]] = {
     BLOCKS: orjson.loads,  # Expiry time by client.
     PURGES: decode_purges,
     DEPLOYS: decode_deploy_plans,
+    VERSIONS: orjson.loads,
 }
 
 
@@ -570,6 +574,7 @@ class SnapshotDelta:
     blocks: dict[str, float] | None = None
     purges: list[list[Any]] | None = None
     deploys: dict[str, DeployPlan] | None = None
+    versions: dict[str, int] | None = None
     tickets: TicketSecrets | None = None
     hosts: dict[int, dict[str, str]] | None = field(default=None, repr=False)  # See `RuntimeHosts.shards`.
 
@@ -702,6 +707,7 @@ class SnapshotAssembler:
             blocks=self._parts.get(BLOCKS, {}) if BLOCKS in changed else None,
             purges=self._parts.get(PURGES, []) if PURGES in changed else None,
             deploys=self._parts.get(DEPLOYS, {}) if DEPLOYS in changed else None,
+            versions=self._parts.get(VERSIONS, {}) if VERSIONS in changed else None,
             tickets=self._parts.get(TICKETS) if TICKETS in changed else None,
             hosts=dict(self._hosts) if any(name.startswith(HOSTS) for name in changed) else None,
         )

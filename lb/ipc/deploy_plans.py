@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import orjson
 
 from lb.balance.canary_analysis import groups_for_percentage, slow_threshold
+from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 
 if TYPE_CHECKING:
+    from lb.registry.deploys import Deploy
     from lb.registry.state import Registry
 
 
@@ -50,6 +53,11 @@ def deploy_plans(registry: Registry) -> dict[str, DeployPlan]:
                 slow_threshold(baseline_ms / 1000) if baseline_ms else 0.0,
             )
     return plans
+
+
+def encode_versions(deploys: Mapping[str, Deploy]) -> bytes:
+    """Encode the `versions` part of a config snapshot: `Deploy.version` by upstream."""
+    return dumps_to_keep({name: deploy.version for name, deploy in deploys.items()})
 
 
 def decode_deploy_plans(body: bytes) -> dict[str, DeployPlan]:

@@ -136,10 +136,18 @@ class ClientsQuery(WorkerQuery[ClientTraffic]):
     """List the top clients."""
 
 
-class DeploysQuery(WorkerQuery[DeployCounters]):
-    """Report on deploys. `replaced` has the keys of each one's draining backends, by upstream."""
+class DrainingBackends(Message):
+    """The backends that a deploy drains. Their addresses count in all upstreams that are not `ignored`."""
 
-    replaced: dict[str, list[str]]
+    keys: list[str]
+    addresses: list[str]
+    ignored: list[str]
+
+
+class DeploysQuery(WorkerQuery[DeployCounters]):
+    """Report on deploys. `replaced` has each one's draining backends, by upstream."""
+
+    replaced: dict[str, DrainingBackends]
 
 
 class SimulatedRequest(Message):

@@ -49,7 +49,7 @@ from lb.http.client_info import ClientInfo, replace_cert_vary_with_star
 from lb.http.conditional import if_range_mismatch, strip_range_headers
 from lb.http.error_pages import render_error_page
 from lb.http.local_reply import NO_BACKEND, QUEUE_FULL, has_body, reply_body, would_stop_event_source
-from lb.http.long_lived import is_long_poll, is_streaming
+from lb.http.long_lived import is_long_poll, is_reconnecting_event_stream, is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http.reply import Reply
 from lb.http1.client_timeout import client_timeout
@@ -190,7 +190,6 @@ class Exchange(FilterExchange):
         self.route_name = route.name
         self.upstream_name = route.upstream
         self.upstream = upstream
-        self.upstream_id = "" if upstream is None else upstream.id
         self.response_timeout = route.response_timeout
         wants_upgrade = fields.upgrade and fields.upgrade in route.upgrade and head.minor
         self.upgrade = fields.upgrade if wants_upgrade else b""
@@ -467,7 +466,7 @@ class Exchange(FilterExchange):
                 endpoint = pinned_endpoint
         if upstream.trials and endpoint is None and not self.excluded:
             safe = self.request_complete and self.is_retryable
-            endpoint = upstream.pick_ejected_for_trial(now, safe=safe)
+            endpoint = upstream.pick_ejected_for_trial(now, safe=safe, key=self._key)
         if endpoint is None:
             endpoint = upstream.pick(self.excluded, self._key, now)
         if endpoint is None:
@@ -574,7 +573,7 @@ class Exchange(FilterExchange):
         host = upstream_host_header(upstream.host_header, head.fields.host, endpoint.authority)
         via = self.worker.via
         if not upstream.default_headers:
-            head, via = self._apply_header_policy(upstream.policy, head, via)
+            head, via = _apply_header_policy(upstream.policy, head, via, self.plugin_headers)
             if not via and self.worker.own_sockets.may_be_own(endpoint.address):
                 via = self.worker.via  # Nothing else would end a loop.
         connection.send_request(self, head, host, via, body, now)
@@ -584,14 +583,6 @@ class Exchange(FilterExchange):
             self.resume_request()
             if head.fields.expects_continue and head.minor:
                 self._client.watch_body_pause()  # Many backends never send 100 Continue.
-
-    def _apply_header_policy(
-        self, policy: Upstream, head: RequestHead, via: bytes
-    ) -> tuple[RequestHead, bytes]:
-        """Return the headers and Via name after applying `underscores_in_headers` and `via`."""
-        if policy.underscores_in_headers:
-            head = with_underscore_headers(head, self.plugin_headers)
-        return head, via if policy.via else b""
 
     @property
     def tunnel_timeout_s(self) -> float:
@@ -717,7 +708,7 @@ class Exchange(FilterExchange):
             if endpoint.failure_streak or self.effective_status >= LOWEST_STATUS:
                 fault = self._classify_and_record_response(endpoint, now)
             if now < self._upstream.missed_deadlines.watching_until and self.effective_status < 400:
-                self._record_deadline_met(endpoint, now)
+                _record_deadline_met(self._upstream, endpoint, self.head, self.target, now)
             reusable = reusable and self._is_safe_to_reuse(endpoint, now)
         self._release_backend("ok", now, reusable, fault)
         if self.filters:
@@ -748,13 +739,6 @@ class Exchange(FilterExchange):
         return self._upstream.missed_deadlines.record_miss_is_excused(
             endpoint.id, path, timeout, now, outcome=outcome
         )
-
-    def _record_deadline_met(self, endpoint: LiveEndpoint, now: float) -> None:
-        timeout = client_timeout(self.head.fields.forwarded)
-        if timeout != NEVER:
-            self._upstream.missed_deadlines.record_success(
-                endpoint.id, self.target.partition(b"?")[0], timeout, now
-            )
 
     def _is_safe_to_reuse(self, endpoint: LiveEndpoint, now: float) -> bool:
         """Whether the connection can be reused without risk of leftover request body bytes."""
@@ -1042,6 +1026,25 @@ class Exchange(FilterExchange):
     def uses_endpoint(self, endpoints: Container[object]) -> bool:
         return self._endpoint in endpoints
 
+    @property
+    def is_event_stream(self) -> bool:
+        return self._response_head is not None and is_reconnecting_event_stream(
+            self.method, self._response_head
+        )
+
+    def end_if_session_moved(self, key: bytes) -> None:
+        endpoint, upstream, chain = self._endpoint, self.upstream, self._route.chain
+        if endpoint is None or upstream is None:
+            return
+        deploy, is_sticky = upstream.deploy, self._preferred is not None
+        if deploy is not None and (is_sticky or deploy.plan.split_by == "request"):
+            return
+        # A stream can be the first request of a session, and so have no affinity cookie yet.
+        sets_cookie = chain is not None and any(each.declared.routing_cookies for each in chain.plugins)
+        has_affinity = is_sticky or sets_cookie or upstream.policy.balance == "hash"
+        if has_affinity and endpoint.version != upstream.versions.serving(key):
+            self.end_early(Reply(503, "shutdown", "a deploy has moved the session to another version"))
+
     def on_soft_drain(self) -> None:
         self._client.close_after_response()
 
@@ -1248,7 +1251,7 @@ class Exchange(FilterExchange):
         upstream = self.upstream
         if upstream is None or upstream.default_headers:
             return self._outgoing_head
-        return self._apply_header_policy(upstream.policy, self._outgoing_head, b"")[0]
+        return _apply_header_policy(upstream.policy, self._outgoing_head, b"", self.plugin_headers)[0]
 
     def forwarded_host(self) -> bytes:
         upstream = self.upstream
@@ -1259,7 +1262,7 @@ class Exchange(FilterExchange):
     def forwarded_header_lines(self) -> bytes:
         upstream, head, via = self.upstream, self._outgoing_head, self.worker.via
         if upstream is not None and not upstream.default_headers:
-            head, via = self._apply_header_policy(upstream.policy, head, via)
+            head, via = _apply_header_policy(upstream.policy, head, via, self.plugin_headers)
         return build_request_headers(head, self.forwarded_host(), self.client_info, via)
 
     @property
@@ -1296,6 +1299,15 @@ class Exchange(FilterExchange):
         return self.upstream is not None
 
     @property
+    def versioned_upstream_id(self) -> str:
+        upstream = self.upstream
+        if upstream is None:
+            return ""
+        endpoint = self._endpoint or self._preferred
+        version = upstream.versions.serving(self._key) if endpoint is None else endpoint.version
+        return f"{upstream.id}@{version}" if version else upstream.id
+
+    @property
     def is_finished(self) -> bool:
         return self._state is _DONE
 
@@ -1309,7 +1321,7 @@ class Exchange(FilterExchange):
             self.client_info = self.client_info.with_original_host(original_host)
 
     def fork(self, head: RequestHead) -> FilterExchange:
-        client = self._make_background_client()
+        client = _background_client(self._client, self.upstream, self.client_info.address)
         fork = BackgroundExchange(
             self.worker, self._route, self.upstream, client, self.client_info, head, monotonic()
         )
@@ -1322,18 +1334,10 @@ class Exchange(FilterExchange):
             self.start(self._key, self._preferred, self.excluded, monotonic())
 
     def detach_client(self) -> None:
-        self._client = self._make_background_client()
+        self._client = _background_client(self._client, self.upstream, self.client_info.address)
         for response_filter in self.filters[1:]:
             response_filter.close()
         self.set_filters(self.filters[0])
-
-    def _make_background_client(self) -> BackgroundClient:
-        client, upstream = self._client, self.upstream
-        version = "off" if upstream is None else upstream.policy.proxy_protocol
-        headers = (
-            {} if version == "off" else {version: client.proxy_header(version, self.client_info.address)}
-        )
-        return BackgroundClient(client.listener, headers)
 
     def replace_body(self, data: bytes) -> None:
         """Replace the entire request body with `data`."""
@@ -1364,8 +1368,35 @@ class BackgroundExchange(Exchange):
     def plugin_headers(self) -> tuple[str, ...]:
         return self.claimed
 
+    def set_balancer_key(self, key: bytes) -> None:
+        """Prepare a request that is looked up in the cache, but never dispatched."""
+        self._key, self._preferred = key, None
+
     def _count_and_log(self, outcome: str, now: float) -> None:
         pass
+
+
+def _apply_header_policy(
+    policy: Upstream, head: RequestHead, via: bytes, plugin_headers: tuple[str, ...]
+) -> tuple[RequestHead, bytes]:
+    """Return the headers and Via name after applying `underscores_in_headers` and `via`."""
+    if policy.underscores_in_headers:
+        head = with_underscore_headers(head, plugin_headers)
+    return head, via if policy.via else b""
+
+
+def _record_deadline_met(
+    upstream: LiveUpstream, endpoint: LiveEndpoint, head: RequestHead, target: bytes, now: float
+) -> None:
+    timeout = client_timeout(head.fields.forwarded)
+    if timeout != NEVER:
+        upstream.missed_deadlines.record_success(endpoint.id, target.partition(b"?")[0], timeout, now)
+
+
+def _background_client(client: Client, upstream: LiveUpstream | None, address: str) -> BackgroundClient:
+    version = "off" if upstream is None else upstream.policy.proxy_protocol
+    headers = {} if version == "off" else {version: client.proxy_header(version, address)}
+    return BackgroundClient(client.listener, headers)
 
 
 def _logged_header_lines(head: ResponseHead) -> bytes:

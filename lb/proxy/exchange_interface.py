@@ -144,6 +144,19 @@ class ClientExchange(ExchangeBase):
     def uses_endpoint(self, endpoints: Container[object]) -> bool:
         """Whether the current attempt uses one of `endpoints`."""
 
+    @property
+    @abstractmethod
+    def is_event_stream(self) -> bool:
+        """Whether the response is a stream that never finishes. See `is_reconnecting_event_stream`."""
+
+    @abstractmethod
+    def end_if_session_moved(self, key: bytes) -> None:
+        """
+        End a WebSocket or an event stream if a deploy sends its session's next request to another version.
+
+        The client then reconnects to that version. `key` is the balancer key of such a request.
+        """
+
     @abstractmethod
     def on_soft_drain(self) -> None:
         """Close the client connection after this request, because `drain.soft` has expired."""

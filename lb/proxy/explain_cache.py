@@ -12,22 +12,22 @@ from lb.ipc.worker_messages import CacheQuery
 from lb.ipc.worker_reports import CacheLookup
 from lb.proxy.clients.null_client import BackgroundClient
 from lb.proxy.exchange import BackgroundExchange
-from lb.proxy.live_config import LiveConfig
 from lb.proxy.plugins.hooks import apply_dry_run_changes
-from lb.proxy.worker_state import WorkerState
+from lb.proxy.server import ProxyServer
 
 
-def explain_cache(worker: WorkerState, config: LiveConfig, query: CacheQuery) -> CacheLookup:
+def explain_cache(server: ProxyServer, query: CacheQuery) -> CacheLookup:
     """Return what the cache would do with a request. See `RouteCacheView.explain`."""
     try:
-        return _simulate_cache_lookup(worker, config, query)
+        return _simulate_cache_lookup(server, query)
     except ClientError as error:
         return _unknown_result(f"the request is invalid: {error.message}")
     except ValueError as error:
         return _unknown_result(f"the request is invalid: {error}")
 
 
-def _simulate_cache_lookup(worker: WorkerState, config: LiveConfig, query: CacheQuery) -> CacheLookup:
+def _simulate_cache_lookup(server: ProxyServer, query: CacheQuery) -> CacheLookup:
+    worker, config = server.worker, server.config
     request, name = query.request, query.request.upstream
     found = config.find_route(request.listener, request.route)
     if found is None or name not in config.upstreams:
@@ -51,6 +51,7 @@ def _simulate_cache_lookup(worker: WorkerState, config: LiveConfig, query: Cache
     now = monotonic()
     exchange = BackgroundExchange(worker, context, upstream, BackgroundClient(listener, {}), info, head, now)
     exchange.claimed = ()
+    exchange.set_balancer_key(server.balancer_key(upstream, info, head.target, head.fields))
     if context.chain is not None:
         changes = query.changes or {"headers": {}, "target": "", "host": ""}
         exchange.claimed = apply_dry_run_changes(

@@ -20,7 +20,7 @@ from lb.http.routes.runtime_hosts import RuntimeHosts
 from lb.http2.grpc import HEALTH_WATCH
 from lb.ipc.config_snapshot import SnapshotDelta
 from lb.ipc.deploy_plans import DeployPlan
-from lb.ipc.worker_messages import RequestListQuery
+from lb.ipc.worker_messages import DrainingBackends, RequestListQuery
 from lb.ipc.worker_reports import DeployCounters
 from lb.model import TCP, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.net.cidr import Networks
@@ -132,6 +132,7 @@ class LiveConfig:
         self._health: dict[str, dict[str, Health]] = {}
         self._ejected: dict[str, dict[str, Ejection]] = {}
         self._deploys: dict[str, DeployPlan] = {}
+        self._versions: dict[str, int] = {}
         self._series_marked_at = NEVER
         self._sweeping = False
 
@@ -503,25 +504,39 @@ class LiveConfig:
         self.runtime_hosts.shards = shards
         self.route_cache.clear()
 
-    def set_deploys(self, plans: dict[str, DeployPlan] | None) -> None:
-        """Apply the deploys, or the previous ones if `plans` is None. Call this after each `install`."""
-        previous, is_changed = self._deploys, False
+    def set_deploys(self, plans: dict[str, DeployPlan] | None, versions: dict[str, int] | None) -> set[str]:
+        """
+        Apply the deploys, and return the upstreams that they change. Call this after each `install`.
+
+        An argument of None means that the part is unchanged.
+        """
+        previous = self._deploys.keys() | self._versions.keys()
+        changed: set[str] = set()
         if plans is not None:
             self._deploys = plans
-        for name in previous.keys() | self._deploys.keys():
+        if versions is not None:
+            self._versions = versions
+        for name in previous.union(self._deploys, self._versions):
             upstream = self.upstreams.get(name)
-            if upstream is not None and upstream.set_deploy(self._deploys.get(name)):
-                is_changed = True
-        if is_changed:
+            if upstream is not None and upstream.set_deploy(
+                self._deploys.get(name), self._versions.get(name, 0)
+            ):
+                changed.add(name)
+        if changed:
             self._reset_route_cache()
+        return changed
 
-    def deploy_counters(self, name: str, replaced: list[str]) -> DeployCounters:
+    def deploy_counters(self, name: str, replaced: DrainingBackends) -> DeployCounters:
         """Return this worker's view of the deploy of an upstream."""
         row: DeployCounters = {"upstream": name, "step": [], "counters": [], "in_flight": 0}
         upstream = self.upstreams.get(name)
         if upstream is None:
             return row
-        row["in_flight"] = upstream.count_draining_requests(frozenset(replaced))
+        addresses, ignored = frozenset(replaced.addresses), frozenset(replaced.ignored)
+        row["in_flight"] = upstream.count_draining_requests(addresses.union(replaced.keys))
+        for other in (*self.upstreams.values(), *self.removed_upstreams) if addresses else ():
+            if other is not upstream and other.name not in ignored:
+                row["in_flight"] += other.count_draining_requests(addresses)
         deploy = upstream.deploy
         if deploy is not None:
             row["step"] = [deploy.plan.id, deploy.plan.step]
@@ -652,7 +667,7 @@ class LiveConfig:
         Args:
             force_drained: Endpoints past `drain.force`. Their requests are aborted.
             soft_drained: Endpoints past `drain.soft`. Their clients' connections close gracefully, and
-                their tunnels and TCP connections are closed one by one.
+                their tunnels, event streams and TCP connections are closed one by one.
             unavailable: Endpoints that take no new requests. Their gRPC health Watch calls are
                 ended.
         """
@@ -665,7 +680,7 @@ class LiveConfig:
                     exchange.on_force_drain()
                 elif exchange.uses_endpoint(soft_drained):
                     exchange.on_soft_drain()
-                    if exchange.is_tunnel:
+                    if exchange.is_tunnel or exchange.is_event_stream:
                         tunnels.append(exchange)
         for live in soft_drained - force_drained:
             own = [each.on_force_drain for each in tunnels if each.uses_endpoint((live,))]

@@ -19,6 +19,7 @@ from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.http.target import split_absolute_target
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import mask_userinfo, request_line_for_log
+from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener, Respond, Route
 from lb.net.ip import UNIX, client_network, subscriber_network
@@ -114,6 +115,20 @@ class ProxyServer(AdmissionServer):
         self.worker.buffers.close()
         self.config.close()
         self.worker.meters.flush()
+
+    def set_deploys(self, plans: dict[str, DeployPlan] | None, versions: dict[str, int] | None) -> None:
+        """Call `LiveConfig.set_deploys`, and end the streams of the sessions that move to another version."""
+        changed = self.config.set_deploys(plans, versions)
+        for client in tuple(self.clients) if changed else ():
+            for each in tuple(client.exchanges):
+                if each.upstream_name not in changed:
+                    continue
+                is_open = each.has_backend or each.awaiting_response
+                if is_open and (each.is_event_stream or bool(each.upgrade)):
+                    upstream, info = self.config.upstreams[each.upstream_name], each.client_info
+                    each.end_if_session_moved(
+                        self.balancer_key(upstream, info, each.target, each.head.fields)
+                    )
 
     def _on_tick(self, now: float) -> None:
         """Update descriptor accounting and connection metrics."""
@@ -373,7 +388,7 @@ class ProxyServer(AdmissionServer):
         if direct is not None and head.normalised and target != direct.ready_path:
             context, upstream = direct.context, direct.upstream
             info = self._client_info(client, fields) if direct.trusts_proxies else client.info
-            key = self._balancer_key(upstream, info, target, fields) if direct.needs_key else b""
+            key = self.balancer_key(upstream, info, target, fields) if direct.needs_key else b""
             client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
             _start_exchange(exchange, context.chain, key, None, now)
         elif head.normalised or not self._serve_acme_challenge(client, head, started):
@@ -414,7 +429,7 @@ class ProxyServer(AdmissionServer):
                 self.config.maintenance_chain(listener.name, route),
             )
         elif upstream is not None:
-            key = self._balancer_key(upstream, info, path, fields)
+            key = self.balancer_key(upstream, info, path, fields)
         elif route is None or route.files is None:
             reply = _local_reply_for(match)
         if reply is None and not values.was_queried:
@@ -464,7 +479,7 @@ class ProxyServer(AdmissionServer):
             fields.trust_identity_headers(drop_client_cert=tls is not None and tls.sets_client_cert)
         return forwarded_client(fields.block, client.info, trust)
 
-    def _balancer_key(
+    def balancer_key(
         self, upstream: LiveUpstream | None, info: ClientInfo, target: bytes, fields: RequestFields
     ) -> bytes:
         """Return the key for hash load balancing, which also has the client's group during a deploy."""

@@ -403,7 +403,7 @@ class Worker:
             case link.ClientsQuery():
                 return server.config.top_clients_json()
             case link.CacheQuery(request):
-                lookup = explain_cache(server.worker, server.config, query)
+                lookup = explain_cache(server, query)
                 return orjson.dumps(
                     [WorkerCacheState(worker=self._slot, upstream=request.upstream, **lookup)]
                 )
@@ -425,7 +425,7 @@ class Worker:
         )
         if change.hosts is not None:
             self._server.config.set_runtime_hosts(change.hosts)
-        self._server.config.set_deploys(change.deploys)
+        self._server.set_deploys(change.deploys, change.versions)
         self._rules.refresh()
         if change.tickets is not None:
             self._server.worker.ticket_secrets = change.tickets

@@ -18,6 +18,7 @@ from lb.registry.describe import describe_backend_fields, summarize_changes
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.values import (
     FEATURE_LEVEL,
+    OWNERSHIP_LEVEL,
     Actor,
     BackendEntry,
     FileBackendList,
@@ -88,6 +89,7 @@ class Command:
         needs_level: The feature level that the registry must have before the command is proposed,
             because a member stops at a command that it does not know. For fields that were added
             later, see `field_requiring_feature_level`.
+        needs_level_in_deploy: Likewise, while a deploy is running whose backends the command could remove.
         upstream: The target upstream, or empty if the command is not about a single upstream.
         at: The proposer's wall-clock time, in seconds.
         force: Bypass the `active_min` and `would-empty` guards.
@@ -98,6 +100,7 @@ class Command:
 
     kind: ClassVar[str]
     needs_level: ClassVar[int] = 1
+    needs_level_in_deploy: ClassVar[int] = 1
     edits_row_of_upstream: ClassVar[bool] = False  # `upstream` is the key of a table's row.
 
     upstream: str = ""
@@ -237,6 +240,7 @@ class ApplyFile(UpstreamCommand):
     """
 
     kind: ClassVar[str] = "apply-file"
+    needs_level_in_deploy: ClassVar[int] = OWNERSHIP_LEVEL
 
     previous: FileBackendList | None
     declared: FileBackendList | None
@@ -248,6 +252,7 @@ class SyncFile(UpstreamCommand):
     """Unconditionally make this file the last-applied config (`lb config sync`)."""
 
     kind: ClassVar[str] = "sync-file"
+    needs_level_in_deploy: ClassVar[int] = OWNERSHIP_LEVEL
 
     declared: FileBackendList
     serial: int = 0

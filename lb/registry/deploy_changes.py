@@ -22,7 +22,7 @@ from lb.registry.state import Registry
 from lb.registry.timed_changes import make_permanent
 from lb.registry.upstream_edit import UpstreamEdit
 from lb.registry.validate import are_valid_networks, check_address
-from lb.registry.values import BackendEntry, ChangeStamp, UpstreamEntry
+from lb.registry.values import OWNERSHIP_LEVEL, BackendEntry, ChangeStamp, UpstreamEntry
 
 
 def plan_deploy_change(registry: Registry, command: DeployCommand, edit: UpstreamEdit, term: int) -> Deploy:
@@ -69,10 +69,29 @@ def old_backends(upstream: UpstreamEntry, deploy: Deploy) -> list[BackendEntry]:
     return [
         each
         for each in upstream.backends.values()
-        if State.ACTIVE in (each.state, each.revert_to.get("state"))
-        and not each.backup
-        and each.key not in new
+        if each.is_enabled and not each.backup and each.key not in new
     ]
+
+
+def replaced_addresses(upstream: UpstreamEntry, deploy: Deploy) -> set[str]:
+    """Return the addresses of the backends that a deploy drains, without those of the version that stays."""
+    backends = upstream.backends
+    # A key without an entry is an address, unless the backend had a name.
+    found = {backends[key].address if key in backends else key for key in deploy.replaced}
+    return (
+        found - {each.address for each in new_backends(upstream, deploy)} if deploy.has_taken_over else found
+    )
+
+
+def is_replaced(deploy: Deploy | None, backend: BackendEntry) -> bool:
+    """Whether a backend is drained because its version is no longer in use, so that it is not a problem."""
+    if deploy is None or backend.state is not State.DRAINING or backend.is_enabled:
+        return False
+    if backend.key in deploy.replaced or backend.changed.by.source == "deploy" or is_retired(deploy, backend):
+        return True
+    # The registry has no record of earlier deploys.
+    is_left_behind = deploy.has_taken_over and backend.revision < deploy.id
+    return is_left_behind and not backend.backup
 
 
 def is_retired(deploy: Deploy | None, backend: BackendEntry) -> bool:
@@ -103,9 +122,18 @@ def without_undecided_backends(backup: Registry) -> Registry:
     return replace(backup, upstreams=upstreams)
 
 
+def _new_deploy(registry: Registry, command: StartDeploy, stamp: ChangeStamp) -> Deploy:
+    deploy = Deploy(stamp.revision, command.settings, changed=stamp)
+    if registry.feature_level < OWNERSHIP_LEVEL:
+        return deploy
+    previous = registry.deploys.get(command.upstream)
+    base = 0 if previous is None else previous.version
+    return replace(deploy, token=command.token_name, allow_shared=command.allow_shared, base_version=base)
+
+
 def _start(registry: Registry, command: StartDeploy, edit: UpstreamEdit, stamp: ChangeStamp) -> Deploy:
     settings = command.settings
-    deploy = Deploy(stamp.revision, settings, changed=stamp)
+    deploy = _new_deploy(registry, command, stamp)
     check_deploy(edit.name, deploy)
     if not are_valid_networks(command.networks or ()):
         raise InvalidCommandError("each network must be a CIDR range such as 10.0.0.0/8, or the word unix")

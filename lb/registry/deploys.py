@@ -7,10 +7,16 @@ from dataclasses import replace
 from enum import StrEnum
 from typing import ClassVar
 
-from lb.registry.commands import InvalidCommandError, RegistryView, Reply, UpstreamCommand
+from lb.registry.commands import (
+    InvalidCommandError,
+    RegistryView,
+    Reply,
+    UpstreamCommand,
+    field_requiring_feature_level,
+)
 from lb.registry.table import Row, Table
 from lb.registry.validate import EDITS_MAX, LABEL_LENGTH_MAX, is_valid_name, is_valid_text
-from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX, BackendEntry
+from lb.registry.values import BACKENDS_MAX, OWNERSHIP_LEVEL, UPSTREAMS_MAX, BackendEntry
 from lb.support.fast_dataclass import dataclass
 
 STEPS_MAX = 10
@@ -93,6 +99,9 @@ class Deploy(Row):
     Attributes:
         id: The revision at which it started.
         step: The number of the current step, or 0 before the first.
+        token: The name of the token that started it.
+        allow_shared: Other upstreams may continue to use the addresses that it replaces.
+        base_version: The upstream's `version` before it started, or None if that is unknown.
         reused: The keys of the new backends that were in the upstream before, but drained.
         replaced: The keys of the backends that it drains: the old ones, or the new ones if it failed.
         replaced_values: The values that the other backends had for its label when their drain began.
@@ -104,6 +113,9 @@ class Deploy(Row):
     stage: DeployStage = DeployStage.WAITING
     step: int = 0
     results: tuple[StepResult, ...] = ()
+    token: str = ""
+    allow_shared: bool = False
+    base_version: int | None = None
     reused: tuple[str, ...] = ()
     replaced: tuple[str, ...] = ()
     replaced_values: tuple[str, ...] = ()
@@ -118,6 +130,22 @@ class Deploy(Row):
     def is_running(self) -> bool:
         """Whether the deploy has not reached a final stage."""
         return self.is_undecided or self.stage is DeployStage.DRAINING
+
+    @property
+    def has_taken_over(self) -> bool:
+        """Whether the new backends have replaced the old ones."""
+        return self.stage in (DeployStage.DRAINING, DeployStage.SUCCEEDED)
+
+    @property
+    def version(self) -> int:
+        """
+        The number under which the upstream's responses are cached. It is 0 before the first deploy.
+
+        The new backends always have the number `id`. An unknown old version gets one that no other has.
+        """
+        if self.has_taken_over:
+            return self.id
+        return -self.id if self.base_version is None else self.base_version
 
     @property
     def percentage(self) -> int:
@@ -220,6 +248,7 @@ class StartDeploy(DeployCommand):
 
     settings: DeploySettings
     networks: tuple[str, ...] | None = None
+    allow_shared: bool = field_requiring_feature_level(OWNERSHIP_LEVEL, False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

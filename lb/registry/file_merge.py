@@ -131,7 +131,7 @@ def apply_file_change(
     Return the backend after one file change, or None if it no longer exists.
 
     Only the fields that changed in the file are written, so editing `backup` does not undo a weight
-    set through the API. A file cannot remove a backend that was added through the API.
+    set through the API. `ownership` decides what happens to a backend that was added through the API.
     """
     _, before, new = change
     if new is None:

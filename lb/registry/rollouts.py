@@ -28,11 +28,13 @@ from lb.registry.commands import (
     RegistryView,
     Reply,
 )
+from lb.registry.ownership import apply_file_merge, undo_takeovers
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import check_file_backends, is_valid_name, is_valid_text
 from lb.registry.values import (
     DIGEST_LENGTH,
+    OWNERSHIP_LEVEL,
     ROLLOUTS_MAX,
     Actor,
     BackendEntry,
@@ -77,6 +79,7 @@ class ProposeRollout(_ChangesRollout):
     """Start a rollout by asking all `voters` to validate a config and vote on it."""
 
     kind: ClassVar[str] = "propose-rollout"
+    needs_level_in_deploy: ClassVar[int] = OWNERSHIP_LEVEL
 
     name: str
     config: str
@@ -222,7 +225,9 @@ def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) 
         edit = UpstreamEdit(name, registry.upstreams.get(name), registry.lease_generation)
         if backends is not None:
             update = file_merge.FileUpdate(backends_by_key(backends), declared.serial, stamp)
-            edit.apply_merge(file_merge.overwrite_applied_config(edit.last_applied, update), stamp)
+            apply_file_merge(
+                registry, edit, file_merge.overwrite_applied_config(edit.last_applied, update), stamp
+            )
         edits.append(edit)
     check_size_limits(registry, edits)
     if not rollout.force:
@@ -340,6 +345,7 @@ def _undo_upstream(registry: Registry, name: str, undo: RollbackData, stamp: Cha
         current, old = edit.get(key), entries.get(key)
         if current is not None and old is not None:
             edit.put(key, _restore_backend(old, edit.before.backends.get(key), stamp))
+    undo_takeovers(registry, edit, undo.entries)
     if undo.declared is None:
         edit.last_applied = None  # The next file that lists this upstream's backends counts as the first.
     return edit

@@ -56,6 +56,7 @@ from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
 from lb.registry.migration import MigrateRegistry, mark_registry_moved, registry_moved_reply
+from lb.registry.ownership import apply_file_merge, check_can_roll_back
 from lb.registry.restore import check_restored_revision, is_own_backup, plan_restore
 from lb.registry.revision_bump import BumpRevision, apply_revision_bump, set_all_etag_revisions
 from lb.registry.rollouts import (
@@ -126,6 +127,8 @@ def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Reg
                 edits = list(_end_overrides(registry, command))
             case BackendCommand():
                 edits = [_build_upstream_edit(registry, command)]
+                if not command.force:
+                    check_can_roll_back(registry, edits[0])
                 return _commit_edits(claim_hosts(registry, command, edits[0]), command, edits)
             case _:
                 edits = [_build_upstream_edit(registry, command)]
@@ -201,10 +204,12 @@ def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
             _check_if_match(command, edit.before, command.key)
             _renew_lease(edit, command.key)
         case ApplyFile():
-            _merge_config_file_backends(edit, command, stamp)
+            _merge_config_file_backends(registry, edit, command, stamp)
         case SyncFile():
             update = file_merge.FileUpdate(backends_by_key(command.declared), command.serial, stamp)
-            edit.apply_merge(file_merge.overwrite_applied_config(edit.last_applied, update), stamp)
+            apply_file_merge(
+                registry, edit, file_merge.overwrite_applied_config(edit.last_applied, update), stamp
+            )
         case _:
             raise AssertionError(
                 f"internal error: the backend registry has no handler for the command {command.kind}"
@@ -331,12 +336,14 @@ def _check_key_matches_address(key: str, address: str) -> None:
         )
 
 
-def _merge_config_file_backends(edit: UpstreamEdit, command: ApplyFile, stamp: ChangeStamp) -> None:
+def _merge_config_file_backends(
+    registry: Registry, edit: UpstreamEdit, command: ApplyFile, stamp: ChangeStamp
+) -> None:
     if command.declared is None:
         return  # The file declares the upstream without listing backends.
     previous = None if command.previous is None else backends_by_key(command.previous)
     update = file_merge.FileUpdate(backends_by_key(command.declared), command.serial, stamp)
-    edit.apply_merge(file_merge.merge_file(edit.last_applied, previous, update), stamp)
+    apply_file_merge(registry, edit, file_merge.merge_file(edit.last_applied, previous, update), stamp)
 
 
 def _expire_leases(registry: Registry, command: ExpireLeases, term: int) -> list[UpstreamEdit]:

@@ -27,13 +27,14 @@ REMOVED_MAX = 1_000  # IDs of removed members, retained to tell such a member th
 ROLLOUTS_MAX = 30  # Recent rollouts retained, most of them without their config.
 # The highest feature level that this version supports. If you add something that an older version
 # cannot apply, increment this, list the feature here and set `Command.needs_level`.
-FEATURE_LEVEL = 1
+FEATURE_LEVEL = 2
+OWNERSHIP_LEVEL = 2  # The rules in `ownership`, and a deploy's `token`, `allow_shared` and `base_version`.
 OVERRIDE_FIELDS = ("state", "weight", "backup")  # The fields that can be overridden temporarily.
 DIGEST_LENGTH = 32  # Hexadecimal digits kept from a SHA-256 digest.
 
 
 class Source(StrEnum):
-    """How a backend was added. A config file can remove only backends whose source is FILE."""
+    """Who owns a backend. See `ownership` for the backends that a config file takes over."""
 
     FILE = "file"
     API = "api"
@@ -111,6 +112,11 @@ class BackendEntry:
     def is_active(self) -> bool:
         """Whether the backend may receive new requests, as counted by the removal guards."""
         return self.state is State.ACTIVE and self.weight > 0
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether its state is active, or will be when a temporary override ends."""
+        return State.ACTIVE in (self.state, self.revert_to.get("state"))
 
 
 @dataclass(frozen=True, slots=True)

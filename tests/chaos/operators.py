@@ -104,7 +104,9 @@ def requests_for(subject: str, addresses: Sequence[str]) -> Iterator[Request]:
         else:
             # The drained server takes over, unless the abort is faster than the leader.
             for each in addresses:
-                yield Request("POST", "/v1/deploys/shop?", {"addresses": [each], "steps": []})
+                yield Request(
+                    "POST", "/v1/deploys/shop?allow_shared=true&", {"addresses": [each], "steps": []}
+                )
             if number % 4 == 0:
                 yield Request("POST", "/v1/deploys/shop/abort?force=true&", {})
 

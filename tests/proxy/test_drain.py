@@ -127,3 +127,15 @@ def test_request_just_before_a_stop_is_served_with_connection_close() -> None:
         assert b"Connection: close" in ask(old)
         with proxy.connect() as new:
             assert b"Connection: close" in ask(new)
+
+
+def test_event_streams_close_before_the_drain_ends() -> None:
+    events = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+    with Origin(response_script(events)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        assert sock.recv(4096).startswith(b"HTTP/1.1 200")
+        drainer = ConnectionDrainer(0.0, 1.0, 1.0)
+
+        proxy.call(lambda: drainer.close_due_connections(tuple(proxy.server.clients), CLOSE_END))
+
+        assert proxy.running == 0

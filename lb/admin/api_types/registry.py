@@ -128,6 +128,7 @@ class Usability(Health):
     role: NotRequired[BackendRole]
     usable: Annotated[bool, "Whether this instance sends new requests to the backend, or it has a `role`."]
     reason: Annotated[str, "Why the backend is not usable or, if it is usable, a warning about it."]
+    replaced: Annotated[bool, "A deploy has drained it for good, so it does not count as a problem."]
 
 
 class BackendSummary(BackendRecord, Usability, Revision):
@@ -498,4 +499,9 @@ class Deploy(DeploySummary):
     old_workers_on: Annotated[
         list[str], "The members whose workers from before an upgrade must exit before the drain ends."
     ]
-    cached_routes: Annotated[list[str], "The routes to purge after a deploy that failed."]
+    still_used: Annotated[
+        list[str], "Other uses of the replaced addresses: the new ones if the deploy failed."
+    ]
+    cached_routes: Annotated[
+        list[str], "The routes to purge after a failed deploy, during a cluster's upgrade."
+    ]

@@ -16,12 +16,14 @@ from lb.admin.framework.middleware import (
     JsonResponse,
     parse_config_value_or_400,
     parse_seconds,
+    query_flag,
     read_json_body,
     reject_unknown_fields,
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.deploy_reports import FindListeners, local_listeners, view_deploys
+from lb.admin.peers.shared_addresses import find_address_uses
 from lb.admin.views import deploy_summary_dict, require_upstream, upstream_entry
 from lb.admin.writes import RegistryWriter, parse_address
 from lb.config.values.http_types import RequestHashKey
@@ -31,6 +33,7 @@ from lb.ipc.worker_config import has_health_check
 from lb.registry.deploys import (
     STEPS_MAX,
     AbortDeploy,
+    Deploy,
     DeploySettings,
     DeployStage,
     PromoteDeploy,
@@ -38,7 +41,7 @@ from lb.registry.deploys import (
 )
 from lb.registry.serialize import to_full_dict
 from lb.registry.validate import EDITS_MAX
-from lb.registry.values import BackendEntry, ChangeStamp
+from lb.registry.values import OWNERSHIP_LEVEL, BackendEntry, ChangeStamp
 from lb.support.error_text import truncate_for_error
 
 PATH: Final = "/v1/deploys/{upstream}"
@@ -75,28 +78,38 @@ class DeployHandlers:
                 "problems": view.problems if view else [],
                 "in_flight": sum(each.in_flight for each in view.reports.values()) if view else 0,
                 "old_workers_on": view.members_with_old_workers if view else [],
+                "still_used": (view.shared if view else [])
+                or [str(each) for each in find_address_uses(instance, name, deploy)],
                 "cached_routes": [
                     key
                     for key, route in instance.config.route.items()
                     if route.cache
                     and name in (dict(splits[key].shares) if key in splits else route.upstream_names())
                 ]
-                if deploy.step and deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED)
+                if deploy.step
+                and deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED)
+                and instance.store.registry.feature_level < OWNERSHIP_LEVEL  # Older members mix the versions.
                 else [],
             }
         )
 
-    @Operation("POST", PATH, Permission.DEPLOY, body="DeployRequest", params="force note wait key")
+    @Operation(
+        "POST", PATH, Permission.DEPLOY, body="DeployRequest", params="force allow_shared note wait key"
+    )
     async def start(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Start to replace an upstream's backends. The revision in the response is the deploy's ID."""
         settings = _parse_settings(reject_unknown_fields(await read_json_body(request), *FIELDS))
         caller = request[CALLER]
         networks = caller.networks if caller.role == "deploy" else None
         command = StartDeploy(
-            settings=settings, networks=networks, **self._writes.common_command_fields(request)
+            settings=settings,
+            networks=networks,
+            allow_shared=query_flag(request, "allow_shared"),
+            **self._writes.common_command_fields(request),
         )
         self._check_can_deploy(command)
         self._check_addresses(command)
+        self._check_not_shared(command)
         await self._check_for_loops(command)
         self._check_labelled_backends(command)
         return await self._writes.write(request, command)
@@ -167,6 +180,23 @@ class DeployHandlers:
                     "add the address to the token's `networks`",
                 )
             self._check_not_barred(command, address, command.networks)
+
+    def _check_not_shared(self, command: StartDeploy) -> None:
+        """Raise ApiProblem if the old version could not be stopped, because another upstream uses it."""
+        instance, name = self._instance, command.upstream
+        running = instance.store.registry.deploys.get(name)
+        if command.allow_shared or (running is not None and running.is_running):
+            return  # The registry refuses a second deploy, or recognises a retry of the first.
+        deploy = Deploy(
+            0, command.settings, token=command.token_name, changed=ChangeStamp(command.by, 0, 0.0)
+        )
+        if uses := [str(each) for each in find_address_uses(instance, name, deploy) if each.is_blocking]:
+            raise ApiProblem(
+                "conflict",
+                f"the old backends could not be stopped after this deploy, because {'; '.join(uses)}",
+                f'give the routes one upstream, with upstream = "{name}"; or deploy each upstream in turn, '
+                "and use --allow-shared for all but the last",
+            )
 
     def _check_not_barred(self, command: StartDeploy, address: str, networks: tuple[str, ...] | None) -> None:
         backend = BackendEntry(address, ChangeStamp(command.by, 0, command.at), networks=networks)

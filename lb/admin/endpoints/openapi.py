@@ -122,6 +122,7 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "force_member": (bool, "Remove the member even if the remaining voters would have no quorum."),
         "force_host": (bool, "Move a name that belongs to another site."),
         "force_order": (bool, "Order the certificate without checking DNS first."),
+        "allow_shared": (bool, "Deploy even if other upstreams continue to use the old backends."),
         "for": (Duration, "Revert the change automatically after this duration, such as `30m`."),
         "local": (bool, "Purge on this instance only. This works without a quorum."),
         "now": (bool, "Abort the backend's in-flight requests instead of letting them finish."),

@@ -217,8 +217,8 @@ class OverviewHandlers:
             statuses = StatusReader(instance, name)
             for key, backend in upstream_entry(instance, name).backends.items():
                 state = statuses.status(backend)
-                backends += 1
-                if not state.usable:
+                backends += not state.replaced
+                if not (state.usable or state.replaced):
                     unusable[f"{name}/{key}"] = state.reason
         return {
             "ready": not instance.not_ready_reason(),
@@ -288,7 +288,7 @@ class _UpstreamRowBuilder:
             if self._find in key.lower() or self._find in each.address.lower()
         ]
         if len(found) > self._rows:  # If rows must be dropped, keep the backends with problems.
-            found.sort(key=lambda key: (state[key].usable, not state[key].reason))
+            found.sort(key=lambda key: (state[key].replaced, state[key].usable, not state[key].reason))
         keys = [(name, key) for key in entry.backends]
         return {
             "name": name,
@@ -304,7 +304,7 @@ class _UpstreamRowBuilder:
             "panic": self._stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
             "primary": primary_dict(self._instance, name),
             "usable": sum(each.usable for each in state.values()),
-            "total": len(state),
+            "total": sum(not each.replaced for each in state.values()),
             "down": "" if configured is None else _describe_down_backends(entry, state),
             "matching": len(found),
             **rates_by_status_class(self._classes.get(name, {})),

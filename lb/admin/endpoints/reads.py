@@ -244,7 +244,7 @@ def _degraded_upstreams(
 
     def is_degraded(name: str, backend: BackendEntry) -> bool:
         status = backend_status(instance, name, backend)
-        return not status.usable or status.health == Health.CHECKING
+        return not status.replaced and (not status.usable or status.health == Health.CHECKING)
 
     return {
         name: entry

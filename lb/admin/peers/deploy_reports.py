@@ -11,16 +11,17 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from lb.admin.controller_api import ControllerApi
+from lb.admin.peers.shared_addresses import find_address_uses
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.views import upstream_entry
 from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, analyze, groups_for_percentage
 from lb.cluster.transport.rpc import Call
 from lb.ipc.backend_endpoints import needs_resolving
-from lb.ipc.worker_messages import DeploysQuery
+from lb.ipc.worker_messages import DeploysQuery, DrainingBackends
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S, DeployCounters
 from lb.model import HTTPS, Health
 from lb.net.listen_table import ListenTable
-from lb.registry.deploy_changes import new_backends, old_backends
+from lb.registry.deploy_changes import new_backends, old_backends, replaced_addresses
 from lb.registry.deploys import RUNNING_MAX, Deploy, StepResult, VersionFigures
 from lb.registry.validate import EDITS_MAX
 from lb.registry.values import BackendEntry
@@ -38,6 +39,7 @@ Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 class DeployReport:
     """
     One member's view of a deploy at `revision`. `counters` is as in `DeployCounters`.
+    `shared` describes the uses of replaced addresses that keep the deploy from succeeding.
 
     `is_configured` means that the config has the upstream, without `primary` or `own_backends`.
     `is_complete` means that all workers have applied that revision and have responded.
@@ -53,6 +55,7 @@ class DeployReport:
     problems: tuple[str, ...]
     in_flight: Count
     counters: Annotated[list[Count], Field(min_length=COUNTERS, max_length=COUNTERS)]
+    shared: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +91,11 @@ class DeployView:
     deploy: Deploy
     reports: Mapping[str, DeployReport]
     missing: Sequence[str]
+
+    @property
+    def shared(self) -> list[str]:
+        """The uses of replaced addresses on any member that keep the deploy from succeeding."""
+        return sorted({use for report in self.reports.values() for use in report.shared})
 
     def step_result(self, *, is_step_over: bool = False) -> StepResult:
         """Sum the members' counters, and analyse the current step."""
@@ -147,7 +155,7 @@ async def local_deploy_reports(instance: ControllerApi, call: GetDeployReports) 
     known, routed = instance.store.registry.deploys, instance.routed_revision()
     deploys = {name: known[name] for name in call.upstreams if name in known}
     rows = await instance.query_workers(
-        DeploysQuery({name: list(each.replaced) for name, each in deploys.items()})
+        DeploysQuery({name: _draining_backends(instance, name, each) for name, each in deploys.items()})
     )
     workers = sum(each.up for each in instance.status().workers)
     reports = {}
@@ -156,6 +164,15 @@ async def local_deploy_reports(instance: ControllerApi, call: GetDeployReports) 
         is_complete = routed >= deploy.changed.revision and len(own) >= workers
         reports[name] = _report(instance, name, deploy, own, is_complete=is_complete)
     return DeployReports(reports)
+
+
+def _draining_backends(instance: ControllerApi, upstream: str, deploy: Deploy) -> DrainingBackends:
+    addresses = replaced_addresses(upstream_entry(instance, upstream), deploy)
+    # Another token could hold up the deploy by keeping a request open in its own upstream.
+    ignored = {
+        name for each in instance.config.admin.tokens if each.name != deploy.token for name in each.upstreams
+    }
+    return DrainingBackends(keys=list(deploy.replaced), addresses=sorted(addresses), ignored=sorted(ignored))
 
 
 async def local_listeners(instance: ControllerApi, call: FindListeners) -> OwnListeners:
@@ -198,6 +215,7 @@ def _report(
     is_divided = upstream in instance.snapshot.host_rules.divided
     return DeployReport(
         revision=deploy.changed.revision,
+        shared=tuple(str(each) for each in find_address_uses(instance, upstream, deploy) if each.is_blocking),
         is_complete=is_complete,
         is_configured=configured is not None and not configured.primary and not is_divided,
         has_healthy_old=not all(map(problem, old_backends(entry, deploy))),

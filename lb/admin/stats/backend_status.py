@@ -20,6 +20,7 @@ from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import endpoint_ids_of, endpoints_of, needs_resolving
 from lb.ipc.worker_config import has_health_check
 from lb.model import FOLLOW, Health, State
+from lb.registry.deploy_changes import is_replaced
 from lb.registry.values import BackendEntry
 
 # Best first. A backend is as healthy as its healthiest endpoint.
@@ -34,7 +35,7 @@ class BackendStatus(NamedTuple):
 
     `reason` is the reason that it is unusable or, for a usable backend, an optional warning.
     `role` is set for a backend that is in good order in an upstream with `primary`. It then counts as
-    usable, although only the primary gets connections.
+    usable, although only the primary gets connections. `replaced` is as in `is_replaced`.
     """
 
     usable: bool
@@ -47,6 +48,7 @@ class BackendStatus(NamedTuple):
     since: float | None
     down_s: float
     role: str = ""
+    replaced: bool = False
 
     def to_dict(self) -> api.HealthRow:
         """Return the status fields for the dashboard."""
@@ -56,6 +58,7 @@ class BackendStatus(NamedTuple):
             "reason": self.reason,
             "health": self.health,
             "ejected": self.ejected,
+            "replaced": self.replaced,
             "check": None if last is None else {"ok": last["ok"], "reason": last["reason"]},
             "since": self.since,
             "down_s": round(self.down_s, 1),
@@ -84,6 +87,7 @@ class StatusReader:
         self._ejections = instance.ejected().get(upstream, {})
         self._forced = instance.forced().get(upstream, {})
         self._primary = instance.primaries().get(upstream)
+        self._deploy = instance.store.registry.deploys.get(upstream)
         self._follows_role = configured is not None and configured.primary == FOLLOW
 
     def status(self, backend: BackendEntry, problem: str = "") -> BackendStatus:
@@ -122,8 +126,19 @@ class StatusReader:
             )
         effective = Health.HEALTHY if forced == UP else health
         role = "" if unusable or self._primary is None else self._role(address, effective)
+        replaced = bool(unusable) and is_replaced(self._deploy, backend)
         return BackendStatus(
-            not unusable, unusable or problem, str(health), ejected, last, passed, failed, since, down_s, role
+            not unusable,
+            unusable or problem,
+            str(health),
+            ejected,
+            last,
+            passed,
+            failed,
+            since,
+            down_s,
+            role,
+            replaced,
         )
 
     def _role(self, address: str, health: Health) -> str:

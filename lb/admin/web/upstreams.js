@@ -86,7 +86,7 @@ function addPanel(name) {
       setText(alarm, next.panic ? "panic mode: health is ignored" : "");
       setText(leaving, next.leaving.map((each) =>
         `${each.address} removed: ${each.in_flight} still in flight`).join(", "));
-      table.update(next.backends, (each) => (each.usable && !each.reason ? "" : "out"));
+      table.update(next.backends, (each) => (each.replaced || (each.usable && !each.reason) ? "" : "out"));
     },
   };
   panels.set(name, panel);
@@ -126,7 +126,7 @@ function columnsOf(upstream) {
       title: "State",
       fill: wordCell((backend) => [
         backend.state,
-        { active: "good", draining: "warn", disabled: "faint" }[backend.state],
+        backend.replaced ? "faint" : { active: "good", draining: "warn", disabled: "faint" }[backend.state],
         stateMore(backend),
       ]),
     },
@@ -210,12 +210,14 @@ function stateMore(backend) {
   if (backend.state === "draining" && backend.in_flight) {
     return `${backend.in_flight} request${backend.in_flight === 1 ? "" : "s"} in flight`;
   }
+  if (backend.replaced) return "replaced by a deploy";
   return backend.until ? `until ${time(backend.until)}` : "";
 }
 
 function health(backend) {
   const why = backend.reason || Object.values(backend.anomalies).join("; ");
   if (backend.forced) return [`forced ${backend.forced}`, "warn", why];
+  if (backend.replaced) return [backend.health, "faint", ""];
   if (backend.ejected && backend.health !== "unhealthy") return ["ejected", "bad", why];
   if (backend.role) return [backend.role, backend.reason ? "warn" : backend.role === "primary" ? "good" : "faint", why];
   const tone = { healthy: "good", checking: "warn", unhealthy: "bad" }[backend.health] ?? "faint";

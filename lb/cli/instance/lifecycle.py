@@ -424,7 +424,7 @@ def _print_traffic(data: api.Status) -> None:
 
 
 def _print_upstream(upstream: api.Upstream) -> None:
-    backends = upstream["backends"]
+    backends = [each for each in upstream["backends"] if not each.get("replaced")]
     if not upstream["configured"]:
         name = upstream["name"]
         echo(
@@ -436,6 +436,8 @@ def _print_upstream(upstream: api.Upstream) -> None:
     line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
     if upstream["primary"]:
         line = f"upstream   {upstream['name']}: {_format_primary(upstream['primary'], backends)}"
+    if replaced := len(upstream["backends"]) - len(backends):
+        line += f", {replaced} replaced by a deploy"
     scope = " for at least one host" if upstream["own_backends"] else ""
     echo(line + (f", panic mode{scope}: health status is ignored" if upstream["panic"] else ""))
     suspects = [backend["name"] or backend["address"] for backend in backends if backend["suspect"]]

@@ -337,6 +337,8 @@ def _format_problem(backend: api.BackendRow) -> str:
 
 
 def _backend_style(backend: api.BackendRow) -> str:
+    if backend.get("replaced"):
+        return ""
     if backend["usable"]:
         return "warn" if backend["reason"] else "odd" if backend["anomalies"] else ""
     return "warn" if backend["state"] != "active" else "bad"

@@ -44,6 +44,9 @@ EXIT_CODES: Final = {
 @query_param_option(
     "--force", is_flag=True, help="Start or abort the deploy even if too few active backends would remain."
 )
+@query_param_option(
+    "--allow-shared", is_flag=True, help="Deploy even if other upstreams continue to use the old backends."
+)
 @click.option(
     "--label", metavar="KEY=VALUE", help="Use the backends that register with this label as the new version."
 )
@@ -209,6 +212,8 @@ def _details(data: api.Deploy) -> str:
         waits.append(f"requests still open on the {version} backends: {count} (drain.force ends them)")
     if members := ", ".join(data["old_workers_on"]):
         waits.append(f"workers from before an upgrade still run on {members} (node.drain_timeout ends them)")
+    if data["stage"] == "draining":
+        waits += (f"{use} (drain it there)" for use in data.get("still_used", ()))
     if waits:
         return "; ".join(waits)
     if data["problems"] or not (step := data["current"]):
@@ -248,5 +253,7 @@ def _reason_not_compared(data: api.Deploy) -> str:
 
 
 def _print_purge_hints(data: api.Deploy) -> None:
+    for use in data.get("still_used", ()) if data["stage"] in EXIT_CODES else ():
+        echo_err(f"warning: {use}, so do not stop that backend yet")
     for route in data["cached_routes"]:
         echo_err(f"responses of the new version may be cached; run `lb cache purge --route {route}`")

@@ -327,8 +327,8 @@ class Drain(Section):
     soft: Seconds = setting(
         30.0,
         "Time from the start of draining during which in-flight requests are unaffected. After this time,"
-        " they can still finish, but Accord closes the client's connection after the response. WebSocket and"
-        " TCP connections are closed gradually between the `soft` and `force` times.",
+        " they can still finish, but Accord closes the client's connection after the response. WebSockets,"
+        " event streams and TCP connections are closed gradually between the `soft` and `force` times.",
     )
     force: Seconds = setting(
         300.0,

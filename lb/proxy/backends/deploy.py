@@ -14,7 +14,7 @@ from lb.balance.health import eligible_endpoints
 from lb.balance.two_versions import FIRST_ATTEMPT, RETRY, TwoVersions
 from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S
-from lb.model import Health
+from lb.model import Health, State
 from lb.proxy.backends.endpoint import LiveEndpoint
 
 
@@ -97,6 +97,45 @@ class LiveDeploy:
         if self.plan.slow_s and now >= self._second_half_at:
             self.counts.timed[group] += 1
             self.counts.slow[group] += seconds > self.plan.slow_s
+
+
+class Versions:
+    """
+    Tells which version of an upstream serves a client. `current` is `Deploy.version`.
+
+    Each `key` is a request's key for the balancer.
+    """
+
+    def __init__(self, current: int, plan: DeployPlan | None) -> None:
+        self.current = current
+        self.plan = plan
+        self._only_usable: int | None = None
+
+    def label(self, endpoints: Collection[LiveEndpoint], usable: Sequence[LiveEndpoint]) -> None:
+        """Set the version of the active endpoints. The others keep the one that their requests got."""
+        plan = self.plan
+        by_key: dict[str, int] = {} if plan is None else dict.fromkeys(plan.new_keys, plan.id)
+        for live in endpoints:
+            if live.state is State.ACTIVE:
+                live.version = by_key.get(live.key, self.current)
+        found = {live.version for live in usable}
+        self._only_usable = found.pop() if plan is not None and len(found) == 1 else None
+
+    def assigned(self, key: bytes) -> int:
+        """Return the version of the client's group."""
+        plan = self.plan
+        if plan is not None and key[:1] == FIRST_ATTEMPT and key[1] < plan.new_groups:
+            return plan.id
+        return self.current
+
+    def serving(self, key: bytes) -> int:
+        """Like `assigned`, but return the other version if only that one is usable."""
+        return self.assigned(key) if self._only_usable is None else self._only_usable
+
+    def first_assigned(self, endpoints: Sequence[LiveEndpoint], key: bytes) -> LiveEndpoint | None:
+        """Return the first endpoint that has the client's version, or None."""
+        version = self.assigned(key)
+        return next((live for live in endpoints if live.version == version), None)
 
 
 def make_upstream_balancer(

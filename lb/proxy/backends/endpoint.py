@@ -78,6 +78,7 @@ class LiveEndpoint:
         "shared_requests",
         "soft_drain_at",
         "state",
+        "version",
         "weight",
     )
 
@@ -110,6 +111,7 @@ class LiveEndpoint:
         self.in_trial = False  # A trial request is in flight, which may end the ejection.
         self.next_report_at = 0.0  # rate limit for reports to the controller
         self.has_metrics = False
+        self.version = 0  # See `Deploy.version`. It does not change while the endpoint is draining.
         self.apply_config(endpoint)
 
     def __copy__(self) -> object:

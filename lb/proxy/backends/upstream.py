@@ -42,7 +42,7 @@ from lb.model import (
 )
 from lb.net.backend_tls import backend_context
 from lb.net.tls import HTTP2
-from lb.proxy.backends.deploy import LiveDeploy, make_upstream_balancer
+from lb.proxy.backends.deploy import LiveDeploy, Versions, make_upstream_balancer
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import EndpointWaiter, LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
@@ -130,6 +130,7 @@ class LiveUpstream:
         self.in_plugins = 0  # requests with plugin hooks, which may not be in `active` yet
         self.panicking = False
         self.deploy: LiveDeploy | None = None
+        self.versions = Versions(0, None)
         self._loop = loop
         self._deadlines = deadlines
         self._meters = meters
@@ -264,18 +265,19 @@ class LiveUpstream:
     def _endpoints_with_relays(self) -> list[LiveEndpoint]:
         return [live for live in (*self._endpoints.values(), *self._draining) if live.relays]
 
-    def set_deploy(self, plan: DeployPlan | None) -> bool:
+    def set_deploy(self, plan: DeployPlan | None, version: int) -> bool:
         """Start, advance or end a deploy. Return whether anything changed."""
-        if plan == (None if self.deploy is None else self.deploy.plan):
+        if version == self.versions.current and plan == self.versions.plan:
             return False
+        self.versions = Versions(version, plan)
         now = monotonic()
         self.deploy = None if plan is None else LiveDeploy(plan, self.deploy, now)
         self._rebuild_balancer(now)
         return True
 
-    def count_draining_requests(self, keys: Container[str]) -> int:
-        """Return the number of in-flight requests to the draining backends with these keys."""
-        return sum(live.active_requests for live in self._draining if live.key in keys)
+    def count_draining_requests(self, names: frozenset[str]) -> int:
+        """Return the number of in-flight requests to the draining backends with these keys or addresses."""
+        return sum(live.active_requests for live in self._draining if names & {live.key, live.address})
 
     def schedule_backend_abort(self, key: str) -> None:
         """Abort the in-flight requests of a draining backend at the next tick."""
@@ -311,20 +313,21 @@ class LiveUpstream:
         untried = (live for live in ejected if live not in tried)
         return next((live for live in untried if not self._limit or self._requests.claim(live)), None)
 
-    def pick_ejected_for_trial(self, now: float, *, safe: bool) -> LiveEndpoint | None:
+    def pick_ejected_for_trial(self, now: float, *, safe: bool, key: bytes = b"") -> LiveEndpoint | None:
         """
         Return an ejected endpoint for a trial request, which decides whether it is restored.
 
         `trials` must not be empty. `safe` means that the request can be retried. Other requests get
-        None until `UNSAFE_AFTER_S` after the ejection has expired.
+        None until `UNSAFE_AFTER_S` after the ejection has expired. A client tries only its own version.
         """
-        live = self.trials[0]
-        assert live.ejection is not None, "internal error: trial request to a backend that is not ejected"
+        live = self.versions.first_assigned(self.trials, key)
+        if live is None or live.ejection is None:
+            return None
         if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
             return None
         if self._limit and not self._requests.claim(live):
             return None
-        del self.trials[0]
+        self.trials.remove(live)
         live.in_trial = True
         return live
 
@@ -675,6 +678,7 @@ class LiveUpstream:
         if usable:
             self.newly_unavailable.update(previous.difference(usable))
         self._usable, self._preferred_index = usable, None
+        self.versions.label(self._endpoints.values(), usable)
         self.balancer = make_upstream_balancer(
             self.policy.balance, usable, self._rng, self.balancer, self.balancers, self.deploy
         )

@@ -129,9 +129,8 @@ class HookFilter(ResponseFilter):
 class FilterExchange(QueuedExchange):
     """An in-flight request, as seen by response filters, the cache and static files."""
 
-    __slots__ = ("coalesced_waits", "filters", "first_miss_at", "upstream_id")
+    __slots__ = ("coalesced_waits", "filters", "first_miss_at")
 
-    upstream_id: str  # `LiveUpstream.id`, or "" if there is no upstream
     filters: tuple[ResponseFilter, ...]  # the response filter chain, in order
     # Set on a cache miss only: when it first missed, and how many other fetches it has waited for.
     first_miss_at: float
@@ -202,6 +201,11 @@ class FilterExchange(QueuedExchange):
     @abstractmethod
     def is_finished(self) -> bool:
         """Whether the request has finished."""
+
+    @property
+    @abstractmethod
+    def versioned_upstream_id(self) -> str:
+        """`LiveUpstream.id` and the `Deploy.version` that serves the request, or would serve it."""
 
     @property
     @abstractmethod

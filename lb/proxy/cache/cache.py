@@ -366,7 +366,7 @@ class RouteCacheView:
         host, sent_host = info.host or head.fields.host or b"", exchange.forwarded_host()
         unchanged = sent_host == host and head.target == target
         # `host` can come from a header or a plugin, so only the ID tells child upstreams apart.
-        origin = exchange.upstream_id
+        origin = exchange.versioned_upstream_id
         if self.runtime_hosts is not None:  # A name's next owner must not get these responses.
             name = normalise_host(exchange.head.fields.host).removesuffix(".")
             origin = f"{origin} {self.runtime_hosts.registration(name)}"

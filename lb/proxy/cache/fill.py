@@ -48,6 +48,7 @@ DENIED_STATUSES: Final = frozenset({401, 403, 451})
 TOO_MANY_REQUESTS: Final = 429
 BACKGROUND: Final = "background"  # the cache status of a request that the cache itself started
 EVENT_STREAM: Final = "the response is an event stream"
+OTHER_VERSION: Final = "the response is from the other version of a deploy"
 CACHE_FULL: Final = "cache.memory is full"
 TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
 THROTTLED_S_MAX: Final = 0.5  # Maximum seconds for which a recording may follow the pace of its client.
@@ -464,6 +465,9 @@ class CacheFill(ResponseFilter):
             if until_close
             else self._freshness_or_uncacheable_reason(head, signature, now)
         )
+        if exchange.versioned_upstream_id != slot.key[1].partition(" ")[0]:  # For example after a retry.
+            self._mark_uncacheable(OTHER_VERSION, now, FAILURE_PASS_S)
+            return
         if isinstance(freshness, str):
             self._remove_or_dispute_stale(head.status)
             # One client's bad request must not disable coalescing for a URL that was cacheable.

@@ -2,8 +2,8 @@
 Draining of client connections when a worker shuts down gracefully.
 
 A client that sends a request learns from the response that it must reconnect, and loses nothing.
-Idle connections, tunnels and TCP connections are closed gradually during the second half of the drain
-period, because thousands of simultaneous reconnects could overload whatever serves them next.
+Idle connections, tunnels, event streams and TCP connections are closed gradually during the second half
+of the drain period, because thousands of simultaneous reconnects could overload whatever serves them next.
 """
 
 from __future__ import annotations
@@ -47,6 +47,8 @@ class ConnectionDrainer:
                 idle.append(client)
             elif isinstance(client, TcpConnection) or any(each.is_tunnel for each in client.exchanges):
                 tunnels.append(client)
+            elif {each.is_event_stream for each in client.exchanges} == {True}:
+                tunnels.append(client)  # An HTTP/2 connection first finishes its other requests.
         self._peak_idle = max(self._peak_idle, len(idle))
         self._peak_tunnels = max(self._peak_tunnels, len(tunnels))
         elapsed = now - self._started

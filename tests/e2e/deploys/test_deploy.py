@@ -186,7 +186,9 @@ def test_clients_keep_their_version_through_a_reload_and_a_split_until_promotion
     config = config_of([old], HEALTH) + '[route.all]\nupstream = { app = "100%", other = "0%" }\n'
     config += f'[upstream.other]\nbackends = ["{old.address}"]\n'
     instance = shared(config)
-    start_long_step(instance, addresses=[new.address], by="header:X-User")
+    options = ("--steps=50,51,52,53,54,55,56,57,58", "--step-time=4s", "--by=header:X-User", "--allow-shared")
+    assert run_lb(instance, "deploy", "app", new.address, "--detach", *options).exit_code == ExitCode.OK
+    wait_for_stage(instance, "shifting")
 
     def clients_on_new() -> set[int]:
         return {user for user in range(60) if instance.ask(fields={"X-User": str(user)}).text == "b"}

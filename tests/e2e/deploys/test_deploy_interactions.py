@@ -109,23 +109,79 @@ def test_sticky_clients_stay_until_their_backend_drains_and_are_not_counted(
     assert [backends_for(cookie) for cookie in cookies.values()] == [{remaining}, {remaining}]
 
 
-def test_an_abort_prints_the_command_that_purges_the_new_version(
-    shared: Shared, backends: list[Backend]
-) -> None:
+def test_neither_an_abort_nor_a_success_needs_a_purge(shared: Shared, backends: list[Backend]) -> None:
     old, new = backends
-    new.status = "200 OK\r\nCache-Control: max-age=600"
+    old.status = new.status = "200 OK\r\nCache-Control: max-age=600"
     instance = shared(config_of([old], HEALTH) + '[route.all]\nupstream = "app"\ncache = true\n')
+    assert serving(instance) == {"a"}
     start_long_step(instance, addresses=[new.address], by="request")
     until(lambda: instance.ask().text == "b", "a response of the new version")
 
     aborted = run_lb(instance, "deploy", "app", "--abort")
 
-    hint = "`lb cache purge --route all`"
-    assert hint in aborted.output
-    assert hint in run_lb(instance, "deploy", "app").output
-    assert "b" in serving(instance)
-    purged = run_lb(instance, *hint.strip("`").split()[1:])
-    assert (purged.exit_code, serving(instance)) == (ExitCode.OK, {"a"}), purged.output
+    assert "purge" not in aborted.output
+    until(lambda: serving(instance) == {"a"}, "only the old version")
+    assert run_lb(instance, "deploy", "app", "--now", new.address).exit_code == ExitCode.OK
+    assert serving(instance) == {"b"}
+
+
+def reload_with(instance: Daemon, config: str) -> str:
+    instance.write(config)
+    result = run_lb(instance, "reload")
+    assert result.exit_code == ExitCode.OK, result.output
+    return result.output
+
+
+def test_a_reload_names_the_old_version_that_it_keeps_for_a_rollback(
+    shared: Shared, backends: list[Backend]
+) -> None:
+    old, new = backends
+    instance = shared(config_of([old], HEALTH))
+    start(instance, addresses=[new.address], step_time="1h")
+
+    assert f"keeps {old.address}" in reload_with(instance, config_of([new], HEALTH))
+    assert run_lb(instance, "deploy", "app", "--abort").exit_code == ExitCode.OK
+    assert serving(instance) == {"a"}
+    assert f"keeps {old.address}" in reload_with(instance, config_of([new], HEALTH))
+    assert "keeps" not in reload_with(instance, config_of([old], HEALTH))
+    assert new.address not in instance.admin("/v1/upstreams/app").text
+
+
+def test_a_deploy_succeeds_only_if_no_other_upstream_uses_the_old_version(
+    shared: Shared, backends: list[Backend]
+) -> None:
+    old, new = backends
+    alone = config_of([old], HEALTH) + '[route.all]\nupstream = "app"\n'
+    other = f'[upstream.other]\nbackends = ["{old.address}"]\n{HEALTH}\n'
+    use = f"upstream other still uses {old.address}"
+    instance = shared(alone)
+    start(instance, addresses=[new.address], step_time="1h")
+
+    reload_with(instance, alone + other + '[route.other]\npath = "/hold"\nupstream = "other"\n')
+    wait_for_stage(instance, "aborted")
+    assert use in instance.admin(PATH).json()["summary"]
+    refused = run_lb(instance, "deploy", "app", "--now", new.address)
+    assert (refused.exit_code, use in refused.output) == (ExitCode.REFUSED, True), refused.output
+    first = run_lb(instance, "deploy", "other", "--now", "--allow-shared", new.address)
+    assert first.exit_code == ExitCode.OK, first.output
+    assert f"upstream app still uses {old.address}" in first.output
+
+    # A request that is still open in the other upstream also keeps the old version in use.
+    assert run_lb(instance, "backend", "enable", "other", old.address).exit_code == ExitCode.OK
+    assert run_lb(instance, "backend", "drain", "other", new.address).exit_code == ExitCode.OK
+    with contextlib.closing(connection_to(instance.port, WAIT_TIMEOUT_S)) as held:
+        held.request("GET", "/hold")
+        assert old.holding.wait(WAIT_TIMEOUT_S)
+        assert run_lb(instance, "backend", "enable", "other", new.address).exit_code == ExitCode.OK
+        assert run_lb(instance, "backend", "drain", "other", old.address).exit_code == ExitCode.OK
+        start(instance, addresses=[new.address], steps=[])
+        assert_keeps_draining(instance, new)
+        old.hold.set()
+    wait_for_stage(instance, "succeeded")
+
+    assert "upstream   app: 1 of 1 backends usable, 1 replaced" in run_lb(instance, "status").output
+    [row] = instance.admin("/v1/overview?upstream=app").json()["upstreams"]
+    assert (row["usable"], row["total"]) == (1, 1)
 
 
 def test_a_restore_aborts_a_deploy(daemon: Make, backends: list[Backend], tmp_path: Path) -> None:

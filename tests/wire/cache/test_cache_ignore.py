@@ -92,9 +92,7 @@ def explain(
 ) -> dict[str, Any]:
     head = "\n".join([first_line, "Host: a", *headers])
     query = CacheQuery(SimulatedRequest(head, "127.0.0.1", "http", "web", "shop", "app"), changes)
-    result: dict[str, Any] = proxy.call(
-        lambda: explain_cache(proxy.server.worker, proxy.server.config, query)
-    )
+    result: dict[str, Any] = proxy.call(lambda: explain_cache(proxy.server, query))
     return result
 
 

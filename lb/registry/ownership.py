@@ -1,0 +1,164 @@
+"""
+Decides who may remove a backend: the config file, a deploy, or the agent that holds its lease.
+
+An address that the file lists belongs to the file, unless an agent holds a lease on it. However, a
+running deploy owns the backends of both versions. If the file drops one of them, it stays with the
+source FILE until the deploy replaces it, or until the file's list changes after the deploy.
+These two rules apply from `OWNERSHIP_LEVEL` on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from lb.registry.commands import (
+    Command,
+    PatchUpstream,
+    RefusalCode,
+    RefusalError,
+    RemoveBackend,
+    command_digest,
+)
+from lb.registry.deploy_changes import drained, new_backends, old_backends, replaced_addresses
+from lb.registry.file_merge import FileChange, MergeResult
+from lb.registry.state import Registry
+from lb.registry.upstream_edit import UpstreamEdit
+from lb.registry.values import OWNERSHIP_LEVEL, BackendEntry, ChangeStamp, Source
+
+
+def level_for_running_deploys(registry: Registry, command: Command) -> int:
+    """Return the feature level that keeps a command from removing the backends of a running deploy."""
+    if command.needs_level_in_deploy <= registry.feature_level:
+        return 1
+    running = (name for name, each in registry.deploys.items() if each.is_running)
+    return command.needs_level_in_deploy if any(command.upstream in ("", name) for name in running) else 1
+
+
+def apply_file_merge(registry: Registry, edit: UpstreamEdit, merge: MergeResult, stamp: ChangeStamp) -> None:
+    """Stage the accepted changes of a config file or a rollout in `edit`."""
+    edit.apply_merge(merge, stamp)
+    if registry.feature_level < OWNERSHIP_LEVEL or not merge.changes:
+        return
+    listed = merge.last_applied.declared
+    for change in merge.changes:
+        _take_over(edit, change)
+    for key, backend in edit.before.backends.items():
+        if backend.source is Source.FILE and key not in listed:
+            edit.put(key, None)
+    _keep_deployed_versions(registry, edit)
+
+
+def _take_over(edit: UpstreamEdit, change: FileChange) -> None:
+    key, before, new = change
+    backend = edit.get(key)
+    if backend is None or backend.ttl:
+        return
+    if new is None:
+        edit.put(key, None)
+        return
+    # A deploy adds backends without a name, and the file may list the same address with one.
+    unnamed = (
+        edit.get(new.address) if new.name and (before is None or before.address != new.address) else None
+    )
+    listed = edit.last_applied.declared if edit.last_applied else {}
+    if unnamed is not None and not unnamed.ttl and unnamed.key not in listed:
+        edit.put(unnamed.key, None)
+        backend = replace(unnamed, name=new.name, weight=backend.weight, backup=backend.backup)
+    edit.put(key, replace(backend, source=Source.FILE, networks=None))
+
+
+def undo_takeovers(registry: Registry, edit: UpstreamEdit, saved: Iterable[BackendEntry]) -> None:
+    """Finish the rollback of a rollout in `edit`. `saved` has the backends from before the rollout."""
+    if registry.feature_level < OWNERSHIP_LEVEL:
+        return
+    saved_by_key = {each.key: each for each in saved}
+    by_address = {each.address: each for each in edit.before.backends.values()}
+    for key, old in saved_by_key.items():
+        current = edit.before.backends.get(key) or by_address.get(old.address)
+        if old.source is not Source.API or old.ttl or current is None or current.ttl:
+            continue
+        edit.put(key, replace(old, state=current.state, until=current.until, revert_to=current.revert_to))
+        if current.key != key and current.key in saved_by_key:
+            edit.put(current.key, saved_by_key[current.key])  # The name had another address and state.
+    _keep_deployed_versions(registry, edit)
+
+
+def _keep_deployed_versions(registry: Registry, edit: UpstreamEdit) -> None:
+    """Undo the changes that take a backend from a running deploy, or that revive one that it drains."""
+    deploy = registry.deploys.get(edit.name)
+    if deploy is None or not deploy.is_running:
+        return
+    owned = new_backends(edit.before, deploy)
+    if deploy.is_undecided:
+        owned += old_backends(edit.before, deploy)
+    draining = replaced_addresses(edit.before, deploy) - {each.address for each in owned}
+    serving = set()
+    for key in dict.fromkeys((*edit.before.backends, *(each.key for each in edit.changes()))):
+        backend = edit.get(key)
+        if backend is not None and backend.address in draining and backend != edit.before.backends.get(key):
+            edit.put(key, drained(backend))
+        elif backend is not None and _can_serve(backend):
+            serving.add(backend.address)
+    for backend in owned:
+        if _can_serve(backend) and backend.address not in serving:
+            current = edit.get(backend.key)
+            is_name_reused = current is not None and current.address != backend.address
+            kept = (
+                replace(backend, name=None, ttl=None, suspect=False, lease=0) if is_name_reused else backend
+            )
+            edit.put(kept.key, kept)
+
+
+def _can_serve(backend: BackendEntry) -> bool:
+    return backend.is_enabled and backend.weight > 0 and not backend.backup
+
+
+def check_can_roll_back(registry: Registry, edit: UpstreamEdit) -> None:
+    """
+    Raise `RefusalError` if an operator's change leaves a deploy without an old backend to return to.
+
+    The guard for the last active backend does not notice this, because the new backends are active too.
+    Backends with a lease are exempt, because their agent reports what has already happened.
+    """
+    deploy = registry.deploys.get(edit.name)
+    if registry.feature_level < OWNERSHIP_LEVEL or deploy is None or not deploy.is_undecided:
+        return
+    old = [each for each in old_backends(edit.before, deploy) if _can_serve(each)]
+    if all(each.ttl for each in old):
+        return
+    after = edit.build((), deploy.changed)
+    if not any(map(_can_serve, old_backends(after, deploy))):
+        raise RefusalError(
+            RefusalCode.WOULD_EMPTY,
+            f"deploy {deploy.id} of {edit.name} would have no old backend left to return to",
+            "wait for the deploy to end, promote or abort it, or retry with --force",
+        )
+
+
+def removed_backend_keys(command: Command) -> tuple[str, ...]:
+    """Return the keys of the backends that a command removes, if it does nothing else."""
+    if isinstance(command, RemoveBackend):
+        return (command.key,)
+    if isinstance(command, PatchUpstream) and all(fields is None for _, fields in command.edits):
+        return tuple(key for key, _ in command.edits)
+    return ()
+
+
+def force_if_deregistration(registry: Registry, command: Command) -> Command:
+    """
+    Return the command with `force` set if it only removes leased backends, else unchanged.
+
+    The address of a deregistered backend may soon belong to another application, so it must go even if
+    it is the last one. The member that proposes the command decides this.
+    """
+    keys = removed_backend_keys(command)
+    if not keys:
+        return command
+    forced = replace(command, force=True)
+    result = registry.idempotency_results.get(command.idempotency_cache_key)
+    if result is not None:  # A retry must equal the first attempt, even after the removal.
+        return forced if result.digest == command_digest(forced) else command
+    upstream = registry.upstreams.get(command.upstream)
+    entries = [upstream.backends.get(key) if upstream else None for key in keys]
+    return forced if all(entry is not None and entry.ttl for entry in entries) else command

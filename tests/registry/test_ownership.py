@@ -1,0 +1,160 @@
+"""Which backends belong to the config file, and which to a running deploy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from lb.model import State
+from lb.registry.commands import ApplyFile, BackendFields, Command, RefusalCode, SyncFile
+from lb.registry.deploy_changes import is_replaced
+from lb.registry.deploys import DeployStage, PromoteDeploy
+from lb.registry.ownership import level_for_running_deploys
+from lb.registry.rollouts import EndRollout, ProposeRollout, VoteOnRollout
+from lb.registry.state import Registry
+from lb.registry.values import OWNERSHIP_LEVEL, DeclaredBackends, FileBackend
+from registry.harness import BASE, BY, A, B, C, app, apply_accepted, patch, put, refusal_code, remove
+from registry.test_deploys import DRAINED, TO_SUCCESS, advance, start
+
+OLD, NEW, LAST = map(FileBackend, (A, B, C))
+
+
+def reload(registry: Registry, *backends: FileBackend) -> Registry:
+    view = app(registry).last_applied if registry.upstreams else None
+    previous = None if view is None else tuple(view.declared.values())
+    return apply_accepted(registry, ApplyFile(previous=previous, declared=backends, **BASE))
+
+
+def sync(registry: Registry, *backends: FileBackend) -> Registry:
+    return apply_accepted(registry, SyncFile(declared=backends, **BASE))
+
+
+def roll_out(registry: Registry, *backends: FileBackend) -> Registry:
+    registry = apply_accepted(registry, ProposeRollout(name="f", config="#", voters=("a",), by=BY, at=1.0))
+    declared = DeclaredBackends({"app": backends})
+    vote = VoteOnRollout(
+        rollout=registry.revision, digest=declared.digest(), declared=declared, by=BY, at=1.0
+    )
+    registry = apply_accepted(registry, vote)
+    assert registry.active_rollout is not None
+    return registry
+
+
+def revert(registry: Registry) -> Registry:
+    assert registry.active_rollout is not None
+    return apply_accepted(
+        registry, EndRollout(rollout=registry.active_rollout.id, action="rollback", by=BY, at=1.0)
+    )
+
+
+def listing(*backends: FileBackend, level: int = OWNERSHIP_LEVEL) -> Registry:
+    return reload(Registry("0" * 32, feature_level=level), *backends)
+
+
+def serving(registry: Registry) -> list[str]:
+    return sorted(
+        each.address for each in app(registry).backends.values() if each.is_active and not each.backup
+    )
+
+
+def named(backend: FileBackend) -> FileBackend:
+    return replace(backend, name="web")
+
+
+@pytest.mark.parametrize("way", ["reload", "sync", "rollout"])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (OLD, [NEW]),
+        (OLD, []),
+        (OLD, [named(NEW)]),
+        (named(OLD), [named(NEW)]),
+        (OLD, [named(OLD)]),
+        (OLD, [replace(OLD, weight=0), NEW]),
+        (OLD, [replace(OLD, backup=True), NEW]),
+    ],
+)
+def test_a_config_cannot_decide_a_deploy(way: str, before: FileBackend, after: list[FileBackend]) -> None:
+    change = {"reload": reload, "sync": sync, "rollout": roll_out}[way]
+    edited = change(apply_accepted(listing(before), start(B)), *after)
+
+    assert serving(advance(edited, *TO_SUCCESS)) == [B]
+    rolled_back = advance(edited, DeployStage.SHIFTING, DeployStage.ROLLED_BACK)
+    assert serving(rolled_back) == [A]
+    assert serving(change(rolled_back, before)) == [A]
+
+
+def test_the_next_edit_after_a_rollback_removes_the_version_that_was_kept() -> None:
+    kept = advance(reload(apply_accepted(listing(OLD), start(B)), NEW), DeployStage.ROLLED_BACK)
+
+    assert serving(reload(kept, LAST)) == [C]
+
+
+def test_a_config_can_neither_drop_the_new_version_nor_revive_the_draining_one() -> None:
+    draining = advance(apply_accepted(listing(OLD), start(B)), DeployStage.DRAINING)
+
+    assert serving(reload(reload(draining, NEW), OLD)) == [B]
+
+
+def test_the_rollback_of_a_rollout_keeps_the_version_to_return_to() -> None:
+    reverted = revert(apply_accepted(roll_out(listing(LAST), OLD), start(B)))
+
+    assert A in serving(advance(reverted, DeployStage.ROLLED_BACK))
+
+
+@pytest.mark.parametrize("spell", [replace, named])
+def test_the_file_owns_a_deployed_address_once_it_lists_it(
+    spell: Callable[[FileBackend], FileBackend],
+) -> None:
+    released = advance(apply_accepted(listing(spell(OLD)), start(B)), *TO_SUCCESS)
+
+    listed = reload(released, spell(NEW))
+    assert [each.address for each in app(listed).backends.values()] == serving(listed) == [B]
+    assert serving(reload(listed, spell(LAST))) == [C]
+    assert serving(revert(roll_out(released, spell(NEW)))) == [B]
+
+
+def test_the_file_does_not_remove_a_backend_with_a_lease() -> None:
+    leased = apply_accepted(listing(OLD, NEW), put(B, BackendFields(ttl=15.0)))
+
+    assert serving(reload(leased, OLD)) == [A, B]
+
+
+@pytest.mark.parametrize("command", [remove(A), patch(A, DRAINED), patch(A, BackendFields(weight=0))])
+def test_only_force_takes_away_the_last_old_backend(command: Command) -> None:
+    running = apply_accepted(listing(OLD), start(B))
+
+    assert refusal_code(running, command) is RefusalCode.WOULD_EMPTY
+    assert serving(apply_accepted(running, replace(command, force=True))) == [B]
+    assert serving(apply_accepted(running, put(C), command)) == [B, C]
+
+
+def test_a_cluster_with_older_members_keeps_their_rules_but_gates_edits_during_a_deploy() -> None:
+    idle = listing(OLD, level=1)
+    running, edit = apply_accepted(idle, start(B)), SyncFile(declared=(NEW,), **BASE)
+
+    assert [level_for_running_deploys(each, edit) for each in (idle, running)] == [1, OWNERSHIP_LEVEL]
+    assert level_for_running_deploys(running, replace(edit, upstream="other")) == 1
+    assert serving(apply_accepted(running, edit)) == [B]
+    assert running.deploys["app"].base_version is None
+
+
+def test_the_version_changes_only_when_a_deploy_takes_over() -> None:
+    first = advance(apply_accepted(listing(OLD), start(B)), *TO_SUCCESS)
+    running = apply_accepted(first, start(C))
+    ends = (first, running, advance(running, DeployStage.ROLLED_BACK), advance(running, *TO_SUCCESS))
+
+    ids = [first.deploys["app"].id] * 3 + [running.deploys["app"].id]
+    assert [each.deploys["app"].version for each in ends] == ids
+
+
+def test_replaced_backends_are_told_from_those_that_an_operator_drained() -> None:
+    shifting = advance(apply_accepted(listing(OLD), start(B)), DeployStage.SHIFTING)
+    first = advance(apply_accepted(shifting, PromoteDeploy(**BASE)), DeployStage.SUCCEEDED)
+    second = advance(apply_accepted(first, start(C)), *TO_SUCCESS)
+    registry = apply_accepted(second, put("10.0.0.4:80", BackendFields(state=State.DRAINING)))
+
+    backends = app(registry).backends.items()
+    assert [key for key, each in backends if is_replaced(registry.deploys["app"], each)] == [A]
