@@ -60,6 +60,11 @@ class ProbeConnection:
                 self._sock.send(self._tls.outgoing.read(), socket.MSG_NOSIGNAL)
         self._sock.close()
 
+    @property
+    def local_ip(self) -> str:
+        """The IP address that the backend sees after `connect`, or "" for a Unix socket."""
+        return str(self._sock.getsockname()[0]).partition("%")[0] if self._is_tcp else ""
+
     async def connect(self, *, half_open: bool = False) -> None:
         """
         Connect to the address.

@@ -13,7 +13,7 @@ import os
 import re
 import ssl
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from lb import __version__
@@ -72,6 +72,8 @@ class ProbeTarget:
         server_name: The expected TLS server name.
         hostname: The hostname that resolved to `address`, if any.
         has_primary: The upstream has `primary`, so a late result sends writes to the wrong server.
+        site_scheme: If `host` is a site's name, the scheme of that site's requests, and otherwise "".
+        is_new_version: A running deploy is adding this endpoint.
     """
 
     upstream: str
@@ -87,6 +89,8 @@ class ProbeTarget:
     in_service: bool = field(default=True, compare=False)  # Active, with a weight above zero.
     serves: str = ""  # See `Endpoint`.
     has_primary: bool = False
+    site_scheme: str = ""
+    is_new_version: bool = False
 
     @property
     def endpoint(self) -> str:
@@ -163,6 +167,8 @@ async def _own_port_refusal(target: ProbeTarget) -> ProbeResult | None:
 async def _run_check(target: ProbeTarget) -> ProbeResult:
     inconclusive = False
     try:
+        if target.is_new_version and (target.check.port is not None or target.code is not None):
+            await _probe_own_port(target)
         if target.code is not None:
             return await _probe_plugin(target, target.code)
         if target.check.type == "tcp":
@@ -194,6 +200,26 @@ async def _connect(connection: ProbeConnection, target: ProbeTarget, *, half_ope
         raise
 
 
+async def _probe_own_port(target: ProbeTarget) -> None:
+    """Raise ProbeError unless the port for requests is open. The old version may answer on another port."""
+    try:
+        await _probe_port(replace(target, check=target.check.model_copy(update={"port": None})))
+    except OSError as error:
+        if _is_local_resource_error(error, target):
+            raise
+        raise ProbeError(f"the backend's own port is not open: {_format_connect_error(error)}") from None
+
+
+def _forwarded_headers(target: ProbeTarget, connection: ProbeConnection, *, over_tls: bool) -> dict[str, str]:
+    """Return the X-Forwarded-* headers that a site's requests have, and without which it may redirect."""
+    headers = {"X-Forwarded-Proto": "https"} if over_tls else {}
+    if not target.site_scheme:
+        return headers
+    client = connection.local_ip
+    site = {"X-Forwarded-Host": target.host, "X-Forwarded-Proto": target.site_scheme}
+    return site | headers | ({"X-Forwarded-For": client, "X-Real-IP": client} if client else {})
+
+
 async def _probe_plugin(target: ProbeTarget, code: Mapping[str, str]) -> ProbeResult:
     """Run a plugin's health check. It passes only by returning None or True."""
     name = target.check.plugin_check_type
@@ -219,18 +245,17 @@ async def _probe_http1(target: ProbeTarget, *, over_tls: bool = False) -> ProbeR
     """Send an HTTP/1.1 probe. `over_tls` sets X-Forwarded-Proto: https."""
     check, path = target.check, target.check.path or "/"
     headers = [("Host", check.host or target.host), *PROBE_HEADERS.items()]
-    if over_tls:
-        headers.append(("X-Forwarded-Proto", "https"))
     if check.method in METHODS_WITH_BODY:
         headers.append(("Content-Length", "0"))
-    if check.headers:
-        headers = [each for each in headers if each[0].lower() not in check.headers]
-        headers += [(name, reveal(value)) for name, value in check.headers.items()]
     with ProbeConnection(_probed_address(target)) as connection:
         await _connect(connection, target)
+        headers += _forwarded_headers(target, connection, over_tls=over_tls).items()
+        if check.headers:
+            headers = [each for each in headers if each[0].lower() not in check.headers]
+            headers += [(name, reveal(value)) for name, value in check.headers.items()]
         response = await http1_probe.send_request(connection, check.method, path, headers)
-        repeat = not over_tls and _redirects_to_https(response, path) and _expects_2xx(check)
-        if not repeat:
+        is_redirect = _redirects_to_https(response.status, response.location, path)
+        if over_tls or not (is_redirect and _expects_2xx(check)):
             return await _evaluate_http1_response(response, target)
     return await _probe_http1(target, over_tls=True)
 
@@ -264,16 +289,15 @@ def _expects_2xx(check: Health) -> bool:
     return any(first < 300 for first, _ in check.expected)
 
 
-def _redirects_to_https(response: http1_probe.Http1Response, path: str) -> bool:
+def _redirects_to_https(status: int, location: str, path: str) -> bool:
     """
     Return whether the response redirects to the same path over HTTPS.
 
     Django and Rails redirect every plain HTTP request in this way, before they touch the page or
     the database. Such a backend would otherwise pass its check however broken it is.
     """
-    if not 300 <= response.status <= 399:
+    if not 300 <= status <= 399:
         return False
-    location = response.location
     return (
         location.lower().startswith("https://")
         and "/" + location[len("https://") :].partition("/")[2] == path
@@ -296,7 +320,7 @@ def _host_header_mismatch_hint(target: ProbeTarget, status: int) -> str:
     return f"; the Host header was {target.host}: if the backend expects another, set health.host"
 
 
-async def _probe_http2(target: ProbeTarget) -> ProbeResult:
+async def _probe_http2(target: ProbeTarget, *, over_tls: bool = False) -> ProbeResult:
     check = target.check
     is_grpc = check.type == "grpc"
     path = http2_probe.GRPC_CHECK if is_grpc else (check.path or "/").encode()
@@ -309,9 +333,11 @@ async def _probe_http2(target: ProbeTarget) -> ProbeResult:
     fields = {"user-agent": USER_AGENT, **check.headers}
     if is_grpc:
         fields |= {"content-type": "application/grpc", "te": "trailers"}
-    headers += [(name.encode(), value.encode()) for name, value in fields.items()]
     with ProbeConnection(_probed_address(target)) as connection:
         await _connect(connection, target)
+        for name, value in _forwarded_headers(target, connection, over_tls=over_tls).items():
+            fields.setdefault(name.lower(), value)
+        headers += [(name.encode(), value.encode()) for name, value in fields.items()]
         if is_grpc:
             request = http2_probe.encode_grpc_check(check.service or "")
             response = await http2_probe.send_request(connection, headers, request)
@@ -320,6 +346,9 @@ async def _probe_http2(target: ProbeTarget) -> ProbeResult:
             )
             return _unexpected_response(problem, response.status) if problem else ProbeResult(True, "serving")
         response = await http2_probe.send_request(connection, headers)
+    is_redirect = _redirects_to_https(response.status, response.headers.get("location", ""), path.decode())
+    if is_redirect and target.site_scheme and not over_tls and _expects_2xx(check):
+        return await _probe_http2(target, over_tls=True)
     if not _is_expected(check, response.status):
         reason = f"status {response.status}, expected {check.expect}"
         return _unexpected_response(

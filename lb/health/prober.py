@@ -42,6 +42,8 @@ from lb.model import (
 )
 from lb.net.proxy_protocol import encode_proxy_header
 from lb.net.tls import HTTP2
+from lb.registry.deploy_changes import new_backends
+from lb.registry.deploys import Deploy
 from lb.registry.values import UpstreamEntry
 from lb.support.log_throttle import LogThrottle
 
@@ -147,6 +149,23 @@ class _ProbeState:
 Context = Callable[[Config, str], ssl.SSLContext]
 
 
+class _Site(NamedTuple):
+    """The host name and the scheme of a site's requests."""
+
+    host: str
+    scheme: str
+
+
+def _sites_by_upstream(config: Config) -> dict[str, _Site]:
+    """Return the first exact host name among the sites that forward to each upstream."""
+    found: dict[str, _Site] = {}
+    for route in config.route.values():
+        if route.site and (host := next((each for each in route.host if "*" not in each), "")):
+            for name in route.upstream_names():
+                found.setdefault(name, _Site(host, "https" if route.needs_certificate else "http"))
+    return found
+
+
 class ProbeTargetCollector:
     """
     Lists the endpoints to probe: those of every upstream with an active health check.
@@ -158,16 +177,22 @@ class ProbeTargetCollector:
         self._context = context  # Returns the TLS context for an upstream's health checks.
         self._last: SnapshotInputs | None = None
         self._targets: dict[str, list[ProbeTarget]] = {}
+        self._sites: dict[str, _Site] = {}
 
     def collect(self, sources: SnapshotInputs) -> list[ProbeTarget]:
         """Return all subjects. `sources.certificates` must change whenever TLS contexts do."""
         known, targets = self._still_valid_targets(sources), {}
+        if self._last is None or self._last.config is not sources.config:
+            before, self._sites = self._sites, _sites_by_upstream(sources.config)
+            known = {name: each for name, each in known.items() if before.get(name) == self._sites.get(name)}
         for name, upstream in sources.config.upstream.items():
             if name in known:
                 targets[name] = known[name]
             elif upstream.health is not None:
                 entry = sources.registry.upstreams.get(name)
-                targets[name] = list(_upstream_targets(name, sources, entry, self._context))
+                targets[name] = list(
+                    _upstream_targets(name, sources, entry, self._context, self._sites.get(name))
+                )
         self._last, self._targets = sources, targets
         return [target for each in targets.values() for target in each]
 
@@ -183,6 +208,7 @@ class ProbeTargetCollector:
             for name, targets in self._targets.items()
             if old.config.upstream[name] is new.config.upstream.get(name)
             and old.registry.upstreams.get(name) is new.registry.upstreams.get(name)
+            and old.registry.deploys.get(name) is new.registry.deploys.get(name)
             and old.withheld.get(name) is new.withheld.get(name)
             and old.departed.get(name) == new.departed.get(name)
             and (same_tls or all(each.tls is None for each in targets))
@@ -190,7 +216,11 @@ class ProbeTargetCollector:
 
 
 def _upstream_targets(
-    name: str, sources: SnapshotInputs, entry: UpstreamEntry | None, context: Context | None
+    name: str,
+    sources: SnapshotInputs,
+    entry: UpstreamEntry | None,
+    context: Context | None,
+    site: _Site | None,
 ) -> Collection[ProbeTarget]:
     """Return the subjects of one upstream."""
     found: dict[str, ProbeTarget] = {}
@@ -202,23 +232,21 @@ def _upstream_targets(
     code = config.plugins.code.get(f"health_check:{check.type}")
     http2 = upstream.protocol == HTTP2
     proxy_header = _proxy_header_of_checks(upstream)
+    new = _addresses_being_deployed(sources.registry.deploys.get(name), entry)
     for host, addresses, in_service, serves in _backends_to_check(name, sources, entry):
         tls = None
         if context is not None and addresses:
             uses_tls = addresses[0].startswith(HTTPS) if check.tls is None else check.tls
             tls = context(config, name) if uses_tls else None
         for address in addresses:
-            host_header = upstream.host_header  # The same Host header as for proxied requests.
+            host_header, scheme = upstream.host_header, ""  # The same Host header as for proxied requests.
             if host_header == "preserve" and serves:
                 host_header = serves
+            elif host_header == "preserve" and site is not None and not check.host:
+                host_header, scheme = site
             elif host_header in ("preserve", "backend"):
                 host_header = endpoint_authority(address, host)
-            expected = ""
-            if tls is not None:
-                expected = upstream.tls.server_name
-                if expected == SNI_FROM_HOST:
-                    expected = sni_from_host((check.host or host_header).encode())
-                expected = expected or endpoint_server_name(address, host)
+            expected = "" if tls is None else _server_name(upstream, check.host or host_header, address, host)
             target = ProbeTarget(
                 name,
                 address,
@@ -233,10 +261,26 @@ def _upstream_targets(
                 in_service,
                 serves,
                 has_primary=upstream.primary is not None,
+                site_scheme=scheme,
+                is_new_version=address.removeprefix(HTTPS) in new,
             )
             if in_service or target.endpoint not in found:
                 found[target.endpoint] = target
     return found.values()
+
+
+def _addresses_being_deployed(deploy: Deploy | None, entry: UpstreamEntry | None) -> set[str]:
+    if deploy is None or entry is None or not deploy.is_running:
+        return set()
+    return {each.address.removeprefix(HTTPS) for each in new_backends(entry, deploy)}
+
+
+def _server_name(upstream: Upstream, host_header: str, address: str, hostname: str) -> str:
+    """Return the TLS server name that a check sends and expects."""
+    name = upstream.tls.server_name
+    if name == SNI_FROM_HOST:
+        name = sni_from_host(host_header.encode())
+    return name or endpoint_server_name(address, hostname)
 
 
 def _proxy_header_of_checks(upstream: Upstream) -> bytes:
@@ -430,7 +474,10 @@ class Prober:
         """Switch to new check settings, retaining the health status if `target` is unchanged."""
         self._stop_probing(watch)
         check = target.check
-        if watch.target.fingerprint == target.fingerprint:
+        if target.is_new_version and not watch.target.is_new_version:
+            # A drained backend may have stopped since its last check, or only its old check may pass.
+            after = _ProbeState(target, HealthState(check.rise, check.fall))
+        elif watch.target.fingerprint == target.fingerprint:
             health = HealthState.from_dict(watch.health.to_dict(), check.rise, check.fall)
             after = _ProbeState(target, health, watch.last, watch.denied)
         else:

@@ -75,6 +75,21 @@ def reply(status: int, body: bytes = b"", *more: bytes) -> bytes:
     return b"\r\n".join(head)
 
 
+async def test_a_sites_check_sends_forwarded_headers_unless_it_sets_them_itself() -> None:
+    check = check_of(headers={"X-Real-IP": "192.0.2.1"})
+    async with Backend(reply(200)).listening() as backend:
+        await run_probe(ProbeTarget("app", backend.address, "shop.example", check, site_scheme="https"))
+
+    lines = backend.header_blocks[0].lower().decode().split("\r\n")
+    assert sorted(each for each in lines if each.startswith(("host", "x-"))) == [
+        "host: shop.example",
+        "x-forwarded-for: 127.0.0.1",
+        "x-forwarded-host: shop.example",
+        "x-forwarded-proto: https",
+        "x-real-ip: 192.0.2.1",
+    ]
+
+
 async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
     """A full accept queue drops packets, as a firewall does."""
     async with Backend(b"").listening() as busy:

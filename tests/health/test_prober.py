@@ -10,11 +10,13 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
 from harness.waiting import async_until
+from lb.config.load import load
 from lb.config.sections.schema import Config
 from lb.config.sections.schema import Health as Check
 from lb.health import prober as probers
@@ -543,6 +545,64 @@ def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
         ("app", "unix:/a", "localhost"),
         ("tcp", "10.0.0.9:80", "10.0.0.9"),
     ]
+
+
+SITE = '[site.shop]\nhost = ["*.shop.example", "shop.example", "b.example"]\ntls = false\n'
+OWN = 'backends = "10.0.0.1:80"\nhealth.path = "/up"\n'
+NAMED = f'upstream = "app"\n[upstream.app]\n{OWN}'
+
+
+def config_from(directory: Path, text: str) -> Config:
+    (directory / "lb.toml").write_text(text)
+    return load(str(directory / "lb.toml"), {}).config
+
+
+@pytest.mark.parametrize(
+    ("text", "host", "scheme"),
+    [
+        (SITE + OWN, "shop.example", "http"),
+        (SITE + NAMED, "shop.example", "http"),
+        (f'{SITE}[site.shop.route.api]\npath = "/api"\n{OWN}', "shop.example", "http"),
+        (f'[site.shop]\nhost = "shop.example"\n{OWN}', "shop.example", "https"),
+        (f'[site.shop]\nhost = "*.shop.example"\ntls = false\n{OWN}', "10.0.0.1", ""),
+        (f'{SITE}{OWN}health.host = "c.example"', "10.0.0.1", ""),
+        (f'{SITE}{NAMED}host_header = "c.example"', "c.example", ""),
+        (f'{SITE}{NAMED}host_header = "backend"', "10.0.0.1", ""),
+    ],
+)
+def test_a_check_resembles_the_requests_of_its_site(
+    tmp_path: Path, text: str, host: str, scheme: str
+) -> None:
+    [target] = ProbeTargetCollector().collect(sources(config_from(tmp_path, text), Registry("r"), {}))
+
+    assert (target.host, target.site_scheme) == (host, scheme)
+
+
+def test_a_check_follows_the_name_of_a_site_although_the_upstream_is_unchanged(tmp_path: Path) -> None:
+    collector, before = (
+        ProbeTargetCollector(),
+        sources(config_from(tmp_path, SITE + NAMED), Registry("r"), {}),
+    )
+    renamed = config_from(tmp_path, SITE.replace('"shop.example", ', "") + NAMED)
+    collector.collect(before)
+
+    after = replace(before, config=renamed.model_copy(update={"upstream": before.config.upstream}))
+
+    assert [each.host for each in collector.collect(after)] == ["b.example"]
+
+
+async def test_a_backend_that_is_deployed_again_must_pass_a_new_check() -> None:
+    async with scene_of() as rig:
+        target = subject(interval="1h")
+        rig.prober.update([target])
+        await async_until(lambda: rig.prober.statuses["app"][target.endpoint] is Health.HEALTHY)
+
+        rig.prober.update([replace(target, is_new_version=True)])
+        assert rig.prober.statuses["app"][target.endpoint] is Health.CHECKING
+        await async_until(lambda: rig.prober.statuses["app"][target.endpoint] is Health.HEALTHY)
+
+        rig.prober.update([target])
+        assert rig.prober.statuses["app"][target.endpoint] is Health.HEALTHY
 
 
 def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:

@@ -163,8 +163,8 @@ class Health(Section):
     )
     host: Annotated[str, HostHeader()] | None = setting(
         None,
-        "Host header for health checks. Defaults to the upstream's host_header if that is a host name, and"
-        " otherwise to the backend's address.",
+        "Host header for health checks. Defaults to the upstream's host_header if that is a host name, to"
+        " the first exact host name of a site that uses the upstream, or else to the backend's address.",
     )
     body: Annotated[str, Text(multiline=True, bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
         None, 'Text that the response body, or the reply to a "tcp" check, must contain.', "ok"
