@@ -75,6 +75,7 @@ def deploy_summary_dict(upstream: str, deploy: Deploy) -> api.DeploySummary:
         "stage": deploy.stage.value,
         "percentage": deploy.percentage,
         "summary": deploy.summary,
+        "verified": deploy.is_verified,
     }
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Final
 
@@ -13,7 +13,7 @@ from lb.admin.peers.deploy_reports import DeployView, view_deploys
 from lb.balance.canary_analysis import Analysis
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.cluster.member import ClusterMember
-from lb.registry.deploys import AdvanceDeploy, DeployStage, StepResult
+from lb.registry.deploys import AdvanceDeploy, Deploy, DeployStage, StepResult
 from lb.registry.values import Actor
 from lb.support.wall_clock import wall_time
 
@@ -22,14 +22,19 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 0.5
 CHECK_INTERVAL_MAX_S: Final = 5.0  # More frequent checks would cause more false rollbacks.
 CHECKS_PER_STEP: Final = 12
+# The last step waits for traffic for up to this many further step times, plus the time in which
+# workers close the old version's streams and their clients reconnect.
+EXTRA_STEPS_MAX: Final = 2
+RECONNECT_S: Final = 10.0
 IDLE_WAIT_S: Final = 3_600.0
 REASON_LENGTH_MAX: Final = 1_000
 REASONS: Final = {
-    Analysis.BROKEN: "clients that succeeded on the old version fail on the new one",
+    Analysis.BROKEN: "clients that did not fail on the old version fail on the new one",
     Analysis.FAILING: "the new version fails more requests than the old one",
     Analysis.REJECTING: "the new version responds to most requests with a 4xx status, unlike the old one",
     Analysis.SLOW: "the new version is slower than the old one",
 }
+NO_TRAFFIC: Final = "no client succeeded on the new version, and the deploy requires traffic"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +56,7 @@ def decide_stage_change(view: DeployView, elapsed_s: float) -> StageChange | Non
     if view.deploy.stage is DeployStage.DRAINING:
         has_requests = any(each.in_flight for each in view.reports.values())
         is_drained = not (has_requests or view.missing or view.members_with_old_workers)
-        return StageChange(DeployStage.SUCCEEDED) if is_drained else None
+        return StageChange(DeployStage.SUCCEEDED, reason=_problem_after_drain(view)) if is_drained else None
     if not any(each.is_configured for each in view.reports.values()):
         reason = "the config no longer has the upstream, or gives it primary or own_backends"
         return StageChange(DeployStage.ABORTED, reason=reason)
@@ -67,7 +72,8 @@ def _decide_while_waiting(view: DeployView, elapsed_s: float) -> StageChange | N
             return None
         reason = f"the new backends did not become healthy in time: {'; '.join(view.problems)}"
         return StageChange(DeployStage.ABORTED, reason=reason)
-    if not settings.steps or not any(each.has_healthy_old for each in view.reports.values()):
+    can_return = any(each.has_healthy_old for each in view.reports.values())
+    if not settings.steps or not (can_return or view.deploy.require_traffic):
         return StageChange(DeployStage.DRAINING)
     has_baseline = elapsed_s >= settings.step_time_s / 2
     return StageChange(DeployStage.SHIFTING, view.step_result()) if has_baseline else None
@@ -76,7 +82,8 @@ def _decide_while_waiting(view: DeployView, elapsed_s: float) -> StageChange | N
 def _decide_while_shifting(view: DeployView, elapsed_s: float) -> StageChange | None:
     deploy, reports = view.deploy, [each for each in view.reports.values() if each.is_configured]
     is_step_over = elapsed_s >= deploy.settings.step_time_s
-    result = view.step_result(is_step_over=is_step_over)
+    is_final = elapsed_s >= (1 + EXTRA_STEPS_MAX) * deploy.settings.step_time_s + RECONNECT_S
+    result = view.step_result(is_step_over=is_step_over, is_final=is_final)
     can_return = any(each.has_healthy_old for each in reports)
     mostly_unhealthy = sum(2 * each.healthy_new < deploy.settings.expect for each in reports)
     if 2 * mostly_unhealthy > len(reports) and (can_return or not any(each.healthy_new for each in reports)):
@@ -86,8 +93,34 @@ def _decide_while_shifting(view: DeployView, elapsed_s: float) -> StageChange | 
         return StageChange(DeployStage.ROLLED_BACK, result, REASONS[Analysis(result.analysis)])
     if not is_step_over:
         return None
-    is_last = deploy.step == len(deploy.settings.steps)
-    return StageChange(DeployStage.DRAINING if is_last else DeployStage.SHIFTING, result)
+    if deploy.step < len(deploy.settings.steps):
+        return StageChange(DeployStage.SHIFTING, result)
+    if not is_final and view.awaits_traffic(result):
+        return None
+    return _end_last_step(deploy, result, can_return=can_return)
+
+
+def _end_last_step(deploy: Deploy, result: StepResult, *, can_return: bool) -> StageChange:
+    """Release the old version. If it is down, even a faulty new version takes over, with a reason."""
+    deploy = replace(deploy, results=(*deploy.results, result))
+    analyses = (Analysis(each.analysis) for each in deploy.results)
+    reason = next((REASONS[each] for each in analyses if each.requires_rollback), "")
+    if not reason and deploy.require_traffic and not deploy.is_verified:
+        reason = NO_TRAFFIC
+    if not reason:
+        return StageChange(DeployStage.DRAINING, result)
+    if can_return:
+        return StageChange(
+            DeployStage.ABORTED if reason == NO_TRAFFIC else DeployStage.ROLLED_BACK, result, reason
+        )
+    return StageChange(DeployStage.DRAINING, result, f"{reason}; no old backend was healthy to return to")
+
+
+def _problem_after_drain(view: DeployView) -> str:
+    """Return the evidence against new backends that have taken over, or ""."""
+    reports = [each for each in view.reports.values() if each.is_configured]
+    is_down = 2 * sum(not each.healthy_new for each in reports) > len(reports)
+    return view.deploy.reason or ("no new backend is healthy any more" if is_down else "")
 
 
 class DeployRunner:

@@ -151,5 +151,8 @@ class DeployCounters(TypedDict):
 
     upstream: str
     step: list[int]  # The ID of the deploy and the number of the step, or empty if nothing is counted.
-    counters: list[int]  # The fields of `StepCounts` in order, then the old and the new latency histogram.
+    counters: list[int]  # The fields of `StepCounts` but the last, then the old and the new latencies.
     in_flight: int
+    earlier_successes: NotRequired[list[int]]  # The last field of `StepCounts`.
+    stayed: NotRequired[int]  # The requests that the old version has served in the 100% step.
+    open_on_old: NotRequired[int]  # The requests and tunnels that are open on the old version.

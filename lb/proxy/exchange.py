@@ -768,7 +768,12 @@ class Exchange(FilterExchange):
         assert self._backend is not None, "internal error: no response was received"
         self._state = _RESPONDING
         self.status = self.effective_status = head.status
-        self.first_byte_s = now - self._attempt_started
+        self.first_byte_s = seconds = now - self._attempt_started
+        if self._upstream.deploy is not None and self._endpoint is not None:  # A tunnel can outlast a deploy.
+            is_sticky = self._preferred is not None
+            self._key = self._upstream.deploy.record(
+                self._key, self._endpoint, _SUCCESS, head.status, seconds, now, is_sticky=is_sticky
+            )
         self._backend.ensure_dead_peer_detection()
         self.deadline = NEVER  # The tunnel has its own idle timeout.
         self.set_filters(Tunnel(self, self._backend, now))
@@ -994,9 +999,10 @@ class Exchange(FilterExchange):
         """Count an "abandoned" error if the client left after a long wait for the backend."""
         if self._backend_wait_s(now) > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
-            if self._upstream.deploy is not None and self._preferred is None:
+            if self._upstream.deploy is not None:
+                is_sticky = self._preferred is not None
                 self._key = self._upstream.deploy.record(
-                    self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now
+                    self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now, is_sticky=is_sticky
                 )
 
     def _backend_wait_s(self, now: float) -> float:
@@ -1133,9 +1139,11 @@ class Exchange(FilterExchange):
         seconds = self.first_byte_s
         if self.delays is not None and seconds is not None:
             seconds = self.delays.without_upload(seconds, self._attempt_started, self.connect_s)
-        if self._upstream.deploy is not None and self._preferred is None:  # Sticky clients are not counted.
+        if self._upstream.deploy is not None:
             status = self.effective_status if fault is _SUCCESS else 0
-            self._key = self._upstream.deploy.record(self._key, endpoint, fault, status, seconds or 0.0, now)
+            self._key = self._upstream.deploy.record(
+                self._key, endpoint, fault, status, seconds or 0.0, now, is_sticky=self._preferred is not None
+            )
         if fault is _SUCCESS:
             self._upstream.end_attempt(endpoint, seconds or 0.0, now)
         elif fault is _NEUTRAL:

@@ -540,9 +540,10 @@ class LiveConfig:
         deploy = upstream.deploy
         if deploy is not None:
             row["step"] = [deploy.plan.id, deploy.plan.step]
-            row["counters"] = [
-                count for column in astuple(deploy.counts) for count in column
-            ] + deploy.latencies
+            columns = astuple(deploy.counts)
+            row["counters"] = [count for column in columns[:-1] for count in column] + deploy.latencies
+            row["earlier_successes"], row["stayed"] = columns[-1], deploy.stayed
+            row["open_on_old"] = sum(live.active_requests for live in upstream.old_endpoints(deploy))
         return row
 
     def set_blocklist(self, until: Mapping[str, float]) -> None:

@@ -17,8 +17,8 @@ from lb.model import ElectionAlgorithm, State
 from lb.registry.describe import describe_backend_fields, summarize_changes
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.values import (
+    DEPLOY_GUARDS_LEVEL,
     FEATURE_LEVEL,
-    OWNERSHIP_LEVEL,
     Actor,
     BackendEntry,
     FileBackendList,
@@ -240,7 +240,7 @@ class ApplyFile(UpstreamCommand):
     """
 
     kind: ClassVar[str] = "apply-file"
-    needs_level_in_deploy: ClassVar[int] = OWNERSHIP_LEVEL
+    needs_level_in_deploy: ClassVar[int] = DEPLOY_GUARDS_LEVEL
 
     previous: FileBackendList | None
     declared: FileBackendList | None
@@ -252,7 +252,7 @@ class SyncFile(UpstreamCommand):
     """Unconditionally make this file the last-applied config (`lb config sync`)."""
 
     kind: ClassVar[str] = "sync-file"
-    needs_level_in_deploy: ClassVar[int] = OWNERSHIP_LEVEL
+    needs_level_in_deploy: ClassVar[int] = DEPLOY_GUARDS_LEVEL
 
     declared: FileBackendList
     serial: int = 0

@@ -12,6 +12,7 @@ from lb.registry.deploys import (
     RUNNING_MAX,
     AbortDeploy,
     AdvanceDeploy,
+    DecideDeploy,
     Deploy,
     DeployCommand,
     DeployStage,
@@ -22,7 +23,7 @@ from lb.registry.state import Registry
 from lb.registry.timed_changes import make_permanent
 from lb.registry.upstream_edit import UpstreamEdit
 from lb.registry.validate import are_valid_networks, check_address
-from lb.registry.values import OWNERSHIP_LEVEL, BackendEntry, ChangeStamp, UpstreamEntry
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, BackendEntry, ChangeStamp, UpstreamEntry
 
 
 def plan_deploy_change(registry: Registry, command: DeployCommand, edit: UpstreamEdit, term: int) -> Deploy:
@@ -40,6 +41,8 @@ def plan_deploy_change(registry: Registry, command: DeployCommand, edit: Upstrea
         return _enter(
             replace(deploy, results=results, reason=command.reason, changed=stamp), command.to, edit
         )
+    if isinstance(command, DecideDeploy):
+        check_deploy_id(deploy, command)
     if not deploy.is_undecided:
         raise _conflict(
             "the new backends have already taken over",
@@ -56,6 +59,15 @@ def plan_deploy_change(registry: Registry, command: DeployCommand, edit: Upstrea
     if deploy.stage is DeployStage.WAITING:
         raise _conflict("the new backends are not known to be healthy yet", "wait for the first step")
     return _enter(replace(deploy, changed=stamp), DeployStage.DRAINING, edit)
+
+
+def check_deploy_id(deploy: Deploy, command: DecideDeploy) -> None:
+    """Raise `RefusalError` if the command is meant for another deploy than the upstream's latest."""
+    if command.deploy_id not in (None, deploy.id):
+        raise _conflict(
+            f"the latest deploy of {command.upstream} is {deploy.id}, not {command.deploy_id}",
+            f"see it with `lb deploy {command.upstream} --follow`",
+        )
 
 
 def new_backends(upstream: UpstreamEntry, deploy: Deploy) -> list[BackendEntry]:
@@ -123,8 +135,8 @@ def without_undecided_backends(backup: Registry) -> Registry:
 
 
 def _new_deploy(registry: Registry, command: StartDeploy, stamp: ChangeStamp) -> Deploy:
-    deploy = Deploy(stamp.revision, command.settings, changed=stamp)
-    if registry.feature_level < OWNERSHIP_LEVEL:
+    deploy = Deploy(stamp.revision, command.settings, require_traffic=command.require_traffic, changed=stamp)
+    if registry.feature_level < DEPLOY_GUARDS_LEVEL:
         return deploy
     previous = registry.deploys.get(command.upstream)
     base = 0 if previous is None else previous.version
@@ -140,7 +152,7 @@ def _start(registry: Registry, command: StartDeploy, edit: UpstreamEdit, stamp: 
     running = [name for name, each in DEPLOYS.rows(registry).items() if each.is_running]
     if edit.name in running:
         raise _conflict(
-            f"a deploy of {edit.name} is already running", f"follow it with `lb deploy {edit.name}`"
+            f"a deploy of {edit.name} is already running", f"follow it with `lb deploy {edit.name} --follow`"
         )
     if len(running) >= RUNNING_MAX:
         raise RefusalError(RefusalCode.TOO_MANY, f"at most {RUNNING_MAX} deploys can run concurrently")
@@ -151,7 +163,7 @@ def _start(registry: Registry, command: StartDeploy, edit: UpstreamEdit, stamp: 
                 f"upstream {edit.name} already has the backend {backend.key}",
                 "start the deploy before the backends with its label, or first drain this one"
                 if settings.label
-                else f"`lb deploy {edit.name}` shows the latest deploy; to deploy it anew, drain it first",
+                else f"see `lb deploy {edit.name} --follow`; to deploy the backend anew, drain it first",
             )
     old = len(old_backends(edit.before, deploy))
     if not command.force and settings.expect < command.active_min * old:

@@ -16,7 +16,7 @@ from lb.registry.commands import (
 )
 from lb.registry.table import Row, Table
 from lb.registry.validate import EDITS_MAX, LABEL_LENGTH_MAX, is_valid_name, is_valid_text
-from lb.registry.values import BACKENDS_MAX, OWNERSHIP_LEVEL, UPSTREAMS_MAX, BackendEntry
+from lb.registry.values import BACKENDS_MAX, DEPLOY_GUARDS_LEVEL, UPSTREAMS_MAX, BackendEntry
 from lb.support.fast_dataclass import dataclass
 
 STEPS_MAX = 10
@@ -105,7 +105,9 @@ class Deploy(Row):
         reused: The keys of the new backends that were in the upstream before, but drained.
         replaced: The keys of the backends that it drains: the old ones, or the new ones if it failed.
         replaced_values: The values that the other backends had for its label when their drain began.
-        reason: Why it ended early. It always comes from a command; see `state_hash`.
+        reason: Why it ended early, or what is wrong with new backends that have taken over. It always
+            comes from a command; see `state_hash`.
+        require_traffic: It must not take over unless `is_verified`.
     """
 
     id: int
@@ -120,6 +122,12 @@ class Deploy(Row):
     replaced: tuple[str, ...] = ()
     replaced_values: tuple[str, ...] = ()
     reason: str = ""
+    require_traffic: bool = False
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether a client succeeded on the new version in a step that found no fault."""
+        return any(each.new.requests and each.analysis in ("passed", "inconclusive") for each in self.results)
 
     @property
     def is_undecided(self) -> bool:
@@ -159,11 +167,12 @@ class Deploy(Row):
         """The state, as a clause that follows the name of the deploy."""
         baseline = " and a baseline" if self.settings.steps else ""
         unit = "requests" if self.settings.split_by == "request" else "clients"
+        success = "succeeded" if self.is_verified else "succeeded, but was not verified by client requests"
         text = {
             DeployStage.WAITING: f"is waiting for healthy backends{baseline}",
             DeployStage.SHIFTING: f"sends {self.percentage}% of the {unit} to the new backends",
             DeployStage.DRAINING: "is draining the old backends",
-            DeployStage.SUCCEEDED: "succeeded",
+            DeployStage.SUCCEEDED: "replaced the old backends, but has a problem" if self.reason else success,
             DeployStage.ROLLED_BACK: "was rolled back",
             DeployStage.ABORTED: "was aborted" if self.reason else "was aborted by a restore",
         }[self.stage]
@@ -248,7 +257,8 @@ class StartDeploy(DeployCommand):
 
     settings: DeploySettings
     networks: tuple[str, ...] | None = None
-    allow_shared: bool = field_requiring_feature_level(OWNERSHIP_LEVEL, False)
+    allow_shared: bool = field_requiring_feature_level(DEPLOY_GUARDS_LEVEL, False)
+    require_traffic: bool = field_requiring_feature_level(DEPLOY_GUARDS_LEVEL, default=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -269,14 +279,21 @@ class AdvanceDeploy(DeployCommand):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PromoteDeploy(DeployCommand):
+class DecideDeploy(DeployCommand):
+    """Base class of an operator's decisions. If `deploy_id` is set, they apply only to that deploy."""
+
+    deploy_id: int | None = field_requiring_feature_level(DEPLOY_GUARDS_LEVEL, None)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PromoteDeploy(DecideDeploy):
     """Skip the remaining steps of a deploy, and drain the old backends."""
 
     kind: ClassVar[str] = "promote-deploy"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AbortDeploy(DeployCommand):
+class AbortDeploy(DecideDeploy):
     """Return all clients to the old backends."""
 
     kind: ClassVar[str] = "abort-deploy"

@@ -4,7 +4,7 @@ Decides who may remove a backend: the config file, a deploy, or the agent that h
 An address that the file lists belongs to the file, unless an agent holds a lease on it. However, a
 running deploy owns the backends of both versions. If the file drops one of them, it stays with the
 source FILE until the deploy replaces it, or until the file's list changes after the deploy.
-These two rules apply from `OWNERSHIP_LEVEL` on.
+These two rules apply from `DEPLOY_GUARDS_LEVEL` on.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lb.registry.deploy_changes import drained, new_backends, old_backends, repl
 from lb.registry.file_merge import FileChange, MergeResult
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import UpstreamEdit
-from lb.registry.values import OWNERSHIP_LEVEL, BackendEntry, ChangeStamp, Source
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, BackendEntry, ChangeStamp, Source
 
 
 def level_for_running_deploys(registry: Registry, command: Command) -> int:
@@ -38,7 +38,7 @@ def level_for_running_deploys(registry: Registry, command: Command) -> int:
 def apply_file_merge(registry: Registry, edit: UpstreamEdit, merge: MergeResult, stamp: ChangeStamp) -> None:
     """Stage the accepted changes of a config file or a rollout in `edit`."""
     edit.apply_merge(merge, stamp)
-    if registry.feature_level < OWNERSHIP_LEVEL or not merge.changes:
+    if registry.feature_level < DEPLOY_GUARDS_LEVEL or not merge.changes:
         return
     listed = merge.last_applied.declared
     for change in merge.changes:
@@ -70,7 +70,7 @@ def _take_over(edit: UpstreamEdit, change: FileChange) -> None:
 
 def undo_takeovers(registry: Registry, edit: UpstreamEdit, saved: Iterable[BackendEntry]) -> None:
     """Finish the rollback of a rollout in `edit`. `saved` has the backends from before the rollout."""
-    if registry.feature_level < OWNERSHIP_LEVEL:
+    if registry.feature_level < DEPLOY_GUARDS_LEVEL:
         return
     saved_by_key = {each.key: each for each in saved}
     by_address = {each.address: each for each in edit.before.backends.values()}
@@ -122,7 +122,7 @@ def check_can_roll_back(registry: Registry, edit: UpstreamEdit) -> None:
     Backends with a lease are exempt, because their agent reports what has already happened.
     """
     deploy = registry.deploys.get(edit.name)
-    if registry.feature_level < OWNERSHIP_LEVEL or deploy is None or not deploy.is_undecided:
+    if registry.feature_level < DEPLOY_GUARDS_LEVEL or deploy is None or not deploy.is_undecided:
         return
     old = [each for each in old_backends(edit.before, deploy) if _can_serve(each)]
     if all(each.ttl for each in old):

@@ -33,8 +33,8 @@ from lb.registry.state import Registry
 from lb.registry.upstream_edit import UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import check_file_backends, is_valid_name, is_valid_text
 from lb.registry.values import (
+    DEPLOY_GUARDS_LEVEL,
     DIGEST_LENGTH,
-    OWNERSHIP_LEVEL,
     ROLLOUTS_MAX,
     Actor,
     BackendEntry,
@@ -79,7 +79,7 @@ class ProposeRollout(_ChangesRollout):
     """Start a rollout by asking all `voters` to validate a config and vote on it."""
 
     kind: ClassVar[str] = "propose-rollout"
-    needs_level_in_deploy: ClassVar[int] = OWNERSHIP_LEVEL
+    needs_level_in_deploy: ClassVar[int] = DEPLOY_GUARDS_LEVEL
 
     name: str
     config: str

@@ -213,8 +213,10 @@ def test_a_deploy_shows_both_versions_and_can_be_aborted_or_promoted(
         view.expect_text('#deploys [data-title="New version"]', "failed, p90")
         view.tab.screenshot(path=tmp_path / "deploy.png")
         view.click("Abort")
-        view.click("Abort now")
+        with view.tab.expect_request("**/abort") as sent:
+            view.click("Abort now")
 
+        assert sent.value.post_data_json == {"id": daemon.admin("/v1/deploys/app").json()["id"]}
         view.expect_text("#deploys", "was aborted: an operator requested it")
         assert {daemon.ask().text for _ in range(20)} == {"a"}
 

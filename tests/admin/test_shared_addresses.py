@@ -14,7 +14,7 @@ from lb.model import State
 from lb.registry.commands import BackendFields, Command
 from lb.registry.deploys import DeployStage
 from lb.registry.state import Registry
-from lb.registry.values import OWNERSHIP_LEVEL, Actor
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, Actor
 from registry.harness import A, B, C, apply_accepted, first_file, patch, put
 from registry.test_deploys import advance, start
 
@@ -34,7 +34,7 @@ def uses(registry: Registry) -> list[AddressUse]:
 
 def deploying(*commands: Command) -> Registry:
     files = first_file(A), first_file(C, upstream="other"), first_file(A, upstream="not-in-the-config")
-    return apply_accepted(Registry("0" * 32, feature_level=OWNERSHIP_LEVEL), *files, *commands, start(B))
+    return apply_accepted(Registry("0" * 32, feature_level=DEPLOY_GUARDS_LEVEL), *files, *commands, start(B))
 
 
 @pytest.mark.parametrize(

@@ -15,15 +15,25 @@ from math import erfc, exp, log, sqrt
 from statistics import median_low
 from typing import Final
 
-from lb.balance.canary_analysis import GROUPS, StepCounts, analyze, groups_for_percentage, slow_threshold
+from lb.balance.canary_analysis import (
+    GROUPS,
+    Analysis,
+    StepCounts,
+    Tally,
+    analyze,
+    groups_for_percentage,
+    slow_threshold,
+)
+from lb.control.deploys import EXTRA_STEPS_MAX, RECONNECT_S
 
 STEPS: Final = (10, 50, 100)
 CHECK_S: Final = 5
 CHECKS_PER_STEP: Final = 12
+EXTRA_CHECKS: Final = EXTRA_STEPS_MAX * CHECKS_PER_STEP + int(RECONNECT_S / CHECK_S)
 OUTAGE_CHECKS: Final = 6
 HARMLESS_RUNS: Final = 500
 OTHER_RUNS: Final = 200
-CLIENTS_BY_RATE: Final = {0.2: 5, 2: 30, 20: 300, 500: 5_000}  # The keys are requests per second.
+CLIENTS_BY_RATE: Final = {1: 1, 0.2: 5, 2: 30, 20: 300, 500: 5_000}  # The keys are requests per second.
 MEDIAN_S: Final = 0.050
 # The logarithm of the latency has a variance of 1: 0.6² between clients, and 0.8² within each.
 SLOW_S: Final = slow_threshold(MEDIAN_S * exp(1.2816))
@@ -97,9 +107,9 @@ def make_clients(rng: random.Random, release: Release) -> list[Group]:
     return clients
 
 
-def make_groups(rng: random.Random, population: list[Group], rate: float) -> dict[int, Group]:
+def make_groups(rng: random.Random, population: list[Group], rate: float, count: int) -> dict[int, Group]:
     """Return the groups that have clients."""
-    clients = rng.choices(population, k=CLIENTS_BY_RATE[rate])
+    clients = rng.choices(population, k=count)
     scale = rate * CHECK_S / sum(each.requests for each in clients)
     groups: dict[int, Group] = {}
     for number, client in zip(rng.randbytes(len(clients)), clients, strict=True):
@@ -139,15 +149,21 @@ def send(
 
 def deploy(rng: random.Random, release: Release, groups: dict[int, Group], rate: float) -> int | None:
     """Return the seconds from the first step to the rollback, or None if the release is kept."""
-    # The bad client is an established one in half of the runs.
-    bad_group = rng.choice(list(groups)) if rng.random() < 0.5 else rng.randrange(GROUPS)
+    # The bad client is an established one in half of the runs. It is never the only one, whose
+    # failures could not be told from those of a broken release.
+    is_established = rng.random() < 0.5 and len(groups) > 1
+    bad_group = rng.choice(list(groups)) if is_established else rng.randrange(GROUPS)
     bad_from, outage_from = rng.randrange(CHECKS_PER_STEP), rng.randrange(30)
-    counts, new_groups = StepCounts(), 0
+    counts, new_groups, old = StepCounts(), 0, Tally()
     for _ in range(CHECKS_PER_STEP // 2):
         send(rng, counts, groups, 0, (0.0, 0.0), is_timed=False)
-    for check in range(len(STEPS) * CHECKS_PER_STEP):
-        step, at = divmod(check, CHECKS_PER_STEP)
+    checks = len(STEPS) * CHECKS_PER_STEP
+    for check in range(checks + EXTRA_CHECKS):
+        step = min(check // CHECKS_PER_STEP, len(STEPS) - 1)
+        at = check - step * CHECKS_PER_STEP
         if at == 0:
+            requests, failures = sum(counts.requests[new_groups:]), sum(counts.failures[new_groups:])
+            old = Tally(old.requests + requests, old.failures + failures, old.successes + requests - failures)
             counts, new_groups = counts.for_next_step(new_groups), groups_for_percentage(STEPS[step])
         outage = release.outage if 0 <= check - outage_from < OUTAGE_CHECKS else 0.0
         added = outage, outage + release.added_failures
@@ -156,16 +172,20 @@ def deploy(rng: random.Random, release: Release, groups: dict[int, Group], rate:
             failures = poisson(rng, max(1, 0.3 * rate) * CHECK_S)
             counts.requests[bad_group] += failures
             counts.failures[bad_group] += failures
-        if analyze(counts, new_groups, is_step_over=at == CHECKS_PER_STEP - 1).requires_rollback:
+        is_over, is_final = at >= CHECKS_PER_STEP - 1, check == checks + EXTRA_CHECKS - 1
+        analysis = analyze(counts, new_groups, is_step_over=is_over, is_final=is_final, old=old)
+        if analysis.requires_rollback:
             return (check + 1) * CHECK_S
+        if check >= checks - 1 and analysis is not Analysis.UNVERIFIED:
+            break
     return None
 
 
-def rollback_times(name: str, rate: float, runs: int) -> list[int]:
+def rollback_times(name: str, rate: float, runs: int, clients: int = 0) -> list[int]:
     """Simulate one of `RELEASES`, and return the time of each rollback in seconds."""
     rng, release = random.Random(f"{name} {rate}"), RELEASES[name]
-    population = make_clients(rng, release)
-    times = (deploy(rng, release, make_groups(rng, population, rate), rate) for _ in range(runs))
+    population, count = make_clients(rng, release), clients or CLIENTS_BY_RATE[rate]
+    times = (deploy(rng, release, make_groups(rng, population, rate, count), rate) for _ in range(runs))
     return [each for each in times if each is not None]
 
 

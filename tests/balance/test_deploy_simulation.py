@@ -12,6 +12,21 @@ def test_good_releases_are_kept(name: str) -> None:
     assert len(rollback_times(name, 2, 100)) + len(rollback_times(name, 20, 20)) <= 1
 
 
+FEW_CLIENTS = [(1, 0.05), (1, 1), (2, 0.05), (2, 0.2), (3, 0.05), (3, 5)]  # And their requests per second.
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_good_releases_are_kept_with_few_clients(name: str) -> None:
+    rollbacks = sum(len(rollback_times(name, rate, 60, clients)) for clients, rate in FEW_CLIENTS)
+
+    assert rollbacks < 0.01 * 60 * len(FEW_CLIENTS)
+
+
+@pytest.mark.parametrize(("clients", "rate"), [(1, 0.2), (1, 1), (3, 0.2), (3, 5)])
+def test_few_clients_reveal_a_release_that_fails_every_request(clients: int, rate: float) -> None:
+    assert len(rollback_times("All requests fail", rate, 25, clients)) == 25
+
+
 def test_a_release_that_fails_every_request_is_rolled_back_within_15_seconds() -> None:
     times = rollback_times("All requests fail", 20, 200)
 

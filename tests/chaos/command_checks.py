@@ -20,6 +20,7 @@ HOST, HOST_BACKEND, MAINTENANCE, PRIMARY, DEPLOY = SUBJECTS = (
 )  # fmt: skip
 _PRIMARY_TEXT = re.compile(r"[^ ]+: (?:the primary is ([^ ]+)|no primary)")
 _DEPLOY_TEXT = re.compile(r"[^ ]+: deploy (\d+) (is waiting|is draining|succeeded|was aborted)")
+_SUCCEEDED_WITH_PROBLEM = "replaced the old backends"  # How an event then describes that stage.
 _NEXT_STAGES = {
     "is waiting": ("is draining", "was aborted"),
     "is draining": ("succeeded",),
@@ -62,7 +63,7 @@ def find_command_violations(
     for event in events:
         if command := commands.get(event.call):
             applied.setdefault(command.note, []).append(event.revision)
-        if found := _DEPLOY_TEXT.match(event.text):
+        if found := _DEPLOY_TEXT.match(event.text.replace(_SUCCEEDED_WITH_PROBLEM, "succeeded")):
             states[DEPLOY].append((event.revision, f"{found[1]} {found[2]}"))
         elif command:
             states[command.subject].append((event.revision, command.value))

@@ -8,7 +8,14 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry.commands import BackendFields, Command, RefusalCode, RemoveBackend, Restore
+from lb.registry.commands import (
+    BackendFields,
+    Command,
+    RefusalCode,
+    RemoveBackend,
+    Restore,
+    required_feature_level,
+)
 from lb.registry.deploys import (
     AbortDeploy,
     AdvanceDeploy,
@@ -128,6 +135,7 @@ def test_abort_and_restore_leave_the_upstream_as_it_was() -> None:
         ([start(B)], start(C), RefusalCode.CONFLICT),
         ([start(B)], PromoteDeploy(**BASE), RefusalCode.CONFLICT),
         ([], ABORT, RefusalCode.NOT_FOUND),
+        ([start(B), ABORT, start(C)], replace(ABORT, deploy_id=2), RefusalCode.CONFLICT),
         (
             [start(B)],
             AdvanceDeploy(term=TERM - 1, revision=2, to=DeployStage.DRAINING, **BASE),
@@ -148,6 +156,12 @@ def test_a_refusal_changes_nothing(earlier: list[Command], command: Command, cod
     assert reply.refusal is not None
     assert reply.refusal.code is code
     assert (after.upstreams, after.deploys) == (before.upstreams, before.deploys)
+
+
+def test_only_the_newer_options_need_a_higher_feature_level() -> None:
+    commands = (start(B), ABORT, replace(start(B), require_traffic=True), replace(ABORT, deploy_id=2))
+
+    assert [required_feature_level(each) for each in commands] == [1, 1, 2, 2]
 
 
 def test_a_failed_label_starts_drained_under_the_key_of_an_old_backend() -> None:

@@ -14,7 +14,7 @@ from lb.registry.deploys import DeployStage, PromoteDeploy
 from lb.registry.ownership import level_for_running_deploys
 from lb.registry.rollouts import EndRollout, ProposeRollout, VoteOnRollout
 from lb.registry.state import Registry
-from lb.registry.values import OWNERSHIP_LEVEL, DeclaredBackends, FileBackend
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, DeclaredBackends, FileBackend
 from registry.harness import BASE, BY, A, B, C, app, apply_accepted, patch, put, refusal_code, remove
 from registry.test_deploys import DRAINED, TO_SUCCESS, advance, start
 
@@ -49,7 +49,7 @@ def revert(registry: Registry) -> Registry:
     )
 
 
-def listing(*backends: FileBackend, level: int = OWNERSHIP_LEVEL) -> Registry:
+def listing(*backends: FileBackend, level: int = DEPLOY_GUARDS_LEVEL) -> Registry:
     return reload(Registry("0" * 32, feature_level=level), *backends)
 
 
@@ -135,7 +135,7 @@ def test_a_cluster_with_older_members_keeps_their_rules_but_gates_edits_during_a
     idle = listing(OLD, level=1)
     running, edit = apply_accepted(idle, start(B)), SyncFile(declared=(NEW,), **BASE)
 
-    assert [level_for_running_deploys(each, edit) for each in (idle, running)] == [1, OWNERSHIP_LEVEL]
+    assert [level_for_running_deploys(each, edit) for each in (idle, running)] == [1, DEPLOY_GUARDS_LEVEL]
     assert level_for_running_deploys(running, replace(edit, upstream="other")) == 1
     assert serving(apply_accepted(running, edit)) == [B]
     assert running.deploys["app"].base_version is None

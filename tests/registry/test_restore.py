@@ -329,7 +329,7 @@ def spoilt(path: str, value: Any) -> Any:
         {},
         {"upstreams": []},
         {"upstreams": {"app": None}},
-        spoilt("feature_level", 2),
+        spoilt("feature_level", NEXT),
         spoilt("feature_level", "new"),
         spoilt("upstreams/a b", {"revision": 1, "backends": [], "last_applied": None}),
         spoilt("backend/address", "nowhere"),

@@ -468,12 +468,14 @@ class VersionFigures(TypedDict):
 
 
 class DeployStep(TypedDict):
-    """One step. `analysis` is `passed`, `inconclusive`, `broken`, `failing`, `rejecting` or `slow`."""
+    """One step, with the figures of both versions."""
 
     percentage: int
     old: VersionFigures
     new: VersionFigures
-    analysis: str
+    analysis: Annotated[
+        str, "`passed`, `inconclusive`, `unverified`, `broken`, `failing`, `rejecting` or `slow`."
+    ]
 
 
 class DeploySummary(TypedDict):
@@ -484,6 +486,7 @@ class DeploySummary(TypedDict):
     stage: Annotated[str, "`waiting`, `shifting`, `draining`, `succeeded`, `rolled-back` or `aborted`."]
     percentage: int
     summary: str
+    verified: Annotated[bool, "Whether a client succeeded on the new version in a step that found no fault."]
 
 
 class Deploy(DeploySummary):
@@ -491,6 +494,7 @@ class Deploy(DeploySummary):
 
     steps: list[int]
     by: str
+    reason: Annotated[str, "Why the deploy failed. With `succeeded`, a reason to keep the old version."]
     changed: ChangeStamp
     results: list[DeployStep]
     current: DeployStep | None

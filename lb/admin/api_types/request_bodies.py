@@ -149,3 +149,10 @@ class DeployRequest(TypedDict, total=False):
     step_time: Duration
     health_timeout: Duration
     by: Annotated[str, "`client_ip`, `cookie:NAME`, `header:NAME` or `request`."]
+    require_traffic: Annotated[bool, "Abort the deploy unless a client succeeds on the new version."]
+
+
+class DeployDecision(TypedDict, total=False):
+    """The deploy to promote or abort."""
+
+    id: Annotated[int, "The request is refused if the upstream's latest deploy has another ID."]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from aiohttp import web
@@ -24,15 +25,17 @@ from lb.admin.framework.middleware import (
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.deploy_reports import FindListeners, local_listeners, view_deploys
 from lb.admin.peers.shared_addresses import find_address_uses
-from lb.admin.views import deploy_summary_dict, require_upstream, upstream_entry
+from lb.admin.views import deploy_summary_dict, linearize_read, require_upstream, upstream_entry
 from lb.admin.writes import RegistryWriter, parse_address
 from lb.config.values.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import UNIX, is_endpoint_allowed
 from lb.ipc.worker_config import has_health_check
+from lb.registry.deploy_changes import check_deploy_id
 from lb.registry.deploys import (
     STEPS_MAX,
     AbortDeploy,
+    DecideDeploy,
     Deploy,
     DeploySettings,
     DeployStage,
@@ -41,7 +44,7 @@ from lb.registry.deploys import (
 )
 from lb.registry.serialize import to_full_dict
 from lb.registry.validate import EDITS_MAX
-from lb.registry.values import OWNERSHIP_LEVEL, BackendEntry, ChangeStamp
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, BackendEntry, ChangeStamp
 from lb.support.error_text import truncate_for_error
 
 PATH: Final = "/v1/deploys/{upstream}"
@@ -72,6 +75,7 @@ class DeployHandlers:
                 **deploy_summary_dict(name, deploy),
                 "steps": list(deploy.settings.steps),
                 "by": deploy.settings.split_by,
+                "reason": deploy.reason,
                 "changed": to_full_dict(deploy.changed),
                 "results": [to_full_dict(each) for each in deploy.results],
                 "current": to_full_dict(view.step_result()) if view and deploy.is_undecided else None,
@@ -88,7 +92,8 @@ class DeployHandlers:
                 ]
                 if deploy.step
                 and deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED)
-                and instance.store.registry.feature_level < OWNERSHIP_LEVEL  # Older members mix the versions.
+                and instance.store.registry.feature_level
+                < DEPLOY_GUARDS_LEVEL  # Older members mix the versions.
                 else [],
             }
         )
@@ -98,13 +103,17 @@ class DeployHandlers:
     )
     async def start(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Start to replace an upstream's backends. The revision in the response is the deploy's ID."""
-        settings = _parse_settings(reject_unknown_fields(await read_json_body(request), *FIELDS))
+        body = reject_unknown_fields(await read_json_body(request), *FIELDS, "require_traffic")
+        settings, require_traffic = _parse_settings(body), body.get("require_traffic", False)
+        if not isinstance(require_traffic, bool) or (require_traffic and not settings.steps):
+            raise ApiProblem("bad-request", '"require_traffic" must be a boolean, and needs a step')
         caller = request[CALLER]
         networks = caller.networks if caller.role == "deploy" else None
         command = StartDeploy(
             settings=settings,
             networks=networks,
             allow_shared=query_flag(request, "allow_shared"),
+            require_traffic=require_traffic,
             **self._writes.common_command_fields(request),
         )
         self._check_can_deploy(command)
@@ -114,18 +123,46 @@ class DeployHandlers:
         self._check_labelled_backends(command)
         return await self._writes.write(request, command)
 
-    @Operation("POST", PATH + "/promote", Permission.DEPLOY, params="note wait key")
+    @Operation(
+        "POST",
+        PATH + "/promote",
+        Permission.DEPLOY,
+        body="DeployDecision",
+        body_required=False,
+        params="note wait key",
+    )
     async def promote(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Skip the remaining steps of a deploy, and drain the old backends."""
-        reject_unknown_fields(await read_json_body(request))
-        return await self._writes.write(request, PromoteDeploy(**self._writes.common_command_fields(request)))
+        return await self._decide(request, PromoteDeploy(**self._writes.common_command_fields(request)))
 
-    @Operation("POST", PATH + "/abort", Permission.DEPLOY, params="force note wait key")
+    @Operation(
+        "POST",
+        PATH + "/abort",
+        Permission.DEPLOY,
+        body="DeployDecision",
+        body_required=False,
+        params="force note wait key",
+    )
     async def abort(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Abort a deploy, and return all clients to the old backends."""
-        reject_unknown_fields(await read_json_body(request))
         common = self._writes.common_command_fields(request)
-        return await self._writes.write(request, AbortDeploy(reason="an operator requested it", **common))
+        return await self._decide(request, AbortDeploy(reason="an operator requested it", **common))
+
+    async def _decide(self, request: web.Request, command: DecideDeploy) -> JsonResponse[api.WriteResult]:
+        """Promote or abort the deploy that the request names, or else the running one."""
+        body, store = reject_unknown_fields(await read_json_body(request), "id"), self._instance.store
+        if "id" not in body:
+            return await self._writes.write(request, command)
+        if type(body["id"]) is not int or not 0 < body["id"] < 1 << 63:
+            raise ApiProblem("bad-request", '"id" must be a positive integer')
+        named = replace(command, deploy_id=body["id"])
+        if store.registry.feature_level >= DEPLOY_GUARDS_LEVEL:
+            return await self._writes.write(request, named)
+        # Some members cannot read the ID yet, and an abort must not have to wait for their upgrade.
+        await linearize_read(self._instance)
+        if (deploy := store.registry.deploys.get(command.upstream)) is not None:
+            check_deploy_id(deploy, named)
+        return await self._writes.write(request, command)
 
     def _check_can_deploy(self, command: StartDeploy) -> None:
         """Raise ApiProblem for the reasons that depend on the config, which the registry cannot see."""

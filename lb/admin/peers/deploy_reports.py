@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from itertools import accumulate
 from typing import Annotated, Final
 
@@ -14,23 +14,30 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.peers.shared_addresses import find_address_uses
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.views import upstream_entry
-from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, analyze, groups_for_percentage
+from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, Tally, analyze, groups_for_percentage
 from lb.cluster.transport.rpc import Call
 from lb.ipc.backend_endpoints import needs_resolving
+from lb.ipc.worker_config import has_health_check
 from lb.ipc.worker_messages import DeploysQuery, DrainingBackends
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S, DeployCounters
 from lb.model import HTTPS, Health
 from lb.net.listen_table import ListenTable
 from lb.registry.deploy_changes import new_backends, old_backends, replaced_addresses
-from lb.registry.deploys import RUNNING_MAX, Deploy, StepResult, VersionFigures
+from lb.registry.deploys import (
+    RUNNING_MAX,
+    Deploy,
+    DeployStage,
+    StepResult,
+    VersionFigures,
+)
 from lb.registry.validate import EDITS_MAX
-from lb.registry.values import BackendEntry
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, BackendEntry
 
 PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
 PROBLEM_LENGTH_MAX: Final = 200
 OLD_WORKERS: Final = "workers from before an upgrade are still running"
 PERCENTILE_SAMPLES_MIN: Final = 10
-COLUMNS: Final = len(fields(StepCounts))
+COLUMNS: Final = len(fields(StepCounts)) - 1  # `earlier_successes` came later, and is sent separately.
 COUNTERS: Final = COLUMNS * GROUPS + 2 * LATENCY_BUCKETS
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 
@@ -38,13 +45,13 @@ Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 @dataclass(frozen=True, slots=True)
 class DeployReport:
     """
-    One member's view of a deploy at `revision`. `counters` is as in `DeployCounters`.
+    One member's view of a deploy at `revision`. The counts are as in `DeployCounters`.
     `shared` describes the uses of replaced addresses that keep the deploy from succeeding.
 
     `is_configured` means that the config has the upstream, without `primary` or `own_backends`.
     `is_complete` means that all workers have applied that revision and have responded.
-    `problems` explains the unhealthy new backends while the deploy is undecided. During the drain that
-    follows, it is empty unless the member has old workers, whose requests `in_flight` cannot count.
+    `problems` explains the unhealthy new backends.
+    `has_old_workers` means that workers from before an upgrade run, whose requests `in_flight` omits.
     """
 
     revision: int
@@ -56,6 +63,12 @@ class DeployReport:
     in_flight: Count
     counters: Annotated[list[Count], Field(min_length=COUNTERS, max_length=COUNTERS)]
     shared: tuple[str, ...] = ()
+    has_old_workers: bool | None = None  # None from version 1.0.0rc6.
+    earlier_successes: Annotated[list[Count], Field(min_length=GROUPS, max_length=GROUPS)] = field(
+        default_factory=lambda: [0] * GROUPS
+    )
+    stayed: Count = 0
+    open_on_old: Count = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,18 +110,36 @@ class DeployView:
         """The uses of replaced addresses on any member that keep the deploy from succeeding."""
         return sorted({use for report in self.reports.values() for use in report.shared})
 
-    def step_result(self, *, is_step_over: bool = False) -> StepResult:
+    def step_result(self, *, is_step_over: bool = False, is_final: bool = False) -> StepResult:
         """Sum the members' counters, and analyse the current step."""
         totals = _sum_counters([each.counters for each in self.reports.values()])
         counts = StepCounts(*(totals[at * GROUPS : (at + 1) * GROUPS] for at in range(COLUMNS)))
+        successes = [each.earlier_successes for each in self.reports.values()]
+        counts.earlier_successes = _sum_counters(successes, GROUPS)
         latencies, percentage = totals[COLUMNS * GROUPS :], self.deploy.percentage
         new_groups, by_request = groups_for_percentage(percentage), self.deploy.settings.split_by == "request"
         analysis = Analysis.INCONCLUSIVE
         if new_groups:
-            analysis = analyze(counts, new_groups, is_step_over=is_step_over, by_request=by_request)
+            analysis = analyze(
+                counts,
+                new_groups,
+                is_step_over=is_step_over,
+                is_final=is_final,
+                by_request=by_request,
+                old=_total([each.old for each in self.deploy.results]),
+            )
         old = _figures(counts, slice(new_groups, None), latencies[:LATENCY_BUCKETS])
         new = _figures(counts, slice(new_groups), latencies[LATENCY_BUCKETS:])
         return StepResult(percentage, old, new, analysis.value)
+
+    def awaits_traffic(self, result: StepResult) -> bool:
+        """Whether the upstream has traffic that the new version has not served in the last step, `result`."""
+        reports = self.reports.values()
+        stayed = sum(each.stayed for each in reports)
+        has_traffic = any(each.open_on_old for each in reports) or any(
+            each.old.requests or each.new.requests for each in (*self.deploy.results, result)
+        )
+        return stayed > result.new.requests or (has_traffic and result.analysis == Analysis.UNVERIFIED)
 
     @property
     def problems(self) -> list[str]:
@@ -129,7 +160,12 @@ class DeployView:
         """The members on which the drain waits for the workers from before an upgrade to exit."""
         if self.deploy.is_undecided:
             return []
-        return sorted(name for name, report in self.reports.items() if report.problems)
+        return sorted(
+            name
+            for name, report in self.reports.items()
+            # Version 1.0.0rc6 reports old workers as a problem of a deploy that has been decided.
+            if (report.problems if report.has_old_workers is None else report.has_old_workers)
+        )
 
 
 async def view_deploys(instance: ControllerApi, deploys: Mapping[str, Deploy]) -> dict[str, DeployView]:
@@ -207,11 +243,17 @@ def _report(
 
     new = new_backends(entry, deploy)
     problems = [_reason_not_deployable(each) or problem(each) for each in new]
-    healthy = {each.address for each, found in zip(new, problems, strict=True) if not found}
-    if not deploy.is_undecided:
-        # The workers from before an upgrade cannot be asked, and may still use the draining backends.
-        problems = [OLD_WORKERS] if instance.status().has_old_workers else []
     configured = instance.config.upstream.get(upstream)
+    if deploy.stage is DeployStage.WAITING and not (configured and has_health_check(configured.health)):
+        problems = [
+            f"{each.key}: the config no longer has a health check"[:PROBLEM_LENGTH_MAX] for each in new
+        ]
+    healthy = {each.address for each, found in zip(new, problems, strict=True) if not found}
+    has_old_workers = instance.status().has_old_workers
+    if not deploy.is_undecided and instance.store.registry.feature_level < DEPLOY_GUARDS_LEVEL:
+        # The reader may have version 1.0.0rc6, for which any problem now means old workers.
+        problems = [OLD_WORKERS] if has_old_workers else []
+    counted = [row for row in rows if row["step"] == [deploy.id, deploy.step]]
     is_divided = upstream in instance.snapshot.host_rules.divided
     return DeployReport(
         revision=deploy.changed.revision,
@@ -222,7 +264,13 @@ def _report(
         healthy_new=len(healthy),  # Backends with different names can be the same server.
         problems=tuple(filter(None, problems))[:PROBLEMS_MAX],
         in_flight=sum(row["in_flight"] for row in rows),
-        counters=_sum_counters([row["counters"] for row in rows if row["step"] == [deploy.id, deploy.step]]),
+        counters=_sum_counters([row["counters"] for row in counted]),
+        has_old_workers=has_old_workers,
+        earlier_successes=_sum_counters(
+            [row.get("earlier_successes", [0] * GROUPS) for row in counted], GROUPS
+        ),
+        stayed=sum(row.get("stayed", 0) for row in counted),
+        open_on_old=sum(row.get("open_on_old", 0) for row in counted),
     )
 
 
@@ -235,8 +283,13 @@ def _reason_not_deployable(backend: BackendEntry) -> str:
     return ""
 
 
-def _sum_counters(lists: Sequence[Sequence[int]]) -> list[int]:
-    return [sum(column) for column in zip([0] * COUNTERS, *lists, strict=True)]
+def _sum_counters(lists: Sequence[Sequence[int]], length: int = COUNTERS) -> list[int]:
+    return [sum(column) for column in zip([0] * length, *lists, strict=True)]
+
+
+def _total(steps: Sequence[VersionFigures]) -> Tally:
+    requests, failures = sum(each.requests for each in steps), sum(each.failures for each in steps)
+    return Tally(requests, failures, requests - failures - sum(each.rejected for each in steps))
 
 
 def _figures(counts: StepCounts, groups: slice, latencies: Sequence[int]) -> VersionFigures:

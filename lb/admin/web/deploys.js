@@ -19,8 +19,8 @@ const deploys = new Table("Deploys", [
     title: "",
     className: "acts needs-write",
     fill(cell, deploy) {
-      const promote = button("Promote", "", () => confirmPromote(deploy().upstream));
-      const abort = button("Abort", "", () => confirmAbort(deploy().upstream));
+      const promote = button("Promote", "", () => confirmPromote(deploy()));
+      const abort = button("Abort", "", () => confirmAbort(deploy()));
       cell.append(promote, abort);
       return ({ stage }) => {
         promote.hidden = stage !== "shifting";
@@ -65,23 +65,24 @@ async function fetchDetails(summaries) {
   isFetching = false;
 }
 
-function confirmPromote(upstream) {
+// Both dialogs name the deploy, because another one can start while they are open.
+function confirmPromote({ upstream, id }) {
   openDialog({
     title: `Promote the deploy of ${upstream}?`,
     intro: "All clients move to the new version and the old backends drain, without further comparison.",
     verb: "Promote now",
-    submit: () => [`${pathOf(upstream)}/promote`, "POST", {}],
+    submit: () => [`${pathOf(upstream)}/promote`, "POST", { id }],
     done: () => ({ text: `The deploy of ${upstream} is promoted.` }),
   });
 }
 
-function confirmAbort(upstream) {
+function confirmAbort({ upstream, id }) {
   openDialog({
     title: `Abort the deploy of ${upstream}?`,
     intro: "All clients return to the old version, and the new backends drain.",
     verb: "Abort now",
     className: "danger",
-    submit: () => [`${pathOf(upstream)}/abort`, "POST", {}],
+    submit: () => [`${pathOf(upstream)}/abort`, "POST", { id }],
     done: () => ({ text: `The deploy of ${upstream} is aborted.` }),
   });
 }

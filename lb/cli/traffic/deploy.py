@@ -76,6 +76,12 @@ EXIT_CODES: Final = {
     help="Switch all traffic as soon as the new backends are healthy, without intermediate steps.",
 )
 @click.option(
+    "--require-traffic",
+    is_flag=True,
+    default=None,
+    help="Abort the deploy unless a client's request succeeds on the new version.",
+)
+@click.option(
     "--detach",
     is_flag=True,
     help="Return without waiting for the deploy to finish and the replaced backends to drain.",
@@ -86,14 +92,20 @@ EXIT_CODES: Final = {
     help="Skip the remaining steps of the running deploy, and switch all traffic to the new version.",
 )
 @click.option("--abort", is_flag=True, help="Abort the running deploy.")
+@click.option("--follow", is_flag=True, help="Show the progress and the result of the latest deploy.")
+@click.option(
+    "--id",
+    type=click.IntRange(1),
+    metavar="ID",
+    help="With --follow, --promote or --abort, fail unless the latest deploy has this ID.",
+)
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("addresses", metavar="[ADDRESS]...", nargs=-1)
-def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: Any) -> None:
+def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool, **options: Any) -> None:
     """Replace an upstream's backends in steps, with automatic rollback.
 
     Use this command to release a new version of an application. To change Accord's own config on all
-    instances, use `lb rollout`. If you specify no new backends, the command shows the progress of the
-    latest deploy. A deploy continues if the command is interrupted.
+    instances, use `lb rollout`. A deploy continues if the command is interrupted.
 
     Exit status 0 means that the deploy succeeded, and you can stop the old backends. The exit status is
     9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. With
@@ -103,25 +115,47 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: A
     Examples:
       lb deploy app 10.0.0.21:8000 10.0.0.22:8000
       lb deploy app --label release=2.4 --expect 3
+      lb deploy app --follow
       lb deploy app --abort
     """
-    path, body, deploy_id = api_path("v1", "deploys", upstream), _request_body(options), 0
-    if bool(body) + promote + abort > 1:
+    deploy_id = options.pop("id")
+    path, body = api_path("v1", "deploys", upstream), _request_body(options)
+    if bool(body) + follow + promote + abort > 1:
         raise UsageError(
-            "--promote and --abort apply to the running deploy", "use one, without other settings"
+            "--follow, --promote and --abort apply to the latest deploy", "use one, without other settings"
         )
+    if not (follow or promote or abort):
+        _check_start(upstream, options, deploy_id)
     if body:
         deploy_id = send_write_request(api.WriteResult, "POST", path, body).data["revision"]
     elif promote or abort:
-        send_write_request(api.WriteResult, "POST", f"{path}/{'promote' if promote else 'abort'}", {})
+        named = {"id": deploy_id} if deploy_id else {}
+        send_write_request(api.WriteResult, "POST", f"{path}/{'promote' if promote else 'abort'}", named)
     with _explain_interruption(upstream):
         data = resolve_admin_client().get(api.Deploy, path)
+        if follow and deploy_id not in (None, data["id"]):
+            raise OperatorError(
+                f"the latest deploy of {upstream} is {data['id']}, not {deploy_id}", "see `lb events`"
+            )
         if detach or abort:
             print_result(data, _headline(data))
             _print_purge_hints(data)
             return
         data = _follow(path, deploy_id or data["id"])
-    print_result(data, lambda: _print_outcome(data), status=EXIT_CODES[data["stage"]])
+    has_problem = data["stage"] == "succeeded" and data.get("reason")
+    status = ExitCode.FAILURE if has_problem else EXIT_CODES[data["stage"]]
+    print_result(data, lambda: _print_outcome(data), status=status)
+
+
+def _check_start(upstream: str, options: Mapping[str, Any], deploy_id: int | None) -> None:
+    """Raise UsageError unless the options describe a new deploy. An empty shell variable must not pass."""
+    if not (options["addresses"] or options["label"]) or not all(map(str.strip, options["addresses"])):
+        raise UsageError(
+            "the list of new backends is empty or has an empty address, so nothing was deployed",
+            f"give addresses or --label, or see the latest deploy with `lb deploy {upstream} --follow`",
+        )
+    if deploy_id:
+        raise UsageError("--id names an existing deploy", "use it with --follow, --promote or --abort")
 
 
 @contextmanager
@@ -135,7 +169,7 @@ def _explain_interruption(upstream: str) -> Iterator[None]:
             show_progress("")
         raise OperatorError(
             "the command was interrupted, but that does not stop the deploy",
-            f"follow it with `lb deploy {upstream}`, or stop it with `lb deploy {upstream} --abort`",
+            f"follow it with `lb deploy {upstream} --follow`, or stop it with --abort",
         ) from None
     finally:
         signal.signal(signal.SIGTERM, previous)
@@ -146,8 +180,10 @@ def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
     given = {name: value for name, value in options.items() if value not in (None, ())}
     body = {name: value for name, value in given.items() if name not in ("steps", "now")}
     if now:
-        if steps is not None or body.keys() & {"step_time", "by"}:
-            raise UsageError("--now has no steps", "remove --now, or --steps, --step-time and --by")
+        if steps is not None or body.keys() & {"step_time", "by", "require_traffic"}:
+            raise UsageError(
+                "--now has no steps", "remove --now, or --steps, --step-time, --by and --require-traffic"
+            )
         body["steps"] = []
     elif steps is not None:
         try:
@@ -194,7 +230,7 @@ def _poll(client: AdminClient, path: str) -> api.Deploy:
         except UnreachableError as error:
             if time.monotonic() > deadline:
                 error.hint = (
-                    "the deploy continues; follow it through another instance with `lb deploy UPSTREAM`"
+                    "the deploy continues; follow it through another instance with `lb deploy --follow`"
                 )
                 raise
         time.sleep(POLL_S)

@@ -6,9 +6,10 @@ import random
 from collections.abc import Collection, Mapping, Sequence
 from hashlib import blake2b
 from math import log2
+from typing import Final
 
 from lb.balance import Balancer, make_balancer
-from lb.balance.canary_analysis import StepCounts
+from lb.balance.canary_analysis import GROUPS, StepCounts
 from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
 from lb.balance.two_versions import FIRST_ATTEMPT, RETRY, TwoVersions
@@ -16,6 +17,10 @@ from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S
 from lb.model import Health, State
 from lb.proxy.backends.endpoint import LiveEndpoint
+
+# How long the 100% step must be overdue before its remaining clients are moved, and how often the
+# streams of clients that have returned to the old version are then closed again.
+MOVE_INTERVAL_S: Final = 2.0
 
 
 class LiveDeploy:
@@ -26,19 +31,45 @@ class LiveDeploy:
         self.new_keys = frozenset(plan.new_keys)
         self.counts: StepCounts = StepCounts()
         self.latencies: list[int] = [0] * (2 * LATENCY_BUCKETS)  # The old version's histogram comes first.
+        self.stayed: int = 0  # First attempts that the old version served in the 100% step.
+        self.moves_clients: bool = False  # Sticky and pinned clients must leave the old version.
         self._second_half_at: float = now + plan.step_time_s / 2
+        self._move_at: float = now + plan.step_time_s + MOVE_INTERVAL_S
         self._salt = b"%d" % plan.id
         if before is None or before.plan.id != plan.id:
             return
         if before.plan.step == plan.step:
             self.counts, self.latencies = before.counts, before.latencies
             self._second_half_at = before._second_half_at
+            self.stayed, self.moves_clients = before.stayed, before.moves_clients
+            self._move_at = before._move_at
         else:
             self.counts = before.counts.for_next_step(before.plan.new_groups)
 
     def key_for(self, client: bytes, hash_key: bytes) -> bytes:
         """Return a request's key for the `TwoVersions` balancer."""
         return FIRST_ATTEMPT + blake2b(client, digest_size=1, key=self._salt).digest() + hash_key
+
+    def is_move_due(self, now: float) -> bool:
+        """
+        Return whether to move the old version's clients now, and if so, set `moves_clients`.
+
+        The leader extends the 100% step while the new version has not seen the existing traffic. That
+        traffic would otherwise arrive only with the drain, when it is too late for a rollback. A step is
+        also overdue after a change of leader, so this worker's own counts must show the need.
+        """
+        if self.plan.new_groups < GROUPS or now < self._move_at:
+            return False
+        self._move_at = now + MOVE_INTERVAL_S
+        requests = sum(self.counts.requests)
+        successes = requests - sum(self.counts.failures) - sum(self.counts.rejected)
+        is_due = not successes or self.stayed > requests
+        self.moves_clients = self.moves_clients or is_due
+        return is_due
+
+    def may_keep_clients(self, endpoint: LiveEndpoint) -> bool:
+        """Whether sticky and pinned clients may stay on an endpoint."""
+        return not self.moves_clients or endpoint.key in self.new_keys
 
     def eligible_by_version(
         self,
@@ -69,7 +100,15 @@ class LiveDeploy:
         return usable_old + usable_new, old_panics or new_panics
 
     def record(
-        self, key: bytes, endpoint: LiveEndpoint, fault: Fault, status: int, first_byte_s: float, now: float
+        self,
+        key: bytes,
+        endpoint: LiveEndpoint,
+        fault: Fault,
+        status: int,
+        first_byte_s: float,
+        now: float,
+        *,
+        is_sticky: bool,
     ) -> bytes:
         """
         Count an attempt if it is the request's first, and return the key for any further one.
@@ -78,14 +117,21 @@ class LiveDeploy:
         """
         if key[:1] != FIRST_ATTEMPT or fault is Fault.NEUTRAL:
             return key
+        # While the versions run side by side, only the old one has long sessions, which would bias the
+        # comparison. Before and after that, sticky clients are evidence like any other.
+        if is_sticky and 0 < self.plan.new_groups < GROUPS:
+            return key
         group, is_new = key[1], endpoint.key in self.new_keys
         if is_new == (group < self.plan.new_groups):  # Otherwise the group did not choose the version.
             self.counts.requests[group] += 1
             if fault is Fault.SUCCESS:
                 self.counts.rejected[group] += status >= 400
-                self._record_latency(group, LATENCY_BUCKETS if is_new else 0, first_byte_s, now)
+                if not is_sticky:
+                    self._record_latency(group, LATENCY_BUCKETS if is_new else 0, first_byte_s, now)
             else:
                 self.counts.failures[group] += 1
+        elif self.plan.new_groups == GROUPS:
+            self.stayed += 1
         return RETRY + key[1:]
 
     def _record_latency(self, group: int, offset: int, seconds: float, now: float) -> None:

@@ -212,10 +212,16 @@ class LiveEndpoint:
         """
         Plan to close the tunnels and TCP connections at even intervals until `drain.force`.
 
+        If the endpoint is not draining, a deploy is moving its clients, and the tunnels close at once.
+
         Args:
             tunnels: For each tunnel, a function that closes it if it is still open.
             phase: A random number from 0 to 1, which keeps workers from closing at the same moments.
         """
+        if self.force_drain_at == NEVER:
+            for close_tunnel in tunnels:
+                close_tunnel()
+            return
         closers: list[Callable[[], None]] = [partial(self._cut_if_relayed, each) for each in self.relays]
         closers += tunnels
         if closers:

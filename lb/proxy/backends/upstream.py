@@ -275,6 +275,11 @@ class LiveUpstream:
         self._rebuild_balancer(now)
         return True
 
+    def old_endpoints(self, deploy: LiveDeploy) -> list[LiveEndpoint]:
+        """Return the active endpoints that a deploy is going to replace."""
+        active = (live for live in self._endpoints.values() if live.state is State.ACTIVE and not live.backup)
+        return [live for live in active if live.key not in deploy.new_keys]
+
     def count_draining_requests(self, names: frozenset[str]) -> int:
         """Return the number of in-flight requests to the draining backends with these keys or addresses."""
         return sum(live.active_requests for live in self._draining if names & {live.key, live.address})
@@ -398,6 +403,8 @@ class LiveUpstream:
     def can_serve_pinned(self, live: LiveEndpoint) -> bool:
         """Whether `live` may still take requests from clients that are pinned to it."""
         known = self._endpoints.get((live.key, live.address)) is live
+        if self.deploy is not None and not self.deploy.may_keep_clients(live):
+            return False
         return known and live.can_serve and live.ejection is None
 
     def endpoints_named(self, keys: Container[str]) -> list[LiveEndpoint]:
@@ -625,6 +632,9 @@ class LiveUpstream:
                 live.cancel_drain_timers()
                 self._draining.discard(live)
                 self._saturated.discard(live)
+        if self.deploy is not None and self.deploy.is_move_due(now):
+            self._preferred_index = None
+            soft_drained += self.old_endpoints(self.deploy)  # This closes their streams.
         return force_drained, soft_drained
 
     # Internal helpers.
@@ -640,7 +650,10 @@ class LiveUpstream:
                 for live in self._endpoints.values()
                 if not live.full_weight and live.can_serve and live.ejection is None
             ]
-            index = PreferredEndpointIndex([*self._usable, *zero_weight], self.policy.balance, self._rng)
+            endpoints, deploy = [*self._usable, *zero_weight], self.deploy
+            if deploy is not None:
+                endpoints = [live for live in endpoints if deploy.may_keep_clients(live)]
+            index = PreferredEndpointIndex(endpoints, self.policy.balance, self._rng)
             self._preferred_index = index
         return index
 

@@ -57,7 +57,7 @@ def test_killing_the_command_and_the_leader_changes_no_outcome(
         options = ("--steps=50", "--step-time=8s", "--by=header:X-User")
         command = stack.enter_context(deploy_command(watched, new.address, *options))
         wait_for(watched, "waiting", 0)
-        follower = stack.enter_context(deploy_command(watched))
+        follower = stack.enter_context(deploy_command(watched, "--follow"))
         leader = cluster.leader()
         wait_for(watched, stage, percentage)
 
@@ -98,7 +98,7 @@ def test_without_a_quorum_the_percentage_stays_and_health_checks_work(
     assert "quorum" in f"{refused.output}{refused.exception}"
     assert survivor.admin(PATH).json()["percentage"] == 50
     others[0].launch()
-    result = run_lb(survivor, "deploy", "app")
+    result = run_lb(survivor, "deploy", "app", "--follow")
     assert result.exit_code == ExitCode.OK, result.output
     assert survivor.routes() == {"b"}
 

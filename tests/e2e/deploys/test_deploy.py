@@ -119,10 +119,50 @@ def test_a_deploy_without_traffic_reports_that_it_could_not_compare(
 ) -> None:
     instance = shared(config_of(backends[:1], HEALTH))
 
-    result = run_lb(instance, "deploy", "app", backends[1].address, "--steps=100", "--step-time=1s")
+    words = ("deploy", "app", backends[1].address, "--steps=100", "--step-time=1s")
 
+    required, result = run_lb(instance, *words, "--require-traffic"), run_lb(instance, *words)
+
+    assert (required.exit_code, "requires traffic" in required.output) == (ExitCode.ABORTED, True)
     assert result.exit_code == ExitCode.OK, result.output
+    assert "succeeded, but was not verified" in result.output
+    assert instance.admin(PATH).json()["verified"] is False
     assert "could not compare the versions, because no step had enough traffic" in result.output
+
+
+@pytest.mark.parametrize(
+    "words", [(), ("",), ("--now",), ("--detach",), ("--follow", "--abort"), ("10.0.0.1:80", "--id=3")]
+)
+def test_a_command_that_names_no_single_action_is_a_usage_error(words: tuple[str, ...]) -> None:
+    result = CliRunner().invoke(lb, ["deploy", "app", *words], env={"LB_ADMIN": "127.0.0.1:9"})
+
+    assert result.exit_code == ExitCode.USAGE, result.output
+
+
+def test_a_command_that_names_another_deploy_is_refused(shared: Shared, backends: list[Backend]) -> None:
+    instance = shared(config_of(backends[:1], HEALTH))
+    start(instance, addresses=[backends[1].address], step_time="1h")
+    number = instance.admin(PATH).json()["id"]
+
+    for action in ("--follow", "--promote", "--abort"):
+        result = run_lb(instance, "deploy", "app", action, f"--id={number + 1}")
+        assert f"is {number}, not {number + 1}" in result.output
+
+    assert instance.admin(PATH + "/abort", "POST", body={"id": "1"}).status == 400
+    assert run_lb(instance, "deploy", "app", "--abort", f"--id={number}").exit_code == ExitCode.OK
+
+
+def test_a_check_port_that_the_old_version_answers_does_not_pass_a_new_backend(
+    shared: Shared, backends: list[Backend]
+) -> None:
+    old, new = backends
+    instance = shared(config_of([old], HEALTH.replace(" }", f", port = {old.port} }}")))
+    start(instance, addresses=["127.0.0.1:9"], steps=[])
+
+    until(lambda: "own port is not open" in str(instance.admin(PATH).json()["problems"]), "the reason")
+
+    assert instance.admin(PATH + "/abort", "POST", body={}).status == 200
+    assert run_lb(instance, "deploy", "app", "--now", new.address).exit_code == ExitCode.OK
 
 
 def test_an_unhealthy_release_gets_no_traffic_and_is_aborted(shared: Shared, backends: list[Backend]) -> None:
@@ -146,7 +186,7 @@ def test_a_job_logs_why_it_waits_and_that_a_signal_does_not_stop_the_deploy(
     start(instance, addresses=[new.address])
 
     for number, awaited in ((signal.SIGINT, "is waiting"), (signal.SIGTERM, f"{new.address}: status 503")):
-        with ci_job(instance, log) as job:
+        with ci_job(instance, log, "--follow") as job:
             until(lambda: awaited in log.read_text(), awaited)  # noqa: B023
             job.send_signal(number)
             assert job.wait(WAIT_TIMEOUT_S) == ExitCode.FAILURE
@@ -171,7 +211,7 @@ def test_a_failed_deploy_is_followed_until_the_new_backends_are_idle(
         is_answered = pool.submit(hold_new_backend)
         assert new.holding.wait(WAIT_TIMEOUT_S)
         assert instance.admin(PATH + "/abort", "POST", body={}).status == 200
-        with ci_job(instance, log) as job:
+        with ci_job(instance, log, "--follow") as job:
             until(lambda: "still open on the new backends: 1" in log.read_text(), "the reason for waiting")
             assert job.poll() is None
             new.hold.set()
@@ -219,7 +259,7 @@ def test_abort_drains_labelled_backends(shared: Shared, backends: list[Backend])
     assert run_lb(instance, "deploy", "app", "--abort").exit_code == ExitCode.OK
 
     assert serving(instance) == {"a"}
-    assert run_lb(instance, "deploy", "app").exit_code == ExitCode.ABORTED
+    assert run_lb(instance, "deploy", "app", "--follow").exit_code == ExitCode.ABORTED
     # Its lease would otherwise expire during a later test, and trigger the mass-expiry guard there.
     assert instance.admin(f"/v1/upstreams/app/backends/{new.address}", "DELETE").status == 200
 
@@ -321,7 +361,7 @@ def test_requests_wait_for_a_backend_during_a_deploy(shared: Shared, backends: l
         new.healthy = True
         assert response.result().text == "b"
 
-    result = run_lb(instance, "deploy", "app")
+    result = run_lb(instance, "deploy", "app", "--follow")
     assert (result.exit_code, "no old backend was healthy" in result.output) == (ExitCode.OK, True)
 
 
@@ -367,6 +407,8 @@ def test_bad_input_is_refused_and_changes_nothing(shared: Shared, backends: list
         *(good | {"steps": steps} for steps in ([50, 10], [0], [101], [[1]], [1.5], list(range(1, 20)))),
         good | {"step_time": "0s"},
         good | {"by": "colour"},
+        good | {"require_traffic": "yes"},
+        good | {"require_traffic": True, "steps": []},
     ]
     revision = instance.admin("/v1/status").headers["x-revision"]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -40,7 +41,7 @@ def deploy_command(
 @contextlib.contextmanager
 def following(instance: Daemon) -> Iterator[subprocess.Popen[bytes]]:
     """Follow the running deploy in the background, from before the block starts."""
-    with deploy_command(instance, stderr=subprocess.PIPE) as process:
+    with deploy_command(instance, "--follow", stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
         assert process.stderr.readline().startswith(b"deploy ")
         yield process
@@ -184,6 +185,49 @@ def test_a_deploy_succeeds_only_if_no_other_upstream_uses_the_old_version(
     assert (row["usable"], row["total"]) == (1, 1)
 
 
+def test_a_sticky_client_meets_a_broken_release_while_a_rollback_is_possible(
+    shared: Shared, backends: list[Backend]
+) -> None:
+    old, new = backends
+    new.status = "500 Broken"
+    route = '[route.all]\nupstream = "app"\nplugins = [{ use = "sticky", secret = "0123456789abcdef0123" }]\n'
+    instance = shared(config_of([old], HEALTH) + route)
+    fields = {"Cookie": instance.ask().headers["Set-Cookie"].partition(";")[0]}
+    start(instance, addresses=[new.address], steps=[100], step_time="2s")
+
+    def stage_after_requests() -> str:
+        for _ in range(5):
+            instance.ask(fields=fields)
+        return str(instance.admin(PATH).json()["stage"])
+
+    until(lambda: stage_after_requests() not in ("waiting", "shifting"), "a decision")
+
+    assert (stage_after_requests(), serving(instance)) == ("rolled-back", {"a"})
+
+
+def test_an_open_tunnel_is_moved_and_verifies_the_new_version(
+    shared: Shared, backends: list[Backend]
+) -> None:
+    old, new = backends
+    old.status = new.status = "101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket"
+    instance = shared(config_of([old], HEALTH))
+
+    def open_tunnel() -> socket.socket:
+        sock = socket.create_connection(("127.0.0.1", instance.port), WAIT_TIMEOUT_S)
+        sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+        assert sock.recv(4096).startswith(b"HTTP/1.1 101")
+        return sock
+
+    with open_tunnel() as first:
+        start(instance, addresses=[new.address], steps=[100], step_time="1s", require_traffic=True)
+        while first.recv(4096):
+            pass
+    with open_tunnel():
+        wait_for_stage(instance, "succeeded")
+
+    assert (new.requests, instance.admin(PATH).json()["verified"]) == (1, True)
+
+
 def test_a_restore_aborts_a_deploy(daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
     old, new = backends
     instance = daemon(config_of([old], HEALTH), workers=1, token=TOKEN).start()
@@ -209,7 +253,7 @@ def test_a_reload_that_adds_a_primary_aborts_a_deploy(shared: Shared, backends: 
     instance.write(config_of([old], f'{HEALTH}\nprimary = "elect"', TCP_LISTENER))
     assert instance.admin("/v1/config/reload", "POST").status == 200
 
-    result = run_lb(instance, "deploy", "app")
+    result = run_lb(instance, "deploy", "app", "--follow")
     assert (result.exit_code, "primary" in result.output) == (ExitCode.ABORTED, True), result.output
     assert serving(instance) == {"a"}
 
@@ -224,7 +268,7 @@ def test_a_reload_that_adds_own_backends_aborts_a_deploy(shared: Shared, backend
     reloaded = instance.admin("/v1/config/reload", "POST")
     assert reloaded.status == 200, reloaded.text
 
-    result = run_lb(instance, "deploy", "app")
+    result = run_lb(instance, "deploy", "app", "--follow")
     assert (result.exit_code, "own_backends" in result.output) == (ExitCode.ABORTED, True), result.output
     assert new.address not in instance.admin("/v1/upstreams/app").text
 
@@ -257,7 +301,7 @@ def test_only_a_terminal_shows_live_figures(shared: Shared, backends: list[Backe
         for fd in (screen, terminal):
             stack.callback(os.close, fd)
         os.set_blocking(screen, False)
-        stack.enter_context(deploy_command(instance, stderr=terminal))
+        stack.enter_context(deploy_command(instance, "--follow", stderr=terminal))
         piped = stack.enter_context(following(instance))
         instance.ask()
         until(shows_the_request, lambda: f"the figures in {shown!r}")
@@ -329,7 +373,7 @@ def test_a_deploy_says_that_it_waits_for_the_old_workers(
         instance.wait_upgraded()
         start_long_step(instance, addresses=[new.address])
         assert instance.admin(f"{PATH}/{action}", "POST", body={}).status == 200
-        with deploy_command(instance, stderr=file.fileno()) as command:
+        with deploy_command(instance, "--follow", stderr=file.fileno()) as command:
             until(lambda: "workers from before an upgrade still run on" in log.read_text(), log.read_text)
             assert "drain.force" not in log.read_text()
             assert (instance.admin(PATH).json()["in_flight"], command.poll()) == (0, None)

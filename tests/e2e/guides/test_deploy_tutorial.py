@@ -44,7 +44,7 @@ def test_tutorial_works_from_start_to_end(tmp_path: Path) -> None:
         output = host.run("cd /tutorial; HOME=/root bash /script")
         logs = host.run("cat /tutorial/accord.log /tutorial/docker.log")
 
-    assert re.findall(r"failed: (.*)", output) == ["lb deploy shop"], output
+    assert re.findall(r"failed: (.*)", output) == ["lb deploy shop --follow"], output
     for printed, (language, shown) in zip(output.split(SEPARATOR), BLOCKS[1:], strict=False):
         if language == "text":
             lines = stable_lines(printed)

@@ -1,0 +1,112 @@
+"""When the leader releases the old version of a deploy, and what it then reports."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from lb.admin.peers.deploy_reports import COUNTERS, DeployReport, DeployView
+from lb.balance.canary_analysis import GROUPS
+from lb.control.deploys import decide_stage_change
+from lb.registry.deploys import Deploy, DeploySettings, DeployStage, StepResult, VersionFigures
+from lb.registry.values import Actor, ChangeStamp
+
+STEP_S, EXTENDED_S = 60, 190
+IDLE = Deploy(
+    1,
+    DeploySettings(1, ("10.0.0.2:80",), steps=(100,)),
+    DeployStage.SHIFTING,
+    step=1,
+    changed=ChangeStamp(Actor(), 1, 0.0),
+)
+BUSY = replace(IDLE, results=(StepResult(0, VersionFigures(50), VersionFigures(), "inconclusive"),))
+STRICT = replace(IDLE, require_traffic=True)
+
+
+def view(deploy: Deploy, requests: int = 0, failures: int = 0, **fields: Any) -> DeployView:
+    """Return a deploy with one member, on which one client has sent `requests` to the new version."""
+    counters = [0] * COUNTERS
+    counters[0], counters[GROUPS] = requests, failures
+    report = DeployReport(
+        revision=1,
+        is_complete=True,
+        is_configured=True,
+        has_healthy_old=True,
+        healthy_new=1,
+        problems=(),
+        in_flight=0,
+        counters=counters,
+        has_old_workers=False,
+    )
+    return DeployView(deploy, {"a": replace(report, **fields)}, [])
+
+
+CASES = {
+    "an idle site": (view(IDLE), "draining", "draining"),
+    "a client succeeds": (view(BUSY, 1), "draining", "draining"),
+    "the traffic has not arrived": (view(BUSY), None, "draining"),
+    "only a tunnel is open": (view(IDLE, open_on_old=1), None, "draining"),
+    "most clients stay on the old version": (view(BUSY, 5, stayed=50), None, "draining"),
+    "a few requests fail": (view(BUSY, 6, 6), None, "rolled-back"),
+    "many requests fail": (view(BUSY, 380, 380), "rolled-back", "rolled-back"),
+    "required traffic is missing": (view(STRICT), "aborted", "aborted"),
+    "required traffic is there": (view(STRICT, 1), "draining", "draining"),
+}
+
+
+@pytest.mark.parametrize(("seen", "after_step", "after_extension"), CASES.values(), ids=CASES.keys())
+def test_the_end_of_the_last_step(seen: DeployView, after_step: str | None, after_extension: str) -> None:
+    changes = [decide_stage_change(seen, elapsed_s) for elapsed_s in (STEP_S, EXTENDED_S)]
+
+    assert [each and each.to for each in changes] == [after_step, after_extension]
+
+
+@pytest.mark.parametrize(
+    ("seen", "problem"),
+    [
+        (view(BUSY, 380, 380, has_healthy_old=False), "fail on the new one"),
+        (view(STRICT, has_healthy_old=False), "requires traffic"),
+    ],
+)
+def test_a_version_that_takes_over_only_because_the_old_one_is_down_has_a_problem(
+    seen: DeployView, problem: str
+) -> None:
+    takeover = decide_stage_change(seen, STEP_S)
+    assert takeover is not None
+    end = decide_stage_change(view(replace(seen.deploy, stage=takeover.to, reason=takeover.reason)), 0)
+
+    assert end is not None
+    assert (takeover.to, end.to, problem in end.reason) == ("draining", "succeeded", True)
+
+
+@pytest.mark.parametrize(("healthy", "reason"), [(1, ""), (0, "no new backend is healthy any more")])
+def test_a_version_that_stops_during_the_drain_has_a_problem(healthy: int, reason: str) -> None:
+    end = decide_stage_change(view(replace(BUSY, stage=DeployStage.DRAINING), healthy_new=healthy), 0)
+
+    assert end is not None
+    assert end.reason == reason
+
+
+def test_required_traffic_is_awaited_even_if_no_old_backend_is_healthy() -> None:
+    waiting = replace(STRICT, stage=DeployStage.WAITING, step=0)
+
+    change = decide_stage_change(view(waiting, has_healthy_old=False), STEP_S)
+
+    assert change is not None
+    assert change.to is DeployStage.SHIFTING
+
+
+@pytest.mark.parametrize(
+    ("has_old_workers", "problems", "members"),
+    [(True, (), ["a"]), (False, ("unhealthy",), []), (None, ("old workers",), ["a"]), (None, (), [])],
+)
+def test_only_the_previous_version_reports_old_workers_as_a_problem(
+    has_old_workers: bool | None, problems: tuple[str, ...], members: list[str]
+) -> None:
+    draining = replace(BUSY, stage=DeployStage.DRAINING)
+
+    assert (
+        view(draining, has_old_workers=has_old_workers, problems=problems).members_with_old_workers == members
+    )
