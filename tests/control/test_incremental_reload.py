@@ -241,7 +241,7 @@ def test_password_in_a_table_is_neither_in_the_diff_nor_in_the_hash() -> None:
 def test_a_fault_of_the_cache_causes_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     instance = Instance(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(TableCache, "validate", lambda *_, **__: {}["a secret"])
+        patch.setattr(TableCache, "validate", lambda *_, **__: {"": 0}["a secret"])
         validated = validate_with_cache(instance.request, instance.parser_cache)
 
     response = encode_message(parse(instance.request, validated))

@@ -64,7 +64,7 @@ def check_that_browsers_can_read_the_response(instance: Daemon) -> None:
     for method, status in (("OPTIONS", 204), ("PUT", 503)):
         response = instance.ask("/", method, fields=fields)
         assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (status, origin)
-    assert response.headers["Strict-Transport-Security"] == "max-age=600"
+        assert response.headers["Strict-Transport-Security"] == "max-age=600"
 
 
 def test_maintenance_mode_closes_only_what_it_should(
