@@ -9,6 +9,10 @@ The budget acts in three steps:
    reading is not charged for its buffers. When the bytes without credit exceed
    `STALLED_BYTES_MAX`, the largest and longest stalled holders lose streams.
 3. The same happens when all bytes, with or without credit, exceed `BUDGET_BYTES_MAX`.
+
+HTTP/3 clients share this budget. The QUIC libraries hold memory even for an idle connection, which is no
+sign of a stalled client. That memory is *reserved*: it counts only in step 3, and takes at most half of
+the budget. When that half is nearly used up, new HTTP/3 clients are refused and use TCP.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ BUDGET_BYTES_MAX: Final = 128 * 1024 * 1024
 STALLED_BYTES_MAX: Final = 32 * 1024 * 1024
 # Each connection may hold this many bytes uncounted, so that ordinary requests skip the budget.
 UNCOUNTED_BYTES_MAX: Final = 8 * 1024
+RESERVED_BYTES_MAX: Final = 192 * 1024  # Per connection. Any more is counted like a buffer.
 # Maximum response bytes that wait for one client while the budget is tight.
 SHARE_BYTES_MAX: Final = 1024 * 1024
 SHARE_BYTES_MIN: Final = 16 * 1024
@@ -35,10 +40,20 @@ NEWCOMER_S: Final = 0.1  # Seconds added to each stall time, so that size decide
 class ConnectionMemoryAccount(ABC):
     """The part of a `MemoryBudget` that one connection uses."""
 
-    __slots__ = ("_credit", "_moved", "_moved_at", "_reads_until", "_reviewed_at", "charge", "held")
+    __slots__ = (
+        "_credit",
+        "_moved",
+        "_moved_at",
+        "_reads_until",
+        "_reviewed_at",
+        "charge",
+        "held",
+        "reserved",
+    )
 
     def __init__(self, now: float) -> None:
         self.held = 0  # bytes, as last reported to the budget
+        self.reserved = 0  # These bytes are not part of `held`.
         self.charge = 0  # The bytes of `held` that had no credit at the last review.
         self._credit = 0.0
         self._moved = 0
@@ -86,12 +101,12 @@ class ConnectionMemoryAccount(ABC):
 class MemoryBudget:
     """Adds up the accounts of one worker and keeps their sum within the limits, in bytes."""
 
-    __slots__ = ("_accounts", "_review_at", "held", "limit", "stalled_limit")
+    __slots__ = ("_accounts", "_review_at", "held", "limit", "reserved", "stalled_limit")
 
     def __init__(self, limit: int = BUDGET_BYTES_MAX, stalled_limit: int = STALLED_BYTES_MAX) -> None:
         self.limit = limit
         self.stalled_limit = stalled_limit
-        self.held = 0
+        self.held = self.reserved = 0
         # The accounts that hold any memory, oldest first.
         self._accounts: dict[ConnectionMemoryAccount, None] = {}
         self._review_at = stalled_limit  # Up to this sum neither limit can be exceeded.
@@ -107,12 +122,24 @@ class MemoryBudget:
         share = self.stalled_limit // 4 // max(1, len(self._accounts))
         return max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
 
+    @property
+    def can_reserve(self) -> bool:
+        """Whether there is room for another HTTP/3 connection. The margin lets the open ones grow."""
+        return self.reserved < self.limit * 3 // 8
+
+    def reserve(self, account: ConnectionMemoryAccount, size: int) -> None:
+        """Set an account's reservation to `size` bytes, or to as many of them as there is room for."""
+        others = self.reserved - account.reserved
+        account.reserved = max(0, min(size, RESERVED_BYTES_MAX, self.limit // 2 - others))
+        self.reserved = others + account.reserved
+
     def report_usage_and_enforce(
         self, account: ConnectionMemoryAccount, size: int, now: float
     ) -> list[ConnectionMemoryAccount]:
         """Record that an account holds `size` bytes; return the accounts that were shed."""
         self._record_usage(account, size, now)
-        return self.enforce_limits(now) if self.held > self._review_at else []
+        is_due = self.held > self._review_at or self.held + self.reserved > self.limit
+        return self.enforce_limits(now) if is_due else []
 
     def enforce_limits(self, now: float) -> list[ConnectionMemoryAccount]:
         """
@@ -126,7 +153,7 @@ class MemoryBudget:
         charged = sum([each.charge for each in self._accounts])
         shed: list[ConnectionMemoryAccount] = []
         # A margin below each limit keeps the next few bytes from causing another review.
-        stalled_goal, goal = self.stalled_limit * 7 // 8, self.limit * 15 // 16
+        stalled_goal, goal = self.stalled_limit * 7 // 8, self.limit * 15 // 16 - self.reserved
         if charged > stalled_goal or self.held > goal:
             for account in sorted(
                 self._accounts,

@@ -520,8 +520,10 @@ class Sender:
     def _write_window_update(self, stream_id: int, increment: int) -> None:
         self._write_frame(WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big"))
 
-    def _write_connection_window_update(self, increment: int) -> None:
-        self._write_window_update(0, increment)
+    @property
+    def upload_window(self) -> int:
+        """The bytes of request bodies that a client may send even if the worker's buffers are full."""
+        return self.target_window
 
     def update_connection_window(self) -> None:
         """Send a connection WINDOW_UPDATE if the window is far enough below its target."""
@@ -533,7 +535,7 @@ class Sender:
                 increment, at_least = rest, 1  # Credit beyond the stream windows would go unused.
         if increment >= at_least or self.recv_window <= 0 < increment:
             self.recv_window += increment
-            self._write_connection_window_update(increment)
+            self._write_window_update(0, increment)
 
     def _refund_unused_window(self) -> None:
         """Return to the worker's budget the window growth that the client can no longer use."""

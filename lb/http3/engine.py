@@ -2,7 +2,7 @@
 Presents the streams of a QUIC connection through the interface of an HTTP/2 connection.
 
 Both protocols have the same messages, so request validation, the sizing of receive windows and the events
-are inherited. This module replaces only the frames, which nghttp3 reads and writes.
+are inherited. This module replaces only the frames, which the binding reads and writes.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from lb.http2.codes import ErrorCode
-from lb.http2.connection import Connection, Limits
+from lb.http2.connection import OVERHEAD_FRAMES_MAX, Connection, Limits
 from lb.http2.events import SettingsReceived
 from lb.http2.fields import DecodedField, Field, Headers, field_name
-from lb.http2.flow_control import INITIAL_WINDOW, WORKER_BUDGET, window_for_rtt
+from lb.http2.flow_control import INITIAL_WINDOW, STREAM_WINDOW_MAX, WORKER_BUDGET, window_for_rtt
+from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.sender import WINDOW_MAX
 from lb.http2.stream import Stream
 from lb.http2.translate import lines_to_fields
@@ -23,8 +24,11 @@ if TYPE_CHECKING:
 
 H3_NO_ERROR: Final = 0x100
 H3_INTERNAL_ERROR: Final = 0x102
-# The libraries' memory up to this size is what every connection costs. The budget counts the rest.
-ORDINARY_LIBRARY_BYTES: Final = 192 * 1024
+# The bytes by which the stream windows of one connection may grow in total. Each stream gets at most half of
+# what the others have left.
+WINDOW_GROWTH_MAX: Final = 2 * STREAM_WINDOW_MAX
+# Even if the worker's upload buffers are full, this many waiting uploads leave credit for other requests.
+WAITING_UPLOADS_MIN: Final = 16
 _H3_CODES: Final[dict[int, int]] = {  # RFC 9114 A.4
     ErrorCode.NO_ERROR: H3_NO_ERROR,
     ErrorCode.INTERNAL_ERROR: H3_INTERNAL_ERROR,
@@ -45,6 +49,9 @@ class Http3Engine(Connection):
     The streams of one client. A stream closes once the client has acknowledged the whole response.
 
     `queued` counts the body bytes that wait for a packet, and `sent` those that were acknowledged.
+
+    Unlike in HTTP/2, request headers need the connection's credit, and a client can spend that on any stream.
+    The connection's window therefore covers all that its streams may send while their backends do not read.
     """
 
     __slots__ = ("_quic", "close_code")
@@ -53,7 +60,6 @@ class Http3Engine(Connection):
         self._quic = connection
         self.close_code = H3_NO_ERROR
         super().__init__({}, Limits(streams, 0, 0, 0, 0), WORKER_BUDGET, server=True)
-        self.recv_window = INITIAL_WINDOW
         self.bdp = window_for_rtt(connection.round_trip_ns / 1e9)
         self._events.append(SettingsReceived({}))  # The handshake has done what the preface does.
 
@@ -61,8 +67,14 @@ class Http3Engine(Connection):
 
     def receive_data(self, data: bytes, resets_max: int = WINDOW_MAX) -> int:
         """Turn what the packets have brought into events. The transport has already read `data`."""
-        self._quic.dispatch(self)
+        self._dispatch()
         return 1
+
+    def _dispatch(self) -> None:
+        ignored_frames = self._quic.dispatch(self)
+        self._overhead_frames += ignored_frames
+        if self._overhead_frames > OVERHEAD_FRAMES_MAX:
+            self._fail_connection(ErrorCode.ENHANCE_YOUR_CALM, "too many HTTP/3 frames that make no progress")
 
     def on_request(self, stream_id: int, head: list[Field] | None, ends: bool) -> None:
         self._open_stream(stream_id, None if head is None else _decode(head), ends=ends)
@@ -80,16 +92,18 @@ class Http3Engine(Connection):
         stream.unread += size
         self.unread += size
         stream.remote_closed = ends and trailers == []
+        if size:
+            self._overhead_frames = 0
         if trailers is None or stream.length_mismatch():
-            self._abort_stream(stream, ErrorCode.PROTOCOL_ERROR)
+            self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "invalid body length or trailer size")
             return
         self._emit_data(stream, data)
         if trailers:
             stream.remote_closed = True
             try:
                 self._on_trailers(stream, _decode(trailers))
-            except ValueError:
-                self._abort_stream(stream, ErrorCode.PROTOCOL_ERROR)
+            except ValueError as problem:
+                self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, str(problem))
 
     def on_progress(self, stream_id: int, pulled: int, acked: int) -> None:
         stream = self.find_stream(stream_id)
@@ -99,6 +113,8 @@ class Http3Engine(Connection):
             stream.sent += acked
             self.sent += acked
             self._adjust_queue_memory(stream, -acked)
+            # Browsers change the priorities of responses while these arrive.
+            self._overhead_frames = max(0, self._overhead_frames - acked // PROGRESS_BYTES_MIN)
 
     def on_stream_end(self, stream_id: int, code: int) -> None:
         stream = self.find_stream(stream_id)
@@ -107,13 +123,13 @@ class Http3Engine(Connection):
             self._close_stream(stream, ErrorCode.NO_ERROR if is_complete else ErrorCode.CANCEL)
 
     def _count_no_progress_frame(self) -> None:
-        """Do nothing: QUIC's stream limit makes a client wait a round trip for each rejected request."""
+        self._overhead_frames += 1  # `_dispatch` checks the limit once the binding has reported all streams.
 
     # Output.
 
     def data_to_send(self, amount: int = WINDOW_MAX) -> bytes:
         """Return nothing, because the transport takes its packets from the binding."""
-        self._quic.dispatch(self)
+        self._dispatch()
         return b""
 
     def send_response(
@@ -148,15 +164,40 @@ class Http3Engine(Connection):
     def _write_reset(self, stream_id: int, code: int) -> None:
         self._quic.reset_stream(stream_id, _H3_CODES.get(code, H3_INTERNAL_ERROR))
 
-    def _write_window_update(self, stream_id: int, increment: int) -> None:
-        self._quic.extend_stream_window(stream_id, increment)
-
-    def _write_connection_window_update(self, increment: int) -> None:
-        self._quic.extend_connection_window(increment)
-
     def _write_goaway(self, last: int, code: int, reason: str = "") -> None:
         self.close_code = _H3_CODES.get(code, H3_INTERNAL_ERROR)
         self._quic.send_goaway(last != WINDOW_MAX)
+
+    def _remember_closed_stream(self, stream_id: int, *, aborted: bool) -> None:
+        """Do nothing: ngtcp2 discards the frames of closed streams."""
+
+    # Receive windows.
+
+    def _grow_stream_window(self, stream: Stream) -> None:
+        """Grow a stream's window only as far as the connection's window can grow with it."""
+        if stream.target_window >= self.bdp or 0 <= stream.expected <= stream.received + stream.recv_window:
+            return
+        others = 0  # The growth of the other streams that may still hold credit.
+        for each in self.streams.values():
+            if each is not stream and (each.unread or not each.remote_closed):
+                others += each.target_window - INITIAL_WINDOW
+        wanted = min(self.bdp, (WINDOW_GROWTH_MAX - others) // 2)
+        granted = self._budget.reserve(others + wanted - self.target_window)
+        self.target_window += granted
+        self._charged += granted
+        stream.target_window = max(stream.target_window, min(wanted, self.target_window - others))
+
+    @property
+    def upload_window(self) -> int:
+        return self.target_window + WAITING_UPLOADS_MIN * INITIAL_WINDOW
+
+    def update_connection_window(self) -> None:
+        """Grant all credit that is due. ngtcp2 combines small updates, and a second delay could block."""
+        exempt = max(self.exempt_bytes, min(self.unread, WAITING_UPLOADS_MIN * INITIAL_WINDOW))
+        increment = self.target_window + exempt - self.unread - self.recv_window
+        if increment > 0:
+            self.recv_window += increment
+            self._quic.extend_connection_window(increment)
 
     def _update_stream_window(self, stream: Stream, at_least: int) -> None:
         """Grant more than the rest of the body too, because ngtcp2 does not send a small update."""
@@ -164,22 +205,13 @@ class Http3Engine(Connection):
         if increment > 0 and not stream.remote_closed:
             stream.recv_window += increment
             self._stream_windows += increment
-            self._write_window_update(stream.id, increment)
-
-    def _remember_closed_stream(self, stream_id: int, *, aborted: bool) -> None:
-        """Do nothing: ngtcp2 discards the frames of closed streams."""
+            self._quic.extend_stream_window(stream.id, increment)
 
     # State.
 
     @property
-    def awaits_continuation(self) -> bool:
-        return bool(self._quic.incomplete_heads)
-
-    @property
     def buffered_bytes(self) -> int:
-        if self._closed:
-            return 0
-        return self._quic.held_bytes + max(0, self._quic.library_bytes - ORDINARY_LIBRARY_BYTES)
+        return 0 if self._closed else self._quic.held_bytes + self._quic.library_bytes
 
     @property
     def can_send_new_body(self) -> bool:
@@ -190,4 +222,5 @@ class Http3Engine(Connection):
         return stream is not None and not stream.memory and self._quic.send_window(stream_id) >= size
 
     def is_blocked(self, stream: Stream, size: int) -> bool:
-        return bool(self._quic.send_window(stream.id) < min(stream.memory, size))
+        # The headers of a response without a body need credit too.
+        return self._quic.is_blocked(stream.id, max(1, min(stream.memory, size)))

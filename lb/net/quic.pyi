@@ -69,6 +69,7 @@ class Limits(Protocol):
     head_bytes: int
     advertised_head_bytes: int
     fields: int
+    block_bytes: int
     handshake_ns: int
     idle_ns: int
     keep_alive_ns: int
@@ -81,6 +82,7 @@ class Connection:
     Attributes:
         library_bytes: The memory that ngtcp2 and nghttp3 have allocated.
         held_bytes: The memory of incomplete sections, and of body pieces that are not acknowledged.
+        incomplete_heads: The number of open request streams whose headers have not fully arrived.
         expiry: The time at which `write` must be called again.
     """
 
@@ -110,8 +112,16 @@ class Connection:
         An earlier error takes precedence over the HTTP/3 `code`. All methods do nothing afterwards.
         """
 
-    def dispatch(self, handler: Handler) -> None:
-        """Report what has happened to the streams since the last call."""
+    def dispatch(self, handler: Handler) -> int:
+        """
+        Report what has happened to the streams since the last call. Fields are reported unvalidated.
+
+        Return the number of frames since then that carried no part of a request. Long frames count as
+        several, and a stream that ends without headers counts as one.
+        """
+
+    def expire_heads(self, timeout: int, now: int) -> int:
+        """Reject the streams whose headers have taken `timeout`. Return the time until the next is due."""
 
     def send_headers(
         self, stream_id: int, fields: list[tuple[bytes, bytes]], is_interim: bool, ends: bool
@@ -123,6 +133,9 @@ class Connection:
     def stop_reading(self, stream_id: int, code: int) -> None: ...
     def send_window(self, stream_id: int) -> int:
         """Return how many more bytes the client's flow control allows on a stream."""
+
+    def is_blocked(self, stream_id: int, size: int) -> bool:
+        """Whether the client withholds credit for `size` bytes of a stream, or its acknowledgements."""
 
     def extend_stream_window(self, stream_id: int, size: int) -> None: ...
     def extend_connection_window(self, size: int) -> None: ...

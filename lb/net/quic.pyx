@@ -7,11 +7,14 @@ It does no I/O and has no policy. The libraries' callbacks only record what has 
 A callback that raises makes its library call fail, and `check` then passes the exception on.
 The libraries abort the process if they are misused, so arguments are checked here, and they get only the
 input that a server needs.
+
+The frames of request streams are read here, and nghttp3 only decompresses their fields. Its own reader
+silently removes invalid fields, and does not report the frames that it skips.
 """
 
 cimport cython
 from cpython.exc cimport PyErr_Occurred
-from libc.stdint cimport UINT64_MAX, int32_t, int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport abort, calloc, free, malloc, realloc
 from libc.string cimport memcpy
 
@@ -32,8 +35,21 @@ cdef enum:
     FIELD_BYTES = 32  # The overhead of a field in a size limit (RFC 9114 4.2.2).
     OBJECT_BYTES = 64  # The approximate memory of a `bytes` object, without its content.
 
-# GOAWAY, MAX_PUSH_ID and PRIORITY_UPDATE mean nothing to a server without push and priorities.
-cdef frozenset UNUSED_FRAMES = frozenset((0x07, 0x0D, 0xF0700))
+# What input that carries no request adds to `Connection.ignored`, which counts in bytes that are skipped.
+cdef enum:
+    FRAME_COST = 16384  # This is the most that one frame of HTTP/2 can make a server skip.
+    INSTRUCTION_BYTE_COST = 256  # Settings and QPACK instructions are parsed byte by byte.
+
+# Frame and stream types (RFC 9114 11.2, RFC 9204 4.2).
+cdef enum:
+    DATA = 0x00
+    HEADERS = 0x01
+    SETTINGS = 0x04
+    GOAWAY = 0x07
+    CONTINUATION = 0x09  # Each type up to this one is defined, or is forbidden because HTTP/2 uses it.
+    MAX_PUSH_ID = 0x0D
+    CONTROL_STREAM = 0x00
+    DECODER_STREAM = 0x03
 
 cdef gnutls_priority_t priorities
 cdef ngtcp2_callbacks quic_callbacks
@@ -159,62 +175,68 @@ cdef class Initial:
         return packet[:max(size, 0)]
 
 
+cdef class FrameReader:
+    """The position in a stream's frames, whose headers may be split between packets."""
+
+    cdef uint64_t kind, left  # These are the current frame's type, and the bytes of it that remain.
+    cdef uint64_t integer
+    cdef int missing  # This many bytes remain of `integer`.
+    cdef bint has_kind
+
+    @cython.final
+    cdef bint read_integer(self, uint8_t byte) noexcept:
+        """Add a byte to `integer`, and return whether it was the last one (RFC 9000 16)."""
+        if self.missing:
+            self.integer, self.missing = self.integer << 8 | byte, self.missing - 1
+        else:
+            self.integer, self.missing = byte & 0x3F, (1 << (byte >> 6)) - 1
+        return not self.missing
+
+    @cython.final
+    cdef bint read_header(self, uint8_t byte) noexcept:
+        """Add a byte to a frame's header, and return whether it was the last one (RFC 9114 7.1)."""
+        if not self.read_integer(byte):
+            return False
+        self.has_kind = not self.has_kind
+        if self.has_kind:
+            self.kind = self.integer
+        else:
+            self.left = self.integer
+        return not self.has_kind
+
+
 @cython.final
 @cython.no_gc
-cdef class Stream:
+cdef class Stream(FrameReader):
     """What has happened to a request stream since the last `dispatch`, and its response body."""
 
     cdef int64_t id
+    cdef uint64_t opened
+    # Each section has its own decoder, because a decoder cannot continue after a field that is too long.
+    cdef nghttp3_qpack_decoder *decoder
+    cdef nghttp3_qpack_stream_context *section
     cdef list fields  # The header or trailer section that is arriving, or None if it is too large.
     cdef size_t field_bytes, field_count
     cdef list head, data
-    cdef bint has_head, head_reported, request_ended, end_reported, is_changed, is_over
+    cdef bint has_head, head_reported, body_ended, request_ended, end_reported, is_changed, is_over
     cdef uint64_t error_code
     cdef object unsent, unacked  # These queues hold pieces of the body. A piece can be in both.
     cdef size_t unsent_offset, unacked_offset, pulled, acked
     cdef uint64_t in_flight, waiting_since  # The bytes that await acknowledgement, and when they last advanced.
     cdef bint has_response, response_ended, has_trailers
 
-
-cdef tuple read_integer(bytes data, Py_ssize_t start):
-    """Return a variable-length integer and its end, which is beyond `data` if it is incomplete (RFC 9000 16)."""
-    cdef Py_ssize_t end = start + (1 << (data[start] >> 6) if start < len(data) else 1)
-    return int.from_bytes(data[start:end], "big") & ((1ULL << (8 * (end - start) - 2)) - 1), end
+    cdef void free_decoder(self) noexcept:
+        if self.section:
+            nghttp3_qpack_stream_context_del(self.section)
+        if self.decoder:
+            nghttp3_qpack_decoder_del(self.decoder)
+        self.section, self.decoder = NULL, NULL
 
 
 @cython.final
-cdef class UnidirectionalStream:
-    """Removes `UNUSED_FRAMES` from a client's control stream, and passes its other streams on unchanged."""
-
-    cdef bytes partial  # This is the start of a stream type or frame header.
-    cdef uint64_t left  # This many bytes remain of the current frame.
-    cdef bint has_type, has_frames, drops
-
-    cdef bytes filter(self, bytes data):
-        cdef Py_ssize_t start = 0, end
-        cdef list kept = []
-        data, self.partial = (self.partial or b"") + data, None
-        while start < len(data):
-            if self.left:
-                end = start + min(self.left, <uint64_t> (len(data) - start))
-                self.left -= end - start
-            else:
-                kind, end = read_integer(data, start)
-                if self.has_type:
-                    size, end = read_integer(data, end)
-                elif kind:  # Only the control stream consists of frames.
-                    size = UINT64_MAX
-                else:
-                    size = 0
-                if end > len(data):
-                    self.partial = data[start:]
-                    break
-                self.left, self.drops = size, self.has_frames and kind in UNUSED_FRAMES
-                self.has_type, self.has_frames = True, self.has_type
-            if not self.drops:
-                kept.append(data[start:end])
-            start = end
-        return b"".join(kept)
+cdef class UnidirectionalStream(FrameReader):
+    cdef uint64_t type
+    cdef bint has_type, has_settings  # The latter is set once the header of the first frame is complete.
 
 
 @cython.final
@@ -230,7 +252,8 @@ cdef class Connection:
     cdef Credentials credentials
     cdef dict streams, unidirectional
     cdef list changed
-    cdef size_t head_bytes_max, fields_max, advertised_head_bytes
+    cdef size_t head_bytes_max, fields_max, advertised_head_bytes, block_bytes_max
+    cdef uint64_t ignored
     cdef uint64_t streams_max, keep_alive, latest, black_hole, black_hole_checked
     cdef ssize_t packet_bytes_max
     cdef int goaways  # This is 1 after the notice, and 2 after the final GOAWAY.
@@ -246,7 +269,7 @@ cdef class Connection:
         cdef ngtcp2_transport_params params
         cdef ngtcp2_cid own_id
         self.owner, self.streams, self.unidirectional, self.changed = owner, {}, {}, []
-        self.head_bytes_max, self.fields_max = limits.head_bytes, limits.fields
+        self.head_bytes_max, self.fields_max, self.block_bytes_max = limits.head_bytes, limits.fields, limits.block_bytes
         self.advertised_head_bytes, self.streams_max = limits.advertised_head_bytes, limits.streams
         self.keep_alive, self.unsent_end = limits.keep_alive_ns, -1
         self.black_hole, self.packet_bytes_max = limits.black_hole_ns, PACKET_BYTES_MAX
@@ -279,6 +302,9 @@ cdef class Connection:
         self.free_libraries()
 
     cdef void free_libraries(self) noexcept:
+        if self.streams:
+            for stream in self.streams.values():
+                (<Stream> stream).free_decoder()
         if self.http:
             nghttp3_conn_del(self.http)
         if self.quic:
@@ -437,12 +463,16 @@ cdef class Connection:
         ngtcp2 only ever raises the size, so it would resend packets that cannot arrive (RFC 8899 4.3).
         """
         cdef Stream stream
-        cdef uint64_t patience = max(self.black_hole, BLACK_HOLE_PROBES * ngtcp2_conn_get_pto(self.quic))
         self.black_hole_checked = now
         for stream in self.streams.values():
-            if stream.in_flight and not stream.is_over and now - stream.waiting_since >= patience:
+            if self.is_unacknowledged(stream):
                 self.packet_bytes_max = PACKET_BYTES_MIN
         return 0
+
+    cdef bint is_unacknowledged(self, Stream stream) noexcept:
+        """Whether a response has waited for an acknowledgement for longer than ordinary loss explains."""
+        cdef uint64_t patience = max(self.black_hole, BLACK_HOLE_PROBES * ngtcp2_conn_get_pto(self.quic))
+        return stream.in_flight and not stream.is_over and self.latest - stream.waiting_since >= patience
 
     cdef ssize_t write_packet(self, ngtcp2_path *path, uint8_t *target, uint64_t now) except -1:
         cdef nghttp3_vec[VECTORS_MAX] vectors
@@ -513,7 +543,170 @@ cdef class Connection:
         ngtcp2_conn_get_conn_info(self.quic, &info)
         return info.smoothed_rtt
 
+    # Reading streams. These methods return 0, or the result of `fail`.
+
+    cdef int read_unidirectional(self, int64_t stream_id, const uint8_t *data, size_t size, bint ends) except? -1:
+        """Pass a stream to nghttp3. After SETTINGS, no frame means anything without push and priorities."""
+        cdef UnidirectionalStream stream = self.unidirectional.setdefault(stream_id, UnidirectionalStream())
+        cdef size_t count, at = 0
+        while at < size and not stream.has_type:
+            stream.has_type, stream.type = stream.read_integer(data[at]), stream.integer
+            at += 1
+        if stream.type != CONTROL_STREAM:
+            at = size
+        while at < size and not stream.has_settings:
+            stream.has_settings = stream.read_header(data[at])
+            at += 1
+        if stream.kind == SETTINGS and not stream.has_kind:
+            count = min(stream.left, size - at)
+            stream.left -= count
+            at += count
+        self.ignored += at * (INSTRUCTION_BYTE_COST if stream.type <= DECODER_STREAM else 1)
+        if result := self.from_http(nghttp3_conn_read_stream(self.http, stream_id, data, at, ends)):
+            return result
+        while at < size:
+            if stream.left:
+                count = min(stream.left, size - at)
+                stream.left -= count
+                self.ignored += count
+                at += count
+                continue
+            if stream.read_header(data[at]):
+                if stream.kind <= CONTINUATION and stream.kind != GOAWAY:
+                    return self.fail(NGHTTP3_H3_FRAME_UNEXPECTED)
+                self.ignored += FRAME_COST
+            at += 1
+        return 0
+
+    cdef int read_request(self, Stream stream, const uint8_t *data, size_t size, size_t *body_bytes) except? -1:
+        """Read the frames of a request, and add the size of its body to `body_bytes`."""
+        cdef size_t count, at = 0
+        cdef int result = 0
+        while at < size and not result and not stream.is_over:
+            if not stream.left:
+                if stream.read_header(data[at]):
+                    result = self.begin_frame(stream)
+                at += 1
+                continue
+            count = min(stream.left, size - at)
+            stream.left -= count
+            if stream.kind == DATA:
+                stream.data = stream.data or []
+                stream.data.append((data + at)[:count])
+                body_bytes[0] += count
+                self.touch(stream.id)
+            elif stream.kind == HEADERS:
+                result = self.read_fields(stream, data + at, count)
+                if not result and not stream.left:
+                    result = self.end_section(stream)
+            else:
+                self.ignored += count
+            at += count
+        return result
+
+    cdef int begin_frame(self, Stream stream) except? -1:
+        """Check that the frame may come next (RFC 9114 4.1), and prepare for its payload."""
+        if stream.kind > CONTINUATION and stream.kind != MAX_PUSH_ID:
+            self.ignored += FRAME_COST
+        elif stream.kind > HEADERS or stream.body_ended or (stream.kind == DATA and not stream.has_head):
+            return self.fail(NGHTTP3_H3_FRAME_UNEXPECTED)
+        elif stream.kind == DATA:
+            self.ignored += 0 if stream.left else FRAME_COST
+        elif not stream.left:
+            return self.end_section(stream)
+        elif stream.left > self.block_bytes_max:
+            return self.fail(NGHTTP3_H3_EXCESSIVE_LOAD)
+        elif (
+            nghttp3_qpack_decoder_new(&stream.decoder, 0, 0, <nghttp3_mem *> &self.allocator)
+            or nghttp3_qpack_stream_context_new(&stream.section, stream.id, <nghttp3_mem *> &self.allocator)
+        ):
+            raise MemoryError
+        return 0
+
+    cdef int read_fields(self, Stream stream, const uint8_t *data, size_t size) except? -1:
+        """Decode part of a section. Without a dynamic table, the rest of one that is too large can be skipped."""
+        cdef nghttp3_qpack_nv field
+        cdef uint8_t flags = 0
+        cdef ssize_t count
+        while stream.fields is not None:
+            count = nghttp3_qpack_decoder_read_request(stream.decoder, stream.section, &field, &flags, data, size, not stream.left)
+            if count == NGHTTP3_ERR_QPACK_HEADER_TOO_LARGE:
+                self.drop_fields(stream)
+            elif count < 0 or flags & NGHTTP3_QPACK_DECODE_FLAG_BLOCKED:
+                return self.fail(NGHTTP3_QPACK_DECOMPRESSION_FAILED)
+            elif not flags & NGHTTP3_QPACK_DECODE_FLAG_EMIT:
+                break
+            else:
+                data, size = data + count, size - count
+                try:
+                    self.add_field(stream, nghttp3_rcbuf_get_buf(field.name), nghttp3_rcbuf_get_buf(field.value))
+                finally:
+                    nghttp3_rcbuf_decref(field.name)
+                    nghttp3_rcbuf_decref(field.value)
+        return 0
+
+    cdef int add_field(self, Stream stream, nghttp3_vec name, nghttp3_vec value) except -1:
+        cdef size_t size = name.len + value.len + FIELD_BYTES
+        if stream.field_bytes + size > self.head_bytes_max or stream.field_count >= self.fields_max:
+            return self.drop_fields(stream)
+        stream.fields.append((name.base[:name.len], value.base[:value.len]))
+        stream.field_bytes += size
+        stream.field_count += 1
+        self.held_bytes += size + 2 * OBJECT_BYTES
+        return 0
+
+    cdef int drop_fields(self, Stream stream) except -1:
+        self.take_fields(stream)
+        stream.fields = None
+        return 0
+
+    cdef int end_section(self, Stream stream) except? -1:
+        cdef nghttp3_pri round_robin = nghttp3_pri(NGHTTP3_DEFAULT_URGENCY, 1)
+        stream.free_decoder()
+        if stream.has_head:
+            stream.body_ended = True
+            return 0
+        # An empty read makes nghttp3 create the stream for the response, or reject it after the final GOAWAY.
+        if result := self.from_http(nghttp3_conn_read_stream(self.http, stream.id, NULL, 0, 0)):
+            return result
+        if self.touch(stream.id) is None:
+            return 0
+        stream.head, stream.has_head = self.take_fields(stream), True
+        self.incomplete_heads -= 1
+        return self.from_http(nghttp3_conn_set_server_stream_priority(self.http, stream.id, &round_robin))
+
+    cdef int end_request(self, Stream stream) except? -1:
+        if self.touch(stream.id) is None:
+            return 0
+        if stream.left or stream.missing or stream.has_kind:
+            return self.fail(NGHTTP3_H3_FRAME_ERROR)
+        stream.request_ended = stream.has_head
+        return 0 if stream.has_head else self.abort_stream(stream.id, NGHTTP3_H3_REQUEST_INCOMPLETE)
+
     # Requests.
+
+    cdef Stream open_stream(self, int64_t stream_id):
+        """Return a request stream, which is created if this is the first sign of it."""
+        cdef Stream stream = self.streams.get(stream_id)
+        if stream is None:
+            stream = self.streams[stream_id] = Stream.__new__(Stream)
+            stream.id, stream.fields, stream.opened = stream_id, [], self.latest
+            self.incomplete_heads += 1
+            ngtcp2_conn_set_keep_alive_timeout(self.quic, self.keep_alive)
+        return stream
+
+    def expire_heads(self, uint64_t timeout, uint64_t now):
+        cdef Stream stream
+        cdef uint64_t wait = timeout
+        now = self.advance(now)
+        for stream in list(self.streams.values()) if self.is_open() else ():
+            if stream.has_head or stream.is_over:
+                continue
+            if now - stream.opened >= timeout:
+                self.abort_stream(stream.id, NGHTTP3_H3_REQUEST_REJECTED)
+            else:
+                wait = min(wait, timeout - (now - stream.opened))
+        return wait
 
     cdef Stream touch(self, int64_t stream_id):
         """Return a stream that is not over, and queue it for `dispatch`. Return None for other streams."""
@@ -530,7 +723,10 @@ cdef class Connection:
         cdef Stream stream = self.touch(stream_id)
         if stream is not None:
             stream.is_over, stream.error_code = True, code
-            self.incomplete_heads -= not stream.has_head
+            if not stream.has_head:
+                self.incomplete_heads -= 1
+                self.ignored += FRAME_COST
+            stream.free_decoder()
             self.take_fields(stream)
             if stream.unsent_offset:
                 stream.unsent.popleft()
@@ -548,8 +744,9 @@ cdef class Connection:
     def dispatch(self, handler):
         cdef Stream stream
         self.is_open()
+        frames, self.ignored = self.ignored // FRAME_COST, self.ignored % FRAME_COST
         if not self.changed:
-            return
+            return frames
         changed, self.changed = self.changed, []
         for stream in changed:
             if not self.quic:  # The handler has closed the connection.
@@ -570,6 +767,7 @@ cdef class Connection:
                 handler.on_progress(stream.id, pulled, acked)
             if stream.is_over and not stream.is_changed:
                 handler.on_stream_end(stream.id, stream.error_code)
+        return frames
 
     # Responses. These methods ignore a stream that is over, because the caller may not know that yet.
 
@@ -618,7 +816,7 @@ cdef class Connection:
             raise MemoryError
 
     cdef int abort_stream(self, int64_t stream_id, uint64_t code) except -1:
-        """Reset both directions. ngtcp2 then delivers no more of the request, so nghttp3 need not know that."""
+        """Reset both directions. ngtcp2 then delivers no more of the request."""
         self.end_stream(stream_id, code)
         nghttp3_conn_shutdown_stream_write(self.http, stream_id)
         if ngtcp2_conn_shutdown_stream(self.quic, 0, stream_id, code):
@@ -637,6 +835,12 @@ cdef class Connection:
         if not self.is_open():
             return 0
         return min(ngtcp2_conn_get_max_data_left(self.quic), ngtcp2_conn_get_max_stream_data_left(self.quic, stream_id))
+
+    def is_blocked(self, int64_t stream_id, uint64_t size):
+        cdef Stream stream = self.streams.get(stream_id)
+        if not self.is_open() or stream is None:
+            return False
+        return ngtcp2_conn_get_max_stream_data_left(self.quic, stream_id) < size or self.is_unacknowledged(stream)
 
     def extend_stream_window(self, int64_t stream_id, uint64_t size):
         if self.is_open() and stream_id in self.streams and ngtcp2_conn_extend_max_stream_offset(self.quic, stream_id, size):
@@ -740,6 +944,16 @@ cdef int on_handshake(ngtcp2_conn *quic, void *owner) except? -1:
     return (<Connection> owner).start_http()
 
 
+cdef int on_stream_open(ngtcp2_conn *quic, int64_t stream_id, void *owner) except? -1:
+    """Start the header timeout, even if the first byte of the stream never arrives."""
+    cdef Connection self = <Connection> owner
+    if not self.is_established:
+        return self.fail(NGHTTP3_H3_GENERAL_PROTOCOL_ERROR)
+    if stream_id % 4 == 0:
+        self.open_stream(stream_id)
+    return 0
+
+
 cdef int on_stream_data(
     ngtcp2_conn *quic, uint32_t flags, int64_t stream_id, uint64_t offset, const uint8_t *data, size_t size,
     void *owner, void *unused,
@@ -747,20 +961,20 @@ cdef int on_stream_data(
     cdef Connection self = <Connection> owner
     if not self.is_established:
         return self.fail(NGHTTP3_H3_GENERAL_PROTOCOL_ERROR)
-    cdef size_t received = size
-    cdef bytes kept
-    if stream_id % 4:
-        kept = (<UnidirectionalStream> self.unidirectional.setdefault(stream_id, UnidirectionalStream())).filter(data[:size])
-        data, size = kept, len(kept)
-    cdef ssize_t overhead = nghttp3_conn_read_stream(self.http, stream_id, data, size, flags & NGTCP2_STREAM_DATA_FLAG_FIN)
-    if overhead == NGHTTP3_ERR_QPACK_HEADER_TOO_LARGE:  # nghttp3 would call this an internal error.
-        return self.fail(NGHTTP3_H3_EXCESSIVE_LOAD)
-    if overhead < 0:
-        return self.fail(nghttp3_err_infer_quic_app_error_code(overhead))
-    if stream_id % 4:  # Only the bytes of request bodies wait for the owner to extend the windows.
-        overhead = received
-    ngtcp2_conn_extend_max_offset(quic, overhead)
-    return ngtcp2_conn_extend_max_stream_offset(quic, stream_id, overhead)
+    cdef bint ends = flags & NGTCP2_STREAM_DATA_FLAG_FIN
+    cdef size_t body_bytes = 0
+    cdef int result
+    cdef Stream stream = None if stream_id % 4 else self.open_stream(stream_id)
+    if stream is None:
+        result = self.read_unidirectional(stream_id, data, size, ends)
+    elif stream.is_over:
+        ngtcp2_conn_extend_max_offset(quic, size)
+        return 0
+    else:
+        result = self.read_request(stream, data, size, &body_bytes) or (self.end_request(stream) if ends else 0)
+    # Only the bytes of request bodies wait for the owner to extend the windows.
+    ngtcp2_conn_extend_max_offset(quic, size - body_bytes)
+    return result or ngtcp2_conn_extend_max_stream_offset(quic, stream_id, size - body_bytes)
 
 
 cdef int on_acknowledged(ngtcp2_conn *quic, int64_t stream_id, uint64_t offset, uint64_t size, void *owner, void *unused) except? -1:
@@ -777,6 +991,7 @@ cdef int on_stream_reset(ngtcp2_conn *quic, int64_t stream_id, uint64_t size, ui
     cdef Stream stream = self.streams.get(stream_id)
     # A client may abandon its upload and still read a response that is complete (RFC 9114 4.1).
     if self.is_established and stream_id % 4 == 0 and (stream is None or not stream.response_ended):
+        self.ignored += FRAME_COST if stream is None else 0
         self.abort_stream(stream_id, NGHTTP3_H3_REQUEST_CANCELLED)
     return 0
 
@@ -811,65 +1026,6 @@ cdef int on_more_window(ngtcp2_conn *quic, int64_t stream_id, uint64_t offset, v
 
 
 # Callbacks of nghttp3.
-
-cdef int on_begin_headers(nghttp3_conn *http, int64_t stream_id, void *owner, void *unused) except? -1:
-    cdef Connection self = <Connection> owner
-    cdef Stream stream = Stream.__new__(Stream)
-    cdef nghttp3_pri round_robin = nghttp3_pri(NGHTTP3_DEFAULT_URGENCY, 1)
-    stream.id, stream.fields = stream_id, []
-    if self.streams.setdefault(stream_id, stream) is stream:
-        self.incomplete_heads += 1
-    ngtcp2_conn_set_keep_alive_timeout(self.quic, self.keep_alive)
-    return nghttp3_conn_set_server_stream_priority(http, stream_id, &round_robin)
-
-
-cdef int on_field(
-    nghttp3_conn *http, int64_t stream_id, int32_t token, nghttp3_rcbuf *name_buffer, nghttp3_rcbuf *value_buffer,
-    uint8_t flags, void *owner, void *unused,
-) except? -1:
-    cdef Connection self = <Connection> owner
-    cdef Stream stream = self.streams.get(stream_id)
-    cdef nghttp3_vec name = nghttp3_rcbuf_get_buf(name_buffer), value = nghttp3_rcbuf_get_buf(value_buffer)
-    cdef size_t size = name.len + value.len + FIELD_BYTES
-    if stream is None or stream.is_over or stream.fields is None:
-        return 0
-    if stream.field_bytes + size > self.head_bytes_max or stream.field_count >= self.fields_max:
-        self.take_fields(stream)
-        stream.fields = None
-        return 0
-    stream.fields.append((name.base[:name.len], value.base[:value.len]))
-    stream.field_bytes += size
-    stream.field_count += 1
-    self.held_bytes += size + 2 * OBJECT_BYTES
-    return 0
-
-
-cdef int on_end_headers(nghttp3_conn *http, int64_t stream_id, int ends, void *owner, void *unused) except? -1:
-    cdef Connection self = <Connection> owner
-    cdef Stream stream = self.touch(stream_id)
-    if stream is not None and not stream.has_head:
-        stream.head, stream.has_head = self.take_fields(stream), True
-        self.incomplete_heads -= 1
-    return 0
-
-
-cdef int on_body_data(nghttp3_conn *http, int64_t stream_id, const uint8_t *data, size_t size, void *owner, void *unused) except? -1:
-    cdef Stream stream = (<Connection> owner).touch(stream_id)
-    if stream is None:
-        ngtcp2_conn_extend_max_offset((<Connection> owner).quic, size)
-    elif stream.data is None:
-        stream.data = [data[:size]]
-    else:
-        stream.data.append(data[:size])
-    return 0
-
-
-cdef int on_request_end(nghttp3_conn *http, int64_t stream_id, void *owner, void *unused) except? -1:
-    cdef Stream stream = (<Connection> owner).touch(stream_id)
-    if stream is not None:
-        stream.request_ended = True
-    return 0
-
 
 cdef ssize_t read_body(
     nghttp3_conn *http, int64_t stream_id, nghttp3_vec *vectors, size_t capacity, uint32_t *flags, void *owner,
@@ -931,6 +1087,7 @@ check_tls(gnutls_priority_init(
 set_crypto_callbacks(&quic_callbacks)
 quic_callbacks.recv_crypto_data = on_tls_data
 quic_callbacks.handshake_completed = on_handshake
+quic_callbacks.stream_open = on_stream_open
 quic_callbacks.recv_stream_data = on_stream_data
 quic_callbacks.acked_stream_data_offset = on_acknowledged
 quic_callbacks.stream_close = on_stream_close
@@ -940,11 +1097,6 @@ quic_callbacks.extend_max_stream_data = on_more_window
 quic_callbacks.get_new_connection_id = on_new_id
 quic_callbacks.remove_connection_id = on_retired_id
 quic_callbacks.rand = fill_random
-http_callbacks.begin_headers = on_begin_headers
-http_callbacks.recv_header = http_callbacks.recv_trailer = on_field
-http_callbacks.end_headers = on_end_headers
-http_callbacks.recv_data = on_body_data
-http_callbacks.end_stream = on_request_end
 http_callbacks.acked_stream_data = on_body_acknowledged
 http_callbacks.stop_sending = on_stop_wanted
 http_callbacks.reset_stream = on_reset_wanted

@@ -1,6 +1,6 @@
 # The parts of ngtcp2, nghttp3 and GnuTLS that `quic.pyx` uses. The C compiler checks them against the headers.
 
-from libc.stdint cimport int32_t, int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 
 cdef extern from "<malloc.h>":
@@ -110,6 +110,7 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
     ctypedef struct ngtcp2_callbacks:
         int (*recv_crypto_data)(ngtcp2_conn *, ngtcp2_encryption_level, uint64_t, const uint8_t *, size_t, void *) noexcept
         int (*handshake_completed)(ngtcp2_conn *, void *) except? -1
+        int (*stream_open)(ngtcp2_conn *, int64_t, void *) except? -1
         int (*recv_stream_data)(ngtcp2_conn *, uint32_t, int64_t, uint64_t, const uint8_t *, size_t, void *, void *) except? -1
         int (*acked_stream_data_offset)(ngtcp2_conn *, int64_t, uint64_t, uint64_t, void *, void *) except? -1
         int (*stream_close)(ngtcp2_conn *, uint32_t, int64_t, uint64_t, void *, void *) except? -1
@@ -184,7 +185,11 @@ cdef extern from "<nghttp3/nghttp3.h>":
     enum:
         NGHTTP3_ERR_WOULDBLOCK, NGHTTP3_ERR_STREAM_NOT_FOUND, NGHTTP3_DATA_FLAG_EOF, NGHTTP3_DATA_FLAG_NO_END_STREAM
         NGHTTP3_H3_NO_ERROR, NGHTTP3_H3_REQUEST_CANCELLED, NGHTTP3_H3_GENERAL_PROTOCOL_ERROR, NGHTTP3_DEFAULT_URGENCY
-        NGHTTP3_ERR_QPACK_HEADER_TOO_LARGE, NGHTTP3_H3_EXCESSIVE_LOAD
+        NGHTTP3_ERR_QPACK_HEADER_TOO_LARGE, NGHTTP3_H3_EXCESSIVE_LOAD, NGHTTP3_H3_FRAME_UNEXPECTED, NGHTTP3_H3_FRAME_ERROR
+        NGHTTP3_H3_REQUEST_REJECTED, NGHTTP3_H3_REQUEST_INCOMPLETE, NGHTTP3_QPACK_DECOMPRESSION_FAILED
+        NGHTTP3_QPACK_DECODE_FLAG_EMIT, NGHTTP3_QPACK_DECODE_FLAG_BLOCKED
+    ctypedef struct nghttp3_qpack_decoder
+    ctypedef struct nghttp3_qpack_stream_context
     ctypedef struct nghttp3_conn
     ctypedef struct nghttp3_rcbuf
     ctypedef struct nghttp3_mem
@@ -196,6 +201,9 @@ cdef extern from "<nghttp3/nghttp3.h>":
         const uint8_t *value
         size_t namelen, valuelen
         uint8_t flags
+    ctypedef struct nghttp3_qpack_nv:
+        nghttp3_rcbuf *name
+        nghttp3_rcbuf *value
     ctypedef struct nghttp3_pri:
         uint32_t urgency
         uint8_t inc
@@ -205,18 +213,19 @@ cdef extern from "<nghttp3/nghttp3.h>":
     ctypedef struct nghttp3_data_reader:
         ssize_t (*read_data)(nghttp3_conn *, int64_t, nghttp3_vec *, size_t, uint32_t *, void *, void *) except? -1
     ctypedef struct nghttp3_callbacks:
-        int (*begin_headers)(nghttp3_conn *, int64_t, void *, void *) except? -1
-        int (*recv_header)(nghttp3_conn *, int64_t, int32_t, nghttp3_rcbuf *, nghttp3_rcbuf *, uint8_t, void *, void *) except? -1
-        int (*end_headers)(nghttp3_conn *, int64_t, int, void *, void *) except? -1
-        int (*recv_trailer)(nghttp3_conn *, int64_t, int32_t, nghttp3_rcbuf *, nghttp3_rcbuf *, uint8_t, void *, void *) except? -1
-        int (*recv_data)(nghttp3_conn *, int64_t, const uint8_t *, size_t, void *, void *) except? -1
-        int (*end_stream)(nghttp3_conn *, int64_t, void *, void *) except? -1
         int (*acked_stream_data)(nghttp3_conn *, int64_t, uint64_t, void *, void *) except? -1
         int (*stop_sending)(nghttp3_conn *, int64_t, uint64_t, void *, void *) except? -1
         int (*reset_stream)(nghttp3_conn *, int64_t, uint64_t, void *, void *) except? -1
 
     uint64_t nghttp3_err_infer_quic_app_error_code(int)
     nghttp3_vec nghttp3_rcbuf_get_buf(nghttp3_rcbuf *)
+    void nghttp3_rcbuf_decref(nghttp3_rcbuf *)
+    int nghttp3_qpack_decoder_new(nghttp3_qpack_decoder **, size_t, size_t, nghttp3_mem *)
+    void nghttp3_qpack_decoder_del(nghttp3_qpack_decoder *)
+    int nghttp3_qpack_stream_context_new(nghttp3_qpack_stream_context **, int64_t, nghttp3_mem *)
+    void nghttp3_qpack_stream_context_del(nghttp3_qpack_stream_context *)
+    ssize_t nghttp3_qpack_decoder_read_request(
+        nghttp3_qpack_decoder *, nghttp3_qpack_stream_context *, nghttp3_qpack_nv *, uint8_t *, const uint8_t *, size_t, int)
     void nghttp3_settings_default(nghttp3_settings *)
     int nghttp3_conn_server_new(nghttp3_conn **, nghttp3_callbacks *, nghttp3_settings *, nghttp3_mem *, void *)
     void nghttp3_conn_del(nghttp3_conn *)

@@ -161,6 +161,7 @@ class QuicListener(QuicServer):
             or server.worker.own_sockets.belongs_to_another(listener.name, *local)
             or not server.can_admit_without_queue(self._address)
             or len(self._handshakes) >= HANDSHAKES_MAX
+            or not server.worker.budget.can_reserve
             or (is_validated and self._handshakes_by_network[network] >= HANDSHAKES_PER_NETWORK_MAX)
         ):
             reply = initial.refusal(_CONNECTION_REFUSED)

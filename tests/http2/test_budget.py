@@ -200,6 +200,18 @@ def test_credit_does_not_lift_the_total_limit() -> None:
     assert budget.stalled_limit < sum(each.size for each in readers) <= budget.limit
 
 
+def test_reservations_count_towards_the_total_and_take_at_most_half() -> None:
+    budget = MemoryBudget(10 * READER_BYTES, READER_BYTES)
+    holders = [Holder(READER_BYTES, 10**9) for _ in range(30)]
+    for each in holders:
+        budget.reserve(each, READER_BYTES)
+    assert (budget.reserved, budget.can_reserve, budget.under_pressure) == (budget.limit // 2, False, False)
+
+    for each in holders:
+        budget.report_usage_and_enforce(each, each.size, 0.0)
+    assert 0 < sum(each.size for each in holders) <= budget.limit // 2
+
+
 def test_unread_acknowledgements_end_the_connection() -> None:
     engine, ping = greeted(), frame(PING, 0, 0, bytes(8))
     for _ in range(3):

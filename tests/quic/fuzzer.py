@@ -196,6 +196,7 @@ class Run:
             lambda: server.extend_stream_window(stream, size),
             lambda: server.extend_connection_window(size),
             lambda: server.send_goaway(flag),
+            lambda: (server.expire_heads(size, link.now), server.is_blocked(stream, size)),
             lambda: server.dispatch(link),
             lambda: server.write(bytearray(rng.choice((0, 1500, 65536))), rng.choice((0, link.now))),
             lambda: server.receive(rng.randbytes(rng.choice(SIZES)), mutate(rng, link.path), 0),

@@ -41,6 +41,7 @@ class Limits:
     head_bytes: int = 4096
     advertised_head_bytes: int = 4096
     fields: int = 16
+    block_bytes: int = 64 * 1024
     handshake_ns: int = 1000 * SECOND
     idle_ns: int = 10_000 * SECOND
     keep_alive_ns: int = 10 * SECOND

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import re
-import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
 import pytest
 from aioquic.buffer import encode_uint_var
 from aioquic.quic.packet import QuicErrorCode
+from aioquic.quic.stream import QuicStreamSender
 
 from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, response, response_script, until
 from http2.test_clients import OVERSIZED_OR_INVALID, SMUGGLING
@@ -19,6 +18,7 @@ from http2.test_stream_isolation import MALFORMED_HEADS
 from lb.http2 import settings
 from lb.http2.memory_budget import MemoryBudget
 from lb.model import Listener, ListenerLimits, ListenerTimeouts
+from lb.proxy.clients import http2, http3
 from lb.proxy.clients.http2 import Http2Connection
 from quic.harness import Client, Server, serving
 from quic.peer import (
@@ -27,9 +27,11 @@ from quic.peer import (
     DATA,
     EXCESSIVE_LOAD,
     FRAME_UNEXPECTED,
+    HEADERS,
     MESSAGE_ERROR,
     NO_ERROR,
     PRIORITY_UPDATE,
+    SETTINGS,
     Field,
     frame,
     head,
@@ -40,6 +42,8 @@ pytestmark = pytest.mark.http3
 
 KIB, MIB = 1024, 1024 * 1024
 POST = request(method=b"POST")
+RESERVED = 0x21 + 0x1F * 1000  # This frame type takes four bytes (RFC 9114 7.2.8).
+FRAME_ERROR, REQUEST_REJECTED, REQUEST_INCOMPLETE, DECOMPRESSION_FAILED = 0x106, 0x10B, 0x10D, 0x200
 
 
 def with_timeouts(**timeouts: float) -> Listener:
@@ -99,56 +103,99 @@ MALFORMED = {
     **{repr(field): request(b"/", field) for field in SMUGGLING},
     **{repr(more[-1])[:40]: request(b"/", *more) for more, _ in OVERSIZED_OR_INVALID},
 }
-TOO_LARGE = MALFORMED.pop("a head of 100 KB")
-# nghttp3 removes a field with invalid characters, instead of rejecting the request.
-REMOVED = {b"1\r\nhost: b", b"1\nx", b"x:a"}
 
 
 @pytest.mark.parametrize("what", MALFORMED)
-def test_malformed_head_of_http2_is_rejected(shared: Server, what: str) -> None:
-    """nghttp3 closes the connection for the faults that it finds. The others fail only their stream."""
+def test_malformed_head_of_http2_fails_only_its_stream(shared: Server, what: str) -> None:
     client = shared.connect()
     shared.origin.requests.clear()
     reply = client.wait(client.open(head(MALFORMED[what])))
 
-    assert (client if client.close_code is None else shared.connect()).ask().body == b"ok"
-    *forwarded, valid = (re.sub(rb"(?im)^x-request-id:.*", b"", each) for each in shared.origin.requests)
-    if any(REMOVED.intersection(field) for field in MALFORMED[what]):
-        assert forwarded in ([], [valid])
-    else:
-        assert (client.close_code or reply.reset or reply.status) in (MESSAGE_ERROR, 400, 431)
-        assert not forwarded
+    assert client.ask().body == b"ok"
+    assert (reply.reset or reply.status) in (MESSAGE_ERROR, 400, 431)
+    assert len(shared.origin.requests) == 1
 
 
-def test_too_many_trailers_fail_only_their_stream(shared: Server) -> None:
+FAULTS_OF_A_STREAM = {
+    "a second head": (head(POST) + head(request()), MESSAGE_ERROR),
+    "odd trailers": (head(POST) + head([POST[2]]), MESSAGE_ERROR),
+    "an invalid trailer name": (head(POST) + head([(b"x y", b"1")]), MESSAGE_ERROR),
+    "a missing body": (head([*POST, (b"content-length", b"1")]), MESSAGE_ERROR),
+    "a longer body": (head([*POST, (b"content-length", b"1")]) + frame(DATA, b"abc"), MESSAGE_ERROR),
+    "an empty head": (frame(HEADERS), MESSAGE_ERROR),
+    "no frames": (b"", REQUEST_INCOMPLETE),
+}
+
+
+@pytest.mark.parametrize(("data", "code"), FAULTS_OF_A_STREAM.values(), ids=FAULTS_OF_A_STREAM)
+def test_malformed_message_fails_only_its_stream(shared: Server, data: bytes, code: int) -> None:
     client = shared.connect()
-    assert client.wait(client.open(head(POST) + head([(b"x", b"1")] * 1000))).reset == MESSAGE_ERROR
+    assert client.wait(client.open(data)).reset == code
     assert client.ask().body == b"ok"
 
 
-@pytest.mark.parametrize(
-    ("data", "code"),
-    [
-        (head([*POST, (b"content-length", b"1")]), MESSAGE_ERROR),
-        (head([*POST, (b"content-length", b"9")]) + frame(DATA, b"abc"), MESSAGE_ERROR),
-        (head([*POST, (b"content-length", b"1")]) + frame(DATA, b"abc"), MESSAGE_ERROR),
-        (head(POST) + head(request()), MESSAGE_ERROR),
-        (head(POST) + head([POST[2]]), MESSAGE_ERROR),
-        (frame(DATA, b"abc"), FRAME_UNEXPECTED),
-        (head(TOO_LARGE), EXCESSIVE_LOAD),
-    ],
-    ids=[
-        *("a missing body", "a shorter body", "a longer body", "a second head", "odd trailers"),
-        *("no head", "a field of 100 KB"),
-    ],
-)
-def test_faults_that_nghttp3_cannot_skip_close_the_connection(shared: Server, data: bytes, code: int) -> None:
+FAULTS_OF_FRAMES = {
+    "no head": (frame(DATA, b"abc"), FRAME_UNEXPECTED),
+    "a body after trailers": (head(POST) + head([(b"x", b"1")]) + frame(DATA, b"abc"), FRAME_UNEXPECTED),
+    "a control frame": (head(POST) + frame(SETTINGS), FRAME_UNEXPECTED),
+    "a truncated payload": (head(POST) + frame(DATA, b"abc")[:-1], FRAME_ERROR),
+    "a truncated frame header": (head(POST) + b"\0", FRAME_ERROR),
+    "a truncated field": (frame(HEADERS, b"\0\0\x23a"), DECOMPRESSION_FAILED),
+}
+
+
+@pytest.mark.parametrize(("data", "code"), FAULTS_OF_FRAMES.values(), ids=FAULTS_OF_FRAMES)
+def test_invalid_frames_close_the_connection(shared: Server, data: bytes, code: int) -> None:
     client = shared.connect()
     shared.origin.requests.clear()
     client.open(data)
     assert client.wait_for_close() == code
     until(lambda: not shared.proxy.running, "the request to end")
     assert not shared.origin.requests
+
+
+def test_request_may_arrive_byte_by_byte(shared: Server) -> None:
+    client = shared.connect()
+    stream = client.open(b"", end=False)
+    fields = [*POST, (b"x", b"x" * 20)]
+    for byte in frame(RESERVED, b"x") + head(fields) + frame(DATA, b"abc") + head([(b"y", b"1")]):
+        client.quic.send_stream_data(stream, bytes([byte]))
+        client.run_until(lambda: client.quic._streams[stream].sender.buffer_is_empty)
+    client.quic.send_stream_data(stream, b"", end_stream=True)
+    assert client.wait(stream).body == b"ok"
+    assert b"x: %b\r\n" % fields[-1][1] in shared.origin.requests[-1]
+
+
+# Floods. tests/wire/limits/test_safeguards.py has the limits that HTTP/3 shares with other versions.
+
+FLOODS = {
+    "unknown frames before a head": (0, frame(RESERVED) * 2000),
+    "empty DATA frames": (0, head(POST) + frame(DATA) * 2000),
+    "priority updates": (CONTROL_STREAM, frame(PRIORITY_UPDATE, b"\0u=1") * 2000),
+}
+
+
+@pytest.mark.parametrize(("stream", "data"), FLOODS.values(), ids=FLOODS)
+def test_flood_closes_the_connection(shared: Server, stream: int, data: bytes) -> None:
+    client = shared.connect()
+    client.quic.send_stream_data(stream, data)
+    assert client.wait_for_close() == EXCESSIVE_LOAD
+
+
+def test_endless_settings_close_the_connection(shared: Server) -> None:
+    client = shared.client()
+    client.quic._streams[CONTROL_STREAM].sender = QuicStreamSender(
+        CONTROL_STREAM, writable=True
+    )  # It is empty.
+    client.quic.send_stream_data(CONTROL_STREAM, b"\0" + frame(SETTINGS, b"\x21\0" * 35_000))
+    assert client.wait_for_close() == EXCESSIVE_LOAD
+
+
+def test_streams_that_end_without_a_head_are_a_flood(shared: Server) -> None:
+    client = shared.connect()
+    for _ in range(1100):
+        client.open(b"")
+    assert client.wait_for_close() == EXCESSIVE_LOAD
 
 
 def test_unknown_frames_and_streams_are_ignored(shared: Server) -> None:
@@ -170,7 +217,7 @@ def test_priority_updates_are_ignored(shared: Server) -> None:
 @pytest.mark.parametrize("cut", [1, 4, 6])
 def test_reserved_control_frame_may_arrive_in_pieces(shared: Server, cut: int) -> None:
     client = shared.connect()
-    data = frame(0x21 + 0x1F * 1000, b"abc")  # This reserved type takes four bytes (RFC 9114 7.2.8).
+    data = frame(RESERVED, b"abc")
     for piece in (data[:cut], data[cut:]):
         client.quic.send_stream_data(CONTROL_STREAM, piece)
         assert client.ask().body == b"ok"
@@ -189,12 +236,46 @@ def test_connection_without_requests_is_closed_despite_pings() -> None:
         until(lambda: not server.proxy.clients and not server.connections, "the connection to be freed")
 
 
-def test_incomplete_head_times_out() -> None:
-    with serving(listener=with_timeouts(header=0.5)) as server:
+@pytest.mark.parametrize(
+    "frames", [b"\x0c\x04\x01x", b"\x08\x04\x01", b"\x08\x04\x21\0"], ids=["a gap", "a type", "another frame"]
+)
+def test_header_timeout_applies_before_the_head_has_begun(frames: bytes) -> None:
+    with serving(silent) as server:
+        client, proxy = server.connect(), server.proxy
+        client.send()
+        client.run_until(lambda: proxy.running)
+        listener = replace(proxy.listener, timeouts=ListenerTimeouts(header=0.1))
+        proxy.install(replace(proxy._plans, listeners=(listener,)))
+        stream = client.open(b"", end=False)
+        client.quic._streams[stream].sender.buffer_is_empty = True
+        client.sock.send(client.packet_with(frames))
+        assert client.wait(stream).reset == REQUEST_REJECTED
+        assert proxy.running == 1
+
+
+def test_unacknowledged_response_times_out_while_others_progress() -> None:
+    with serving(response_script(response(bytes(8 * KIB))), with_timeouts(stall=0.5)) as server:
         client = server.connect()
-        assert client.ask().body == b"ok"
-        client.open(head(request())[:-1], end=False)
-        assert client.wait_for_close() == NO_ERROR
+        client.lose_packets_with(lambda stream, offset, _: (stream, offset) == (0, 0))
+        reply = client.responses[client.send()]
+        client.run_until(lambda: client.ask().body and reply.reset is not None)
+        assert reply.reset == CANCELLED
+
+
+def test_rejected_upload_is_discarded_beyond_the_stall_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Chromium shows an early response only if it can finish its upload."""
+    monkeypatch.setattr(http2, "RESET_DELAY_S", 0.0)
+    monkeypatch.setattr(http3, "DISCARD_PAUSE_S", DEADLINE_S)
+    # The response to HEAD has no body, which could stall on a slow machine.
+    too_large = (b"x", b"x" * 33_000), (b"content-length", b"%d" % (200 * KIB))
+    with serving(listener=with_timeouts(stall=0.3)) as server:
+        client = server.connect()
+        stream = client.open(head(request(b"/", *too_large, method=b"HEAD")), end=False)
+        reply = client.wait(stream)
+        run_ticks(server, client, 4)
+        client.quic.send_stream_data(stream, frame(DATA, bytes(200 * KIB)), end_stream=True)
+        client.run_until(lambda: stream not in client.quic._streams)
+        assert (reply.status, reply.stopped) == (431, None)
 
 
 def test_request_of_a_vanished_client_is_aborted() -> None:
@@ -208,17 +289,24 @@ def test_request_of_a_vanished_client_is_aborted() -> None:
 # Memory.
 
 
-def test_client_that_never_reads_pauses_the_backend_and_times_out() -> None:
-    with serving(endless, with_timeouts(stall=1.0)) as server:
-        client = server.connect(max_stream_data=16 * KIB)
-        client.stop_granting_credit()
-        stream = client.send()
-        client.run_until(lambda: is_paused(server))
-        assert server.memory < MIB
-        assert client.ask(b"/small").body == b"ok"
+def test_idle_connections_count_towards_the_budget_but_are_not_stalled() -> None:
+    with serving() as server:
+        budget = server.proxy.server.worker.budget = MemoryBudget(MIB, 16 * KIB)
+        clients = []
+        while budget.can_reserve:
+            clients.append(server.connect())
+            assert clients[-1].ask().body == b"ok"
+            assert len(clients) < 20
+        assert server.client().wait_for_close() == QuicErrorCode.CONNECTION_REFUSED
+        server.proxy.await_ticks(1)
+        assert server.memory - 16 * KIB < budget.reserved <= MIB // 2
 
-        assert client.wait(stream).reset == CANCELLED
-        client.run_until(lambda: server.memory < 128 * KIB and not server.proxy.running)
+        for client in clients:
+            assert client.ask().body == b"ok"
+            client.quic.close()
+            client.flush()
+        until(lambda: budget.reserved == 0, "the release of the memory")
+        assert server.connect().ask().body == b"ok"
 
 
 def test_client_that_never_acknowledges_pauses_the_backend_and_times_out() -> None:
@@ -283,38 +371,6 @@ def test_closed_connection_frees_its_memory_at_once() -> None:
         assert server.proxy.server.worker.budget.held == 0
 
 
-def test_upload_gets_no_credit_while_the_backend_does_not_read() -> None:
-    go = threading.Event()
-
-    def slow(connection: Connection, _: int) -> None:
-        go.wait(DEADLINE_S)
-        connection.request()
-
-    def is_upload_paused() -> bool:
-        streams = getattr(server.proxy.http_clients[0], "streams", {})
-        return any(each._unacked for each in streams.values())
-
-    size = 12 * MIB
-    with serving(slow) as server:
-        server.origin._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        client = server.connect()
-        stream = client.open(head([*POST, (b"content-length", b"%d" % size)]) + frame(DATA, bytes(size)))
-        state = client.quic._streams[stream]
-        client.run_until(
-            lambda: (
-                state.sender.highest_offset == state.max_stream_data_remote
-                and server.proxy.call(is_upload_paused)
-            )
-        )
-        run_ticks(server, client, 2)
-        credit = state.max_stream_data_remote
-        run_ticks(server, client, 2)
-        assert state.max_stream_data_remote == credit < size
-
-        go.set()
-        client.run_until(lambda: state.max_stream_data_remote > credit)
-
-
 def test_data_beyond_the_window_closes_the_connection(shared: Server) -> None:
     client = shared.connect()
     client.sock.send(client.packet_with(b"\x0c\0" + encode_uint_var(64 * KIB) + b"x"))
@@ -323,7 +379,7 @@ def test_data_beyond_the_window_closes_the_connection(shared: Server) -> None:
 
 def test_rejected_uploads_do_not_leak_connection_window(shared: Server) -> None:
     client = shared.connect()
-    for fields in ([*POST, (b"host", b"b.example")], [*POST, (b"x", b"x" * 9000)]) * 4:
+    for fields in ([*POST, (b"X", b"1")], [*POST, (b"x", b"x" * 9000)]) * 4:
         client.wait(client.open(head(fields) + frame(DATA, bytes(40 * KIB))))
     for _ in range(8):
         stream = client.open(head(POST) + frame(DATA, bytes(10 * KIB)), end=False)
@@ -335,18 +391,6 @@ def test_rejected_uploads_do_not_leak_connection_window(shared: Server) -> None:
 # Streams.
 
 
-def test_concurrent_streams_are_limited() -> None:
-    go = threading.Event()
-    listener = replace(LISTENER, limits=ListenerLimits(concurrent_streams=3))
-    with serving(response_script(response(), go), listener) as server:
-        client = server.connect()
-        streams = [client.send() for _ in range(10)]
-        client.run_until(lambda: server.proxy.running == 3)
-        assert client.quic._remote_max_streams_bidi == 3
-        go.set()
-        assert [client.wait(each).body for each in streams] == [b"ok"] * 10
-
-
 @pytest.mark.parametrize("stream", [4 * 128, 4 * 16 + 2], ids=["requests", "unidirectional"])
 def test_stream_beyond_the_limit_closes_the_connection(shared: Server, stream: int) -> None:
     client = shared.connect()
@@ -354,8 +398,7 @@ def test_stream_beyond_the_limit_closes_the_connection(shared: Server, stream: i
     assert client.wait_for_close() == QuicErrorCode.STREAM_LIMIT_ERROR
 
 
-@pytest.mark.parametrize("how", ["reset_stream", "stop_stream"])
-def test_rapid_cancellations_close_the_connection(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rapid_stop_sending_closes_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settings, "RESET_RATE_LIMIT", (5, 0))
 
     def make_request_recent(stream: int) -> None:
@@ -368,12 +411,11 @@ def test_rapid_cancellations_close_the_connection(how: str, monkeypatch: pytest.
 
     with serving(silent) as server:
         client = server.connect()
-        cancel: Callable[[int, int], None] = getattr(client.quic, how)
         for _ in range(5 + 1):
-            stream = client.open(head(POST), end=how == "stop_stream")
+            stream = client.open(head(POST))
             client.run_until(lambda: server.proxy.running)
             server.proxy.call(partial(make_request_recent, stream))
-            cancel(stream, CANCELLED)
+            client.quic.stop_stream(stream, CANCELLED)
             client.run_until(lambda: not server.proxy.running)
         client.run_until(lambda: client.close_code is not None)
         assert client.close_code == EXCESSIVE_LOAD

@@ -86,7 +86,7 @@ CLOSE_WAIT_S: Final = 2.0  # time for the client to close after the final GOAWAY
 # Silence after a complete response before an unfinished request is reset. More of the request may
 # arrive only after a WINDOW_UPDATE, one round trip later.
 RESET_DELAY_S = 1.0
-RESET_DELAY_MAX_S: Final = 5.0  # total wait if the request body keeps arriving
+RESET_DELAY_MAX_S = 5.0  # total wait if the request body keeps arriving
 # A reset costs one token of `RESET_RATE_LIMIT` at first, and nothing once its request has run for this
 # long: from then on the limit on concurrent streams keeps the rate down.
 RAPID_RESET_S: Final = 0.1
@@ -134,7 +134,7 @@ class ClientMemoryAccount(ConnectionMemoryAccount):
         connection = self.connection
         if connection is None:
             return 0
-        return min(connection.body_bytes, connection.engine.target_window + WRITE_HIGH)
+        return min(connection.body_bytes, connection.engine.upload_window + WRITE_HIGH)
 
     def shed_memory(self, size: int) -> None:
         if self.connection is not None:
@@ -651,7 +651,9 @@ class Http2Connection(Http2Socket):
             self.lagging.add(stream)
             self.flush_frames_soon()
 
-    def schedule_unfinished_upload_reset(self, stream: Http2Stream) -> None:
+    def schedule_unfinished_upload_reset(
+        self, stream: Http2Stream, waits: tuple[float, float] | None = None
+    ) -> None:
         """
         Schedule RST_STREAM for a stream whose response is sent but whose request is unfinished.
 
@@ -659,18 +661,19 @@ class Http2Connection(Http2Socket):
         both arrive together. Java's HttpClient before 21 reads the response only after sending the
         whole request, and would wait forever for window on a reset stream. Clients that understand
         an early response stop sending on their own.
+
+        `waits` replaces `RESET_DELAY_S` and `RESET_DELAY_MAX_S`.
         """
         self.lagging.discard(stream)
-        self._loop.call_later(
-            RESET_DELAY_S, self._reset_unfinished_stream, stream, monotonic() + RESET_DELAY_MAX_S
-        )
+        pause, total = waits or (RESET_DELAY_S, RESET_DELAY_MAX_S)
+        self._loop.call_later(pause, self._reset_unfinished_stream, stream, pause, monotonic() + total)
 
-    def _reset_unfinished_stream(self, stream: Http2Stream, latest: float) -> None:
+    def _reset_unfinished_stream(self, stream: Http2Stream, pause: float, latest: float) -> None:
         if self.streams.get(stream.id) is not stream:
             return
         if stream.still_sending and monotonic() < latest:
             stream.still_sending = False
-            self._loop.call_later(RESET_DELAY_S, self._reset_unfinished_stream, stream, latest)
+            self._loop.call_later(pause, self._reset_unfinished_stream, stream, pause, latest)
         else:
             self.reset_stream(stream.id, ErrorCode.NO_ERROR)
 

@@ -7,7 +7,8 @@ The difference is that a response stays in this process until the client has ack
 
 from __future__ import annotations
 
-from time import monotonic
+import asyncio
+from time import monotonic, monotonic_ns
 from typing import TYPE_CHECKING, Final
 
 from lb.http.message import RequestHead
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
     from lb.proxy.sockets.quic_transport import QuicTransport
 
 END_WAIT_S = 0.5  # How long a request that probably has no body waits for the end of its stream.
+# After an early response, such as 413, the rest of the upload is discarded until it pauses or exceeds the
+# total. These are longer than for HTTP/2, because Chromium shows the response only if it finishes the upload.
+DISCARD_PAUSE_S = 5.0
+DISCARD_MAX_S = 30.0
 _METHODS_WITHOUT_BODY: Final = frozenset({b"GET", b"HEAD", b"DELETE", b"OPTIONS"})
 
 
@@ -42,11 +47,12 @@ class Http3Stream(Http2Stream):
     later packet. A request such as a GET waits briefly for it, or else it would count as having a body.
     """
 
-    __slots__ = ("_held_fields",)
+    __slots__ = ("_discard_until", "_held_fields")
 
     def __init__(self, connection: Http2Connection, stream_id: int, *, end_stream: bool) -> None:
         super().__init__(connection, stream_id, end_stream=end_stream)
         self._held_fields: Headers | None = None
+        self._discard_until = 0.0  # The rest of an answered request may arrive until this time.
 
     def start_request(self, fields: Headers, now: float) -> None:
         if self._request_done or not _probably_has_no_body(fields):
@@ -88,16 +94,20 @@ class Http3Stream(Http2Stream):
         if not self._connection.engine.queued_body_size(self.id):
             self._connection.lagging.discard(self)
             if not self._request_done:
-                self._connection.schedule_unfinished_upload_reset(self)
+                self._discard_until = now + DISCARD_MAX_S
+                self._connection.engine.grow_windows(self.id)
+                self._connection.schedule_unfinished_upload_reset(self, (DISCARD_PAUSE_S, DISCARD_MAX_S))
 
     def _has_undelivered_response(self) -> bool:
-        return True  # Otherwise the response would be neither paused nor waiting to close.
+        # Except while an upload is discarded, a delivered response is neither paused nor waiting to close.
+        stream = self._connection.engine.find_stream(self.id)
+        return monotonic() >= self._discard_until or (stream is not None and stream.memory > 0)
 
 
 class Http3Connection(Http2Connection):
     """The protocol between a `QuicTransport` and the client's streams."""
 
-    __slots__ = ("_http3", "_quic")
+    __slots__ = ("_head_timer", "_http3", "_quic")
 
     def __init__(self, server: Http2Server, admitted: ClientConnection, transport: QuicTransport) -> None:
         """Take over the client's address and its place within the limits from `admitted`."""
@@ -105,10 +115,39 @@ class Http3Connection(Http2Connection):
         super().__init__(server, admitted, engine)
         self._http3 = engine
         self._quic = transport
+        self._head_timer: asyncio.TimerHandle | None = None
         self.version = HTTP3
         self.streams_slot = server.worker.meters.counter(
             "lb_http3_streams_total", listener=admitted.connection_limits.listener
         )
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self._head_timer is None and self._quic.connection.incomplete_heads:
+            self._head_timer = self._loop.call_later(self.listener.timeouts.header, self._expire_heads)
+
+    def _expire_heads(self) -> None:
+        """Apply the header timeout to each stream, because other streams can continue meanwhile."""
+        connection = self._quic.connection
+        before = connection.incomplete_heads
+        wait = connection.expire_heads(int(self.listener.timeouts.header * 1e9), monotonic_ns()) / 1e9
+        left = connection.incomplete_heads
+        self._head_timer = self._loop.call_later(wait, self._expire_heads) if left else None
+        if left < before:
+            self.write()
+            if not self.streams:
+                self.terminate("idle")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._head_timer is not None:
+            self._head_timer.cancel()
+            self._head_timer = None
+        super().connection_lost(error)
+        self.worker.budget.reserve(self._account, 0)
+
+    def _memory_used(self) -> int:
+        self.worker.budget.reserve(self._account, self._quic.connection.library_bytes)
+        return max(0, super()._memory_used() - self._account.reserved)
 
     def write(self) -> None:
         if not self._in_after_write:

@@ -10,7 +10,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from lb.http2.flow_control import INITIAL_WINDOW
-from lb.http2.settings import HEAD_BYTES_MAX, HEAD_FIELDS_MAX
+from lb.http2.settings import CLIENT_BLOCK_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX
 from lb.http3.engine import H3_INTERNAL_ERROR, H3_NO_ERROR
 from lb.net import quic
 from lb.net.quic_steering import destination_id
@@ -39,6 +39,7 @@ class QuicLimits:
     window: int = INITIAL_WINDOW
     head_bytes: int = HEAD_BYTES_MAX
     fields: int = HEAD_FIELDS_MAX
+    block_bytes: int = CLIENT_BLOCK_MAX
 
 
 class QuicServer(ABC):
