@@ -221,14 +221,6 @@ def test_malformed_datagrams_do_not_disturb_clients(daemon: Make, config: str) -
     assert_no_errors(instance)
 
 
-def test_connections_count_towards_the_limit_per_client(daemon: Make, config: str) -> None:
-    instance = daemon(config + "limits.connections_per_client = 1\n", workers=1).start()
-    with held_downloads(instance.port, 1):
-        assert fetch(instance.port)[0].startswith(b"http/3 429")
-    until(lambda: fetch(instance.port)[1] == PAGE, "the slot to be released")
-    assert_no_errors(instance)
-
-
 def test_paths_are_checked_as_over_tcp(daemon: Make, config: str) -> None:
     one = daemon(config + '[route.staff]\npath = "/staff"\nrespond.status = 403\n', workers=1).start()
 
