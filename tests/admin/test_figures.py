@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 
 import pytest
 
+from lb.admin.peers.cluster_figures import SharedResult
 from lb.admin.stats.figures import BACKEND, REQUEST, CounterSample, Figures
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.slowdowns import full_queues, slow_backends, slow_instances
@@ -121,3 +123,14 @@ def test_histories_that_are_sampled_at_different_times_count_each_member_once() 
     members = {"old": history(1, 1, 11, 21, 31), "new": history(10, 6.5, 16.5), "idle": history(0)}
 
     assert [point[1] for point in merge_histories(Replies(members, {}))["points"]] == [1, 11, 11, 11]
+
+
+async def test_caller_that_wants_fresh_figures_does_not_join_a_running_computation() -> None:
+    shared, numbers = SharedResult[int](), iter(range(9))
+
+    async def compute() -> int:
+        return next(numbers)
+
+    results = await asyncio.gather(*(shared.get(age_max_s, compute) for age_max_s in (60, 60, 0, 0, 60)))
+
+    assert results == [0, 0, 1, 2, 2]

@@ -59,9 +59,14 @@ class SharedResult(Generic[T]):
         self._started = 0.0
 
     async def get(self, age_max_s: float, compute: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the latest result, or that of `compute` if it failed or is older than `age_max_s`."""
+        """
+        Return the latest result, or that of `compute` if it failed or is older than `age_max_s`.
+
+        With an `age_max_s` of 0, a running computation is too old as well: it could lack a request that
+        has just finished, or be built from results that it was allowed to reuse.
+        """
         task = self._task
-        if task is None or (task.done() and (self._is_older(age_max_s) or task.exception())):
+        if task is None or not age_max_s or (task.done() and (self._is_older(age_max_s) or task.exception())):
             self._started = monotonic()
             task = self._task = asyncio.get_running_loop().create_task(compute())
         return await asyncio.shield(task)
@@ -152,8 +157,7 @@ class ClusterFigures:
         def compute() -> Coroutine[Any, Any, TrafficStats]:
             return compute_from_counters_in_thread(self._recent.stats, self._instance)
 
-        # A result that is still being computed could lack a request that has just finished.
-        return await (compute() if fresh else self._own.get(self.refresh_interval(), compute))
+        return await self._own.get(self._age_max(fresh), compute)
 
     async def _combine(self, selection: str, fresh: bool) -> TrafficStats:
         call = GetFigures(fresh)
