@@ -28,6 +28,7 @@ class ExitCode(IntEnum):
     LOCK_HELD = 8
     ROLLED_BACK = 9
     ABORTED = 10
+    UNCONFIRMED = 11
 
 
 # The source of every list of exit codes in the documentation.
@@ -45,6 +46,9 @@ EXIT_CODE_MEANINGS: Final[Mapping[ExitCode, str]] = {
     ExitCode.LOCK_HELD: "Another owner holds the lock, so `lb lock run` did not run its command.",
     ExitCode.ROLLED_BACK: "`lb deploy` found a fault in the new backends, and rolled back.",
     ExitCode.ABORTED: "The deploy was aborted, for example because its backends did not become healthy.",
+    ExitCode.UNCONFIRMED: (
+        "The change was committed, but an instance that may still be serving has not confirmed it."
+    ),
 }
 
 
@@ -94,6 +98,12 @@ class StartError(OperatorError):
     """The instance cannot start, for example because of a port, the data_dir or a permission."""
 
     exit_status = ExitCode.CANNOT_START
+
+
+class UnconfirmedError(OperatorError):
+    """A command has waited for all instances, and one of them has not confirmed the change."""
+
+    exit_status = ExitCode.UNCONFIRMED
 
 
 class InternalError(AccordError):

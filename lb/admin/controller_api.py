@@ -59,6 +59,7 @@ class InstanceStatus:
         upgrade: An upgrade that failed or is in progress.
         has_old_workers: Workers from before an upgrade are still finishing their requests.
         local_file_differs: While a rollout is active, whether the local config file differs from it.
+        needs_restart: The keys whose values on disk take effect only at a restart.
     """
 
     name: str
@@ -78,6 +79,7 @@ class InstanceStatus:
     upgrade: api.UpgradeStatus | None = None
     has_old_workers: bool = False
     local_file_differs: bool | None = None
+    needs_restart: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,18 @@ async def linearize_read(instance: ControllerApi) -> None:
         ) from None
 
 
+def confirmation_dict(instance: ControllerApi, answers: Mapping[str, bool] | None = None) -> api.Confirmation:
+    """
+    Return the members that have not confirmed a change. See `ClusterMember.unconfirmed` for `answers`.
+
+    If nobody was asked, empty lists would claim too much, so the result is then empty instead.
+    """
+    found = instance.cluster.member.unconfirmed(answers)
+    if answers is None and not (found.behind or found.unreachable):
+        return {}
+    return {"behind": list(found.behind), "unreachable": list(found.unreachable)}
+
+
 def upstream_names(instance: ControllerApi) -> list[str]:
     """Return all upstream names: the config's in order, then those only in the registry."""
     return list({**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registry_upstreams(instance))})
@@ -157,6 +169,7 @@ def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api
             "generation": status.generation,
             "error": status.error,
             "on_disk": status.on_disk,
+            "needs_restart": list(status.needs_restart),
             "source": status.source,
             "files": list(status.files),
             "reloaded_at": status.reloaded,

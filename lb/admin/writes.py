@@ -20,6 +20,7 @@ from lb.admin.peers.peer_calls import wait_all_members_applied
 from lb.admin.stats.recent_stats import RecentStats, TrafficStats
 from lb.admin.views import (
     backend_dict,
+    confirmation_dict,
     linearize_read,
     upstream_dict,
     upstream_entry,
@@ -138,12 +139,16 @@ class RegistryWriter:
         routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)
         data: api.WriteResult = {"revision": reply.revision, "routed": routed}
         is_register = request[CALLER].role == "register"
-        if request.query.get("wait") == "all":
-            behind, unreachable = await wait_all_members_applied(instance, reply.revision)
-            if is_register:
-                data["routed"] = not (behind or unreachable)
-            else:
-                data["behind"], data["unreachable"] = behind, unreachable
+        waits = request.query.get("wait") == "all"
+        members = (
+            await wait_all_members_applied(instance, reply.revision) if waits else confirmation_dict(instance)
+        )
+        if not is_register:
+            data = {**data, **members}
+        elif any(members.values()):  # This role must not learn the members' names.
+            data["confirmed"] = False
+        if is_register and waits:
+            data["routed"] = "confirmed" not in data
         if reply.backend is not None and is_register:
             data["backend"] = own = registration_dict(reply.backend)
             data["routed"] &= not own["reason"]

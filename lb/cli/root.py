@@ -113,7 +113,6 @@ class RootGroup(LazyGroup):
     SUGGESTIONS: ClassVar[dict[str, str]] = {
         "start": "run",
         "serve": "run",
-        "restart": "upgrade",
         "validate": "check",
         "test": "check",
         "configtest": "check",

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -22,11 +22,12 @@ from typing import Any, Final
 from lb import __version__
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.last_known_good import ActiveRegistry
-from lb.cluster.log.registry_store import NoQuorum, OnChange, WriteNotStored
+from lb.cluster.log.registry_store import DISK_FULL, DISK_HUNG, NoQuorum, OnChange, WriteNotStored
 from lb.cluster.log.replica import Replica, ReplicaCallbacks
 from lb.cluster.log.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.cluster.membership.bootstrap import Bootstrap, choose_peer_address, registry_for_new_cluster
-from lb.cluster.membership.calls import InstanceReport
+from lb.cluster.membership.calls import AnnounceStop, InstanceReport
+from lb.cluster.membership.confirmation import StopRecords, Unconfirmed, find_unconfirmed
 from lb.cluster.membership.divergence import DivergenceCheck
 from lb.cluster.membership.leader_logging import LeaderChangeLogger
 from lb.cluster.membership.leader_tasks import LeaderTasks
@@ -65,6 +66,7 @@ log = logging.getLogger(__name__)
 SELF_ELECTION_TIMEOUT_S = 3.0  # How long startup waits for a sole voter to elect itself.
 TRANSFER_TIMEOUT_S = 1.0
 ASK_TIMEOUT_S: Final = 1.0  # The longest that an unresponsive member delays a cluster-wide view.
+OUT_OF_CONTACT_S: Final = 2.0  # A member that has been silent for this long has missed four pings.
 
 LOG_ROLLED_BACK = (
     "this instance's cluster log is older than its last-good.json: the disk lost writes, or raft/ "
@@ -125,6 +127,7 @@ class ClusterMember:
         self._security: PeerCredentials | None = None  # The credentials that `peers` uses.
         self._loop = asyncio.get_running_loop()
         self.active = ActiveRegistry(data_dir, self._loop.time, wall)
+        self.stops = StopRecords(data_dir)
 
     # --- Startup and shutdown -----------------------------------------------------------------
 
@@ -142,6 +145,7 @@ class ClusterMember:
             StartError: The data_dir is unusable.
         """
         await self.active.open()
+        await self.stops.load()
         try:
             await self._resume_or_bootstrap(failed_disk)
         except CorruptLog as error:
@@ -163,12 +167,12 @@ class ClusterMember:
 
     async def _bootstrap_again_if_renamed(self) -> None:
         """
-        Record a sole member under its new name, because others would refuse its certificate otherwise.
+        Record a sole member under its new name, because the members that join later know it by that record.
 
         A standalone instance often gets a new node.name when it becomes the first member of a cluster.
         """
         replica = self.replica
-        if not self.uses_certificates or replica is None or not replica.is_ready_leader:
+        if replica is None or not replica.is_ready_leader:
             return
         names = [each.name for each in replica.registry.members.values()]
         if len(names) != 1 or names == [self.name]:
@@ -181,6 +185,14 @@ class ClusterMember:
         )
         await self.bootstrap.start_new_cluster(registry_for_new_cluster(replica.registry, self.wall()))
         await self._wait_for_self_election()
+
+    async def is_member_under_another_name(self) -> bool:
+        """Return whether the data_dir belongs to a member that the cluster does not know by this name."""
+        identity = await asyncio.to_thread(self.files.read) if self._has_external_store else self.identity
+        if identity is None or identity.stage is not MemberStage.MEMBER:
+            return False
+        own = self.registry.members.get(identity.member)
+        return own is None or own.name != self.name
 
     async def _resume_or_bootstrap(self, failed_disk: str) -> None:
         """Resume as the member stored in data_dir, or bootstrap if new and without peers."""
@@ -260,6 +272,7 @@ class ClusterMember:
             self._handlers,
             self._peer_rejection_reason,
             self._on_peer_exited,
+            on_connected=self._on_peer_connected,
             directory=self.directory if self.uses_certificates else None,
         )
         await self.peers.open(sock)
@@ -293,7 +306,15 @@ class ClusterMember:
         await self.stop_replica()
         if self.peers is not None:
             await self.peers.close()
+        await self.stops.save()
         await self.active.close()
+
+    async def announce_stop(self) -> None:
+        """Tell the other members that this instance serves no more clients, so they need not wait for it."""
+        if (peers := self.peers) is not None:
+            calls = [peers.call(member, AnnounceStop(), ASK_TIMEOUT_S) for member in peers.connected]
+            # A member that misses the call learns of the stop from the others.
+            await asyncio.gather(*calls, return_exceptions=True)
 
     async def transfer_leadership(self) -> None:
         """Transfer leadership if this member is the leader and another voter is up."""
@@ -623,6 +644,11 @@ class ClusterMember:
                 return
         replica.on_message(frm, data)
 
+    def _on_peer_connected(self, member: int, boot_id: str) -> None:
+        self.stops.on_contact(member, boot_id)
+        if self.stops.records:
+            self.monitor.members_changed.set()  # The peer may know that a stopped member has returned.
+
     def _on_peer_exited(self, member: int) -> None:
         if self.replica is not None:
             self.replica.on_peer_exited(member)
@@ -718,6 +744,35 @@ class ClusterMember:
             self._leaving = self._loop.create_task(self.stop_replica())
 
     # --- Calls to other members ---------------------------------------------------------------
+
+    def unconfirmed(self, answers: Mapping[str, bool] | None = None) -> Unconfirmed:
+        """
+        Return the members that have not confirmed a change. Every command that reports them calls this.
+
+        Args:
+            answers: Whether it has applied the change, for each member that has responded. If nobody was
+                asked, the result has the members that are known to be out of contact or stuck.
+        """
+        names = [each.name for each in self.registry.members.values() if each.id != self.own_id]
+        return find_unconfirmed(
+            names, self.stopped_members(), self._expected_answers() if answers is None else answers
+        )
+
+    def stopped_members(self) -> set[str]:
+        """Return the names of the members that were stopped cleanly, and have not been seen since."""
+        stopped = {each.name for each in self.registry.members.values() if self.stops.is_stopped(each.id)}
+        return stopped - {name for name, each in self.monitor.diagnoses.items() if each.is_running}
+
+    def _expected_answers(self) -> dict[str, bool]:
+        """Return whether it can apply changes, for each member that is in contact."""
+        stuck = {
+            name
+            for name, report in self.monitor.reports.items()
+            if report.identity.halted or report.disk_problem in (DISK_FULL, DISK_HUNG)
+        }
+        peers = self.peers.connected.values() if self.peers else ()
+        since = self._loop.time() - OUT_OF_CONTACT_S
+        return {each.name: each.name not in stuck for each in peers if each.last_contact >= since}
 
     async def ask_all(
         self, request: Call[R], own: Awaitable[R], seconds: float = ASK_TIMEOUT_S

@@ -131,6 +131,8 @@ class AdminInterface:
         active = components.current.active
         own = active.loaded.rollout
         own = own and (components.watcher.rollout or own)
+        # An upgrade keeps the name of an instance whose previous version ignored `node.name`.
+        renamed = ["node.name"] if self.config.node.is_renamed_from(self.name) else []
         return InstanceStatus(
             name=self.name,
             pid=self._state.pid,
@@ -149,6 +151,7 @@ class AdminInterface:
             upgrade=components.supervisor.upgrading,
             has_old_workers=components.supervisor.has_old_workers,
             local_file_differs=None if own is None else own.differs,
+            needs_restart=tuple(dict.fromkeys((*renamed, *components.watcher.needs_restart))),
         )
 
     def _started_at(self) -> float:

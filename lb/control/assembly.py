@@ -42,7 +42,7 @@ from lb.control.parser_client import ParserClient
 from lb.control.propagation import ChangePropagator
 from lb.control.publisher import SnapshotPublisher
 from lb.control.readiness import IsolationDetector
-from lb.control.reloader import Reloader, ReloaderDeps
+from lb.control.reloader import Reloader, ReloaderDeps, describe_refused_rename
 from lb.control.rollouts import RolloutManager
 from lb.control.saved_state import restore_backends, restore_purges, restore_tls
 from lb.control.supervisor_client import SupervisorClient
@@ -52,6 +52,7 @@ from lb.discovery.address_cache import AddressCache
 from lb.discovery.dns import DnsClient
 from lb.discovery.kubernetes import KubernetesClient
 from lb.discovery.resolver import Resolver
+from lb.errors import StartError
 from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides
 from lb.health.probe import run_probe
@@ -59,7 +60,7 @@ from lb.health.prober import Prober, ProbeTargetCollector
 from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder
 from lb.ipc.relay_rules import RelayRules
-from lb.storage.data_dir import load_or_store_name, lock_data_dir
+from lb.storage.data_dir import load_or_store_name, lock_data_dir, store_name
 from lb.storage.quic_reset_key import load_reset_key
 from lb.support.host_shards import acme_directory_in
 from lb.support.wall_clock import wall_time
@@ -169,14 +170,20 @@ async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool)
     directory = node.data_dir
     lock = await asyncio.to_thread(lock_data_dir, directory, serving=serving)
     deps.resources.callback(lock.release)
-    name, warning = load_or_store_name(directory, node.name)
-    if warning:
-        log.warning("%s", warning)
+    stored = load_or_store_name(directory, node.name)
+    # Only a start can rename the instance. An upgrade or a new controller continues its work.
+    name = node.name if deps.saved is None and node.is_renamed_from(stored) else stored
     reset_key = await asyncio.to_thread(load_reset_key, directory)
     member = ClusterMember(directory, name, lambda: deps.current.get().cluster, wall_time)
     operations = ClusterOperations(member)
     deps.resources.push_async_callback(member.close)
     await member.open(DISK_FAILED if disk_failed else "", serving=serving)
+    if name != stored:
+        if await member.is_member_under_another_name():
+            raise StartError(*describe_refused_rename(stored, name))
+        store_name(directory, name)
+    elif name != node.name:
+        log.warning('this instance keeps the name "%s" that its data_dir records, not "%s"', name, node.name)
     changes = ChangeHistory(directory, member.registry, wall_time)
     await asyncio.to_thread(changes.load)
     deps.resources.push_async_callback(changes.close)

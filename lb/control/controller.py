@@ -15,6 +15,7 @@ import logging
 import socket
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
+from enum import Enum, auto
 from typing import Any
 
 from lb import __version__
@@ -71,6 +72,14 @@ TASKS_MAX = 1024
 GC_AFTER_OBJECTS = 20_000
 
 
+class Ending(Enum):
+    """Why a controller ends."""
+
+    STANDBY = auto()  # An upgrade takes over. If it fails, this process runs another controller.
+    PROCESS_EXITS = auto()  # Workers of the instance may still be serving.
+    INSTANCE_STOPS = auto()
+
+
 class Controller:
     """Runs the control plane of one instance. Create it inside a running event loop."""
 
@@ -88,7 +97,7 @@ class Controller:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._restarting = RestartingTasks()
         self._resources = AsyncExitStack()  # They are closed in the reverse order of opening.
-        self._finished: asyncio.Future[bool] = self._loop.create_future()
+        self._finished: asyncio.Future[Ending] = self._loop.create_future()
         self._init: asyncio.Future[tuple[msg.InitController, list[int]]] = self._loop.create_future()
         self._channel = SupervisorLink(
             fd, msg.ToController, self._on_message, self._request_exit, self._read_and_clear_probed_flag
@@ -115,7 +124,7 @@ class Controller:
             await asyncio.gather(working, return_exceptions=True)
             await self._close()
             self._channel.close()
-        return self._finished.done() and self._finished.result()
+        return self._finished.done() and self._finished.result() is Ending.STANDBY
 
     async def _run(self) -> None:
         # A single write allocates the default threshold of 700 objects, most of them short-lived.
@@ -290,7 +299,10 @@ class Controller:
         """Shut down whatever was started, and release the data_dir lock last."""
         if self._state.started:
             # This comes first, because the other members wait for a leader.
-            await self._components.storage.member.transfer_leadership()
+            member = self._components.storage.member
+            is_stop = self._finished.done() and self._finished.result() is Ending.INSTANCE_STOPS
+            farewell = [member.announce_stop()] if is_stop else []
+            await asyncio.gather(member.transfer_leadership(), *farewell)
         await self._restarting.close()
         for task in tuple(self._tasks):
             task.cancel()
@@ -321,7 +333,9 @@ class Controller:
             case msg.ReopenLogs():
                 daemon_log.reopen()
             case msg.StopNow():
-                self._request_exit()
+                # If an upgrade is abandoned, the previous version keeps serving.
+                is_abandoned = self._supervisor.is_taking_over
+                self._request_exit(Ending.PROCESS_EXITS if is_abandoned else Ending.INSTANCE_STOPS)
             case msg.Standby():
                 self._pause_for_upgrade()
             case msg.SnapshotSaved(number):
@@ -336,16 +350,16 @@ class Controller:
             self._components.publisher.on_saved(number)
 
     def _pause_for_upgrade(self) -> None:
-        finish = functools.partial(self._request_exit, again=True)
+        finish = functools.partial(self._request_exit, Ending.STANDBY)
         if self._state.started:
             self._start_background_task(self._components.reloader.call_after_pending_reloads(finish))
         else:
             finish()
 
-    def _request_exit(self, *, again: bool = False) -> None:
+    def _request_exit(self, ending: Ending = Ending.PROCESS_EXITS) -> None:
         """End `main`, because the supervisor requested it or has exited along with the workers."""
         if not self._finished.done():
-            self._finished.set_result(again)
+            self._finished.set_result(ending)
 
     def _read_and_clear_probed_flag(self) -> bool:
         probed, self._state.readiness_probed = self._state.readiness_probed, False

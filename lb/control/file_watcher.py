@@ -21,8 +21,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import lru_cache
 
+from lb.config.display.diff import keys_needing_restart
 from lb.config.files.secret_files import secret_file_paths
 from lb.config.load import LoadedConfig
+from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.source.rollout import AppliedRollout
 from lb.config.source.sources import FILES_MAX
@@ -85,12 +87,15 @@ class FileWatcher:
         self._parsed_stamp: FileStamps | None = None  # The stamp at the last parse.
         self._polled_stamp: FileStamps | None = None  # The stamp at the last poll.
         self._retry_polls = 0  # 0 if no retry is scheduled.
+        self._running: Config | None = None
         self.on_disk = SAME
+        self.needs_restart: list[str] = []  # The keys of the last valid files that a reload cannot apply.
         self.rollout: AppliedRollout | None = None  # How the files last compared with the active rollout.
 
     def set_active_config(self, loaded: LoadedConfig, rolled_back_digest: str = "") -> None:
         """Track `loaded` as the active config. See `ActiveConfig` for `rolled_back_digest`."""
         self._files, self._patterns, self._digest = loaded.files, loaded.include_patterns, loaded.digest
+        self._running = loaded.config
         # The directories of secret files are not polled, since unrelated files may change there.
         self._secrets = secret_file_paths(loaded.config)
         self._rolled_back_digest, self.rollout, self._unloaded = rolled_back_digest, None, ()
@@ -105,8 +110,14 @@ class FileWatcher:
         files = self._files
         # Stat before parsing, so that a later write is detected.
         stamp = await asyncio.to_thread(_config_file_stamps, files, self._patterns, self._secrets)
-        loaded = await self._parse()
+        loaded = await self._parse_and_note_restart()
         self._last_read = (loaded.files, loaded.digest, stamp if loaded.files == files else None)
+        return loaded
+
+    async def _parse_and_note_restart(self) -> LoadedConfig:
+        loaded = await self._parse()
+        if self._running is not None:
+            self.needs_restart = keys_needing_restart(self._running, loaded.config)
         return loaded
 
     async def run(self) -> None:
@@ -181,7 +192,7 @@ class FileWatcher:
             the parser is known to have read. The paths are None if the parser failed.
         """
         try:
-            loaded = await self._parse()
+            loaded = await self._parse_and_note_restart()
         except ConfigErrors as errors:
             invalid = await asyncio.to_thread(_files_with_errors, errors)
             return f"invalid: {errors.summary}"[:ERROR_LENGTH_MAX], None, invalid

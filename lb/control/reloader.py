@@ -151,6 +151,7 @@ class Reloader:
                     "overrides (a rollout is a config deployed to all instances)",
                     "apply the change with `lb rollout apply`, or run `lb rollout detach` first",
                 )
+            self._refuse_rename(loaded.config)
             changes, config = await self._diff_with_active(loaded.config)
             loaded = replace(loaded, config=config)
             if dry_run:
@@ -159,6 +160,13 @@ class Reloader:
             return await self._apply_config(
                 loaded, changes, by, force=force, rolled_back_digest=rolled_back_digest
             )
+
+    def _refuse_rename(self, wanted: Config) -> None:
+        """Raise RefusedError for a new `node.name` with which the next start would fail."""
+        name, running = self._deps.member, self._active.loaded.config
+        is_shared = len(self._deps.store.registry.members) > 1 or (running.cluster and running.cluster.store)
+        if is_shared and wanted.node.is_renamed_from(name) and wanted.node.name != running.node.name:
+            raise RefusedError("conflict", *describe_refused_rename(name, wanted.node.name))
 
     async def _diff_with_active(self, wanted: Config) -> tuple[ConfigDiff, Config]:
         """
@@ -417,6 +425,15 @@ class Reloader:
         commands = self._plan_proposals(loaded, by, force=force)
         await evict_upstreams(deps.store, await self._plan_evictions(loaded, commands))
         return await propose_file_commands(deps.store, deps.memory, commands)
+
+
+def describe_refused_rename(old: str, new: str) -> tuple[str, str]:
+    """Return the message and the hint for a `node.name` that differs from a cluster member's name."""
+    return (
+        f'node.name cannot change to "{new}", because the cluster knows this instance as "{old}"',
+        f'set node.name = "{old}"; to rename the instance, stop it, run `lb cluster remove {old}` on another'
+        " member, remove raft/ and member.json from its data_dir, and start it with the new name",
+    )
 
 
 def keep_restart_only_settings(running: Config, wanted: Config) -> Config:

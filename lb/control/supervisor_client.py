@@ -57,6 +57,11 @@ class SupervisorClient:
         elif failed := message.failed_upgrade:
             self.upgrading = {"state": "failed", "error": failed.error, "at": failed.at}
 
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this is the new version of an upgrade that can still fail."""
+        return self.upgrading is not None and self.upgrading["state"] == "in-progress"
+
     def on_message(self, message: msg.ToSupervisorClient, fds: list[int]) -> None:
         """Handle a response or a change of state."""
         match message:

@@ -101,29 +101,23 @@ def lock_data_dir(path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bo
     return DataDirLock(fd)
 
 
-def load_or_store_name(data_dir: str | Path, configured: str) -> tuple[str, str | None]:
-    """
-    Return the instance's name, and a warning if it differs from `configured`.
-
-    The first start stores `configured` in the data_dir. After that the stored name takes
-    precedence, because the data in the directory belongs to that name.
-    """
-    disk = AtomicFileIo()
-    path = Path(data_dir) / NODE_FILE
+def load_or_store_name(data_dir: str | Path, default: str) -> str:
+    """Return the name that the data in the directory belongs to. The first start stores `default`."""
     try:
-        stored = _read_stored_name(path, disk)
-        if stored is None:
-            disk.replace(path, encode_checksummed(DATA_FORMAT, {"name": configured}))
-            return configured, None
+        stored = _read_stored_name(Path(data_dir) / NODE_FILE, AtomicFileIo())
+    except OSError as error:
+        raise _unusable_dir_error(Path(data_dir), error) from error
+    if stored is None:
+        store_name(data_dir, default)
+    return stored or default
+
+
+def store_name(data_dir: str | Path, name: str) -> None:
+    """Store the instance's name durably, or raise StartError."""
+    try:
+        AtomicFileIo().replace(Path(data_dir) / NODE_FILE, encode_checksummed(DATA_FORMAT, {"name": name}))
     except (OSError, NotDurableError) as error:
         raise _unusable_dir_error(Path(data_dir), error) from error
-    if stored == configured:
-        return stored, None
-    return stored, (
-        f'this instance is named "{stored}" according to {path}, not '
-        f'"{configured}": set node.name = '
-        f'"{stored}", or start with an empty data_dir'
-    )
 
 
 def _require_supported_format(directory: Path) -> None:

@@ -46,6 +46,7 @@ def test_cluster_status_has_the_expected_fields(admin_api: AdminHarness) -> None
         "uptime_s": None,
         "config_hash": "",
         "live": True,
+        "stopped": False,
         "alarms": {},
     }
 

@@ -11,6 +11,7 @@ from admin.test_sites import configure, run
 from harness.admin_api import AdminHarness
 from lb.config.load import ConfigErrors, load
 from lb.ipc.worker_config import runtime_split_shares
+from lb.model import Health
 
 pytestmark = pytest.mark.core
 
@@ -66,6 +67,19 @@ def test_commands_show_the_backends_of_one_name(admin_api: AdminHarness) -> None
     output("backend remove app 10.9.0.1:80 --force")
     assert "unless it gets a backend" in output("host show blog.example.org")
     assert "the host has no backends" in output("explain http://blog.example.org:8080/")
+
+
+def test_status_names_the_hosts_without_a_usable_backend(admin_api: AdminHarness) -> None:
+    configure(admin_api, CONFIG + 'health.path = "/healthz"')
+    for number, name in enumerate(("blog", "blog", "wiki", "gone")):
+        run(admin_api, "backend", "add", "app", f"10.9.0.{number}:80", "--label", f"host={name}.example.org")
+    assert "no usable backend" not in run(admin_api, "status").stdout
+
+    for endpoint in ("blog.example.org/10.9.0.1:80", "wiki.example.org/10.9.0.2:80"):
+        admin_api.set_health("app", endpoint, Health.UNHEALTHY)
+    run(admin_api, "backend", "remove", "app", "10.9.0.3:80", "--force")
+
+    assert "  no usable backend: wiki.example.org, gone.example.org\n" in run(admin_api, "status").stdout
 
 
 @pytest.mark.parametrize(

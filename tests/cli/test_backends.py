@@ -5,13 +5,11 @@ from __future__ import annotations
 import tomllib
 from typing import Any
 
-import pytest
 from click.testing import Result
 
 from cli.harness import json_of, run
 from harness.admin_api import AdminHarness
 from harness.fake_admin import fake_admin
-from lb.cli.traffic import backends
 
 
 def test_upstreams_are_listed_and_shown(admin_api: AdminHarness) -> None:
@@ -130,25 +128,12 @@ def test_drain_is_incomplete_while_a_member_may_not_have_applied_it() -> None:
         silent: dict[str, Any] = {"error": "it does not answer"}
         for late in (silent, {"revision": 6, "in_flight": 0}):
             result = drain(late)
-            assert result.exit_code == 1
-            assert "is not drained after 1 s: possibly some requests" in result.stderr
+            assert result.exit_code == 11
+            assert "is not confirmed by b" in result.stderr
         assert drain(late, here).stderr.endswith("x:1 has no requests left\n")
         # A request that has just arrived is not yet counted on the first poll.
         result = drain(here, {"revision": 7, "in_flight": 1}, here)
         assert "x:1: 1 request left on b\nx:1 has no requests left\n" in result.stderr
-
-
-def test_down_member_does_not_block_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise every deployment would time out until the member was repaired."""
-    monkeypatch.setattr(backends, "NO_RESPONSE_GRACE_S", 0.0)
-    path, here = "/v1/upstreams/app/backends/x:1", {"revision": 7, "in_flight": 0}
-    with fake_admin() as fake:
-        fake.says(f"PATCH {path}", {"revision": 7, "routed": True})
-        fake.says(f"GET {path}", {**here, "members": {"a": here, "b": {"error": "it does not answer"}}})
-        words = ("backend", "drain", "app", "x:1", "--wait", "60s")
-        result = run(*words, LB_ADMIN=fake.address)
-    assert result.exit_code == 0
-    assert result.stderr.endswith("x:1 has no requests left; unreachable instances were not checked: b\n")
 
 
 def test_drain_without_a_quorum_suggests_an_alternative() -> None:

@@ -307,14 +307,11 @@ def test_a_write_may_wait_for_all_and_be_a_lease(fake: FakeAdmin) -> None:
 
     added = run(fake, "backend", "add", "app", "x:1", "--ttl", "15s", "--wait", "all")
 
-    assert added.exit_code == 0
+    assert added.exit_code == 11
     assert fake.last("PUT").query == {"wait": "all"}
     assert fake.last("PUT").plain == {"ttl": "15000ms"}
-    assert added.stderr.splitlines() == [
-        "added x:1 (revision 18)",
-        "committed, but not yet applied by all workers of these instances: b",
-        "committed, but these instances are unreachable: c",
-    ]
+    assert added.stderr.startswith("added x:1 (revision 18)\n")
+    assert "not confirmed by c (out of contact), b (has not applied it)" in added.stderr
     assert run(fake, "backend", "drain", "app", "x:1", "--wait", "all").exit_code == 0
     assert fake.last("PATCH").query == {"wait": "all"}
     assert run(fake, "backend", "drain", "app", "x:1", "--wait", "some").exit_code == 2

@@ -357,3 +357,23 @@ async def test_change_to_an_included_file_that_is_not_loaded_yet_is_detected(
     if by_rename:
         written.replace(included)
     assert (await watched_file.rest()).startswith(second)
+
+
+async def test_keys_that_need_a_restart_follow_the_file(tmp_path: Path) -> None:
+    path = tmp_path / "lb.toml"
+
+    async def parse() -> LoadedConfig:
+        return load(str(path), {})
+
+    async def nothing() -> None:
+        """Neither reload nor wait."""
+
+    listener = '[listener.web]\naddress = "127.0.0.1:8080"\n'
+    path.write_text(listener)
+    watcher = FileWatcher(parse, nothing, nothing, wall_time)
+    watcher.set_active_config(await parse())
+    for text, keys in (('[admin]\naddress = "127.0.0.1:9911"', ["admin.address"]), ("", [])):
+        path.write_text(listener + text)
+        await watcher.poll()
+        await watcher.poll()
+        assert watcher.needs_restart == keys

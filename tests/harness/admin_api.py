@@ -9,7 +9,7 @@ import json
 import os
 import socket
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -25,6 +25,7 @@ from lb.cluster.log.registry_store import RefusedError, RegistryStore, check_ent
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.cluster.log.status import ClusterStatus, MemberStatus
 from lb.cluster.membership import calls
+from lb.cluster.membership.confirmation import Unconfirmed, find_unconfirmed
 from lb.cluster.operations.host_restorer import HostRestorer
 from lb.cluster.operations.operations import ClusterOperations
 from lb.cluster.transport.rpc import Call, Done, R, Replies, decode_message, encode_message
@@ -36,7 +37,7 @@ from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus, LastCheck
 from lb.ipc.backend_endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
-from lb.ipc.worker_messages import ClientsQuery, RequestListQuery, RequestsQuery, WorkerQuery
+from lb.ipc.worker_messages import ClientsQuery, DeploysQuery, RequestListQuery, RequestsQuery, WorkerQuery
 from lb.model import Health
 from lb.registry.codec import encode_command
 from lb.registry.commands import ApplyFile, Command, Reply
@@ -136,11 +137,15 @@ class FakeCluster(ClusterOperations):
         self.hangs = False
         self.more: dict[str, Any] = {}
 
-    def add_fake_member(self, name: str, *, voter: bool = True, live: bool = True) -> None:
+    def add_fake_member(
+        self, name: str, *, voter: bool = True, live: bool = True, stopped: bool = False
+    ) -> None:
         """Add a member."""
         role: Literal["voter", "learner"] = "voter" if voter else "learner"
         id_ = len(self.members) + 1
-        self.members.append(MemberStatus(name, f"127.0.0.1:990{id_}", role, id_, 5, 2, 40, live=live))
+        self.members.append(
+            MemberStatus(name, f"127.0.0.1:990{id_}", role, id_, 5, 2, 40, live=live, stopped=stopped)
+        )
 
     @property
     def term(self) -> int:
@@ -201,6 +206,13 @@ class FakeCluster(ClusterOperations):
 
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         return await self.waiters.wait_until(condition, seconds)
+
+    def unconfirmed(self, answers: Mapping[str, bool] | None = None) -> Unconfirmed:
+        others = [each for each in self.members if each.name != "a"]
+        if answers is None:
+            answers = {each.name: True for each in others if each.live}
+        stopped = {each.name for each in others if each.stopped}
+        return find_unconfirmed((each.name for each in others), stopped, answers)
 
     async def ask_all(self, request: Call[R], own: Awaitable[R], seconds: float = 1.0) -> Replies[R]:
         reply, others = await asyncio.gather(own, self.ask_others(request, seconds))
@@ -332,6 +344,8 @@ class FakeInstance:
         return True
 
     async def query_workers(self, query: WorkerQuery[Any]) -> list[Any]:
+        if isinstance(query, DeploysQuery):
+            return []
         if isinstance(query, ClientsQuery):
             return [dict(each) for each in self.clients]
         if isinstance(query, RequestListQuery):

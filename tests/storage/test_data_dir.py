@@ -20,7 +20,7 @@ from lb.storage.atomic_file import (
     encode_checksummed,
     write_atomically,
 )
-from lb.storage.data_dir import LOCK_FILE, load_or_store_name, lock_data_dir
+from lb.storage.data_dir import LOCK_FILE, load_or_store_name, lock_data_dir, store_name
 
 
 class WatchedDisk(AtomicFileIo):
@@ -171,14 +171,12 @@ def test_read_only_data_dir_is_reported(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_the_name_in_the_data_dir_wins(tmp_path: Path) -> None:
-    assert load_or_store_name(tmp_path, "a") == ("a", None)
-    assert load_or_store_name(tmp_path, "a") == ("a", None)
+    assert load_or_store_name(tmp_path, "a") == "a"
+    assert load_or_store_name(tmp_path, "b") == "a"
 
-    name, warning = load_or_store_name(tmp_path, "b")
+    store_name(tmp_path, "b")
 
-    assert name == "a"
-    assert warning
-    assert 'not "b"' in warning
+    assert load_or_store_name(tmp_path, "a") == "b"
 
 
 def test_damaged_name_is_reported(tmp_path: Path) -> None:

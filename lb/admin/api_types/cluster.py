@@ -5,7 +5,15 @@ from typing import Annotated, Literal, NotRequired, get_args
 from typing_extensions import TypedDict
 
 from lb.admin.api_types.json_schema import SchemaKeywords
-from lb.admin.api_types.registry import Actor, ChangeStamp, Revision, RolloutRef, UnixTime
+from lb.admin.api_types.registry import (
+    Actor,
+    ChangeStamp,
+    Committed,
+    Confirmation,
+    Revision,
+    RolloutRef,
+    UnixTime,
+)
 from lb.cluster.log.status import ClusterState, Role
 
 
@@ -37,6 +45,7 @@ class Member(TypedDict):
     uptime_s: float | None
     config_hash: str
     live: bool
+    stopped: NotRequired[Annotated[bool, "Whether it was stopped cleanly, and has not been seen since."]]
     alarms: dict[str, str]
 
 
@@ -58,14 +67,14 @@ class Cluster(ClusterDetails):
     name: str
 
 
-class AddedMember(Revision):
+class AddedMember(Committed):
     """The result of adding a member. The state is `member` if it had already joined."""
 
     member: str
     state: Literal["member", "joining"]
 
 
-class Leader(TypedDict):
+class Leader(Confirmation):
     """The name of the new leader."""
 
     leader: str
@@ -78,7 +87,7 @@ class NewCluster(Revision):
     alive: NotRequired[dict[str, str]]
 
 
-class Migration(Revision):
+class Migration(Committed):
     """The result of a migration. `destination_revision` is the revision in the destination store."""
 
     to: str
@@ -117,7 +126,7 @@ class MemberRollout(TypedDict, total=False):
     error: str
 
 
-class Rollout(RolloutRef):
+class Rollout(RolloutRef, Confirmation):
     """A config rollout. `skipped_sections` lists the per-instance sections that were not rolled out."""
 
     reason: str
@@ -133,7 +142,7 @@ class Rollout(RolloutRef):
     skipped_sections: NotRequired[list[str]]
 
 
-class Rollouts(TypedDict):
+class Rollouts(Confirmation):
     """Recent rollouts, newest first. `active` and `voting` are rollout IDs."""
 
     active: int | None

@@ -10,6 +10,7 @@ from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.api_types.registry import (
     Change,
     ChangeStamp,
+    Confirmation,
     Coverage,
     DeploySummary,
     HostSummary,
@@ -40,6 +41,7 @@ class ConfigStatus(ConfigSource):
 
     error: str | None
     on_disk: str
+    needs_restart: Annotated[list[str], "The keys whose values on disk take effect only at a restart."]
     reloaded_at: UnixTime
     local_file_differs: bool | None
 
@@ -209,7 +211,7 @@ class ConfigChanges(TypedDict, total=False):
     live: list[str]
 
 
-class Reload(ConfigChanges, total=False):
+class Reload(ConfigChanges, Confirmation, total=False):
     """The result of a reload or a sync. In a dry run, `live` lists changes made at runtime."""
 
     refused: Required[list[Refusal]]

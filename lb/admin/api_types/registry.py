@@ -31,6 +31,17 @@ class Revision(TypedDict):
     revision: int
 
 
+class Confirmation(TypedDict, total=False):
+    """The members that may still serve without a change. Members that were stopped cleanly are omitted."""
+
+    behind: Annotated[list[str], "The members that are in contact, but have not applied the change."]
+    unreachable: Annotated[list[str], "The members that are out of contact."]
+
+
+class Committed(Revision, Confirmation):
+    """The revision of a change, and the members that are known to lack it."""
+
+
 class Actor(TypedDict):
     """The author of a change. `token` is the name of an API token, not its secret."""
 
@@ -162,6 +173,7 @@ class Backend(BackendSummary):
     changed: ChangeStamp | None
     endpoints: list[Endpoint]
     members: NotRequired[dict[str, BackendView]]
+    unreachable: NotRequired[Annotated[list[str], "The members that have no view, but may be serving."]]
     coverage: NotRequired[Coverage]
 
 
@@ -242,12 +254,11 @@ class Upstreams(Revision):
     coverage: NotRequired[Coverage]
 
 
-class WriteResult(Revision, total=False):
-    """The result of a write. `behind` and `unreachable` list members, and require `?wait=all`."""
+class WriteResult(Committed, total=False):
+    """The result of a write. A token with the role `register` gets `confirmed` instead of member names."""
 
     routed: Required[Annotated[bool, "Whether every worker of this instance has applied the change."]]
-    behind: list[str]
-    unreachable: list[str]
+    confirmed: Annotated[bool, "False if a member has not confirmed the change, and otherwise absent."]
     backend: Backend | Registered
     upstream: Upstream
 
@@ -299,6 +310,8 @@ class HostSummary(TypedDict):
     counts: Annotated[list[HostCount], "The counts that are not zero."]
     failing_renewals: Annotated[int, "The number of ready names whose last renewal failed."]
     problems: Annotated[list[Host], "The most urgent name with each kind of problem."]
+    down: NotRequired[Annotated[list[str], "Up to ten names with `own_backends` but no usable backend."]]
+    down_count: Annotated[int, "The number of all such names."]
 
 
 class Split(TypedDict):
@@ -489,7 +502,7 @@ class DeploySummary(TypedDict):
     verified: Annotated[bool, "Whether a client succeeded on the new version in a step that found no fault."]
 
 
-class Deploy(DeploySummary):
+class Deploy(DeploySummary, Confirmation):
     """A deploy. `results` has the steps that have ended, and `current` has the one in progress."""
 
     steps: list[int]

@@ -28,8 +28,8 @@ from lb.admin.framework.middleware import (
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.views import cluster_status_dict
-from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, RegistryWriter, request_actor
+from lb.admin.views import cluster_status_dict, confirmation_dict
+from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, ROUTED_TIMEOUT_S, RegistryWriter, request_actor
 from lb.cluster.log.status import ClusterStatus
 from lb.cluster.membership.calls import TransferLeadership
 from lb.cluster.operations.migration import EMBEDDED_LOG
@@ -69,13 +69,21 @@ class ClusterHandlers:
         )
 
     @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force_member note")
-    async def delete_member(self, request: web.Request) -> JsonResponse[api.Revision]:
+    async def delete_member(self, request: web.Request) -> JsonResponse[api.Committed]:
         """Remove a member from the cluster permanently."""
         name = _parse_member_name(request.match_info["name"])
         force = query_flag(request, "force")
-        return await self._await_with_timeout_and_respond(
-            self._instance.cluster.remove_member(name, self._actor(request), force=force)
-        )
+        cluster = self._instance.cluster
+
+        async def remove() -> JsonDict:
+            result = await cluster.remove_member(name, self._actor(request), force=force)
+            # The leader may respond before this instance has applied the removal.
+            await cluster.member.wait_until(
+                lambda: self._instance.store.registry.revision >= result["revision"], ROUTED_TIMEOUT_S
+            )
+            return result
+
+        return await self._await_with_timeout_and_respond(remove())
 
     @Operation(
         "POST",
@@ -127,7 +135,7 @@ class ClusterHandlers:
         )
 
     @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note")
-    async def bump_revision(self, request: web.Request) -> JsonResponse[api.Revision]:
+    async def bump_revision(self, request: web.Request) -> JsonResponse[api.Committed]:
         """Bump the revision after machines were restored from snapshots."""
         reject_unknown_fields(await read_json_body(request))
         return await self._await_with_timeout_and_respond(
@@ -202,7 +210,7 @@ class ClusterHandlers:
     async def _await_with_timeout_and_respond(self, work: Awaitable[JsonDict]) -> JsonResponse[Any]:
         try:
             async with asyncio.timeout(ACTION_TIMEOUT_S):
-                return respond(await work)
+                return respond({**await work, **confirmation_dict(self._instance)})
         except TimeoutError:
             raise ApiProblem(
                 "unknown-outcome",

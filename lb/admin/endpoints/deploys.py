@@ -68,7 +68,9 @@ class DeployHandlers:
             hint = f"start one with `lb deploy {name} ADDRESS...`"
             raise ApiProblem("not-found", f"upstream {name} has no deploy", hint)
         is_settled = deploy.stage is DeployStage.SUCCEEDED
-        view = None if is_settled else (await view_deploys(instance, {name: deploy}))[name]
+        # A deploy succeeds without the members that are cut off, so they are asked even afterwards.
+        members = (await view_deploys(instance, {name: deploy}))[name]
+        view = None if is_settled else members
         splits = instance.store.registry.splits
         return respond(
             {
@@ -80,7 +82,9 @@ class DeployHandlers:
                 "results": [to_full_dict(each) for each in deploy.results],
                 "current": to_full_dict(view.step_result()) if view and deploy.is_undecided else None,
                 "problems": view.problems if view else [],
-                "in_flight": sum(each.in_flight for each in view.reports.values()) if view else 0,
+                "in_flight": sum(each.in_flight for each in members.reports.values()),
+                "behind": list(members.unconfirmed.behind),
+                "unreachable": list(members.unconfirmed.unreachable),
                 "old_workers_on": view.members_with_old_workers if view else [],
                 "still_used": (view.shared if view else [])
                 or [str(each) for each in find_address_uses(instance, name, deploy)],
@@ -92,8 +96,8 @@ class DeployHandlers:
                 ]
                 if deploy.step
                 and deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED)
-                and instance.store.registry.feature_level
-                < DEPLOY_GUARDS_LEVEL  # Older members mix the versions.
+                # Older members mix the versions.
+                and instance.store.registry.feature_level < DEPLOY_GUARDS_LEVEL
                 else [],
             }
         )

@@ -37,7 +37,7 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import BACKEND, Operation, Permission
 from lb.admin.stats.backend_status import add_candidate_roles
-from lb.admin.views import require_backend_key, require_upstream, upstream_entry
+from lb.admin.views import confirmation_dict, require_backend_key, require_upstream, upstream_entry
 from lb.admin.writes import request_actor
 from lb.health.overrides import FORCE_VALUES
 
@@ -66,7 +66,7 @@ class ActionHandlers:
             force=query_flag(request, "force"),
             undo=query_flag(request, "undo"),
         )
-        return respond(reply)
+        return self._respond_to_reload(reply)
 
     @Operation("POST", "/v1/config/sync", Permission.ADMIN, params="dry_run note")
     async def sync(self, request: web.Request) -> JsonResponse[api.Reload]:
@@ -74,7 +74,12 @@ class ActionHandlers:
         await read_json_body(request)
         by = request_actor(request, self._instance)
         reply = await self._instance.sync(by, dry_run=query_flag(request, "dry_run"))
-        return respond(reply)
+        return self._respond_to_reload(reply)
+
+    def _respond_to_reload(self, reply: api.Reload) -> JsonResponse[api.Reload]:
+        """Name the members that are out of contact, because the file's backends apply to all members."""
+        is_write = reply["changed"] and not reply.get("dry_run")
+        return respond({**reply, **confirmation_dict(self._instance)} if is_write else reply)
 
     @Operation("POST", "/v1/explain", Permission.READ, body="ExplainRequest")
     async def explain(self, request: web.Request) -> JsonResponse[api.Explanation]:

@@ -32,7 +32,7 @@ from lb.admin.framework.middleware import (
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.views import linearize_read
+from lb.admin.views import confirmation_dict, linearize_read
 from lb.admin.writes import propose_command, raise_if_refused, request_actor
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.membership.calls import RenewLock
@@ -159,15 +159,18 @@ class LockHandlers:
                 "returned when the lock was acquired",
                 "add ?token=N, or force the release with `lb lock break`",
             )
-        return await self._release(request, token=parse_fencing_token(request.query["token"]))
+        token = parse_fencing_token(request.query["token"])
+        return respond({"revision": await self._release(request, token=token)})
 
     @Operation("POST", "/v1/locks/{name}/break", Permission.ADMIN, params="note key")
-    async def break_(self, request: web.Request) -> JsonResponse[api.Revision]:
+    async def break_(self, request: web.Request) -> JsonResponse[api.Committed]:
         """Release a lock by force, regardless of its holder."""
         await read_json_body(request)
-        return await self._release(request, force=True)
+        revision = await self._release(request, force=True)
+        return respond({"revision": revision, **confirmation_dict(self._instance)})
 
-    async def _release(self, request: web.Request, **options: Any) -> JsonResponse[api.Revision]:
+    async def _release(self, request: web.Request, **options: Any) -> int:
+        """Release a lock, and return the revision of that change."""
         command = ReleaseLock(
             lock=request.match_info["name"],
             by=request_actor(request, self._instance),
@@ -175,8 +178,7 @@ class LockHandlers:
             idempotency_key=idempotency_key(request),
             **options,
         )
-        reply = await self._propose(command)
-        return respond({"revision": reply.revision})
+        return (await self._propose(command)).revision
 
     async def _renew(self, name: str, token: int) -> JsonResponse[api.Lock]:
         await self._instance.cluster.call_leader(RenewLock(name, token))

@@ -127,7 +127,7 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "local": (bool, "Purge on this instance only. This works without a quorum."),
         "now": (bool, "Abort the backend's in-flight requests instead of letting them finish."),
         "note": (str, "A reason for the change, which is recorded with it."),
-        "wait": (Literal["all"], "Wait until every live member has applied the change; see `behind`."),
+        "wait": (Literal["all"], "Wait until every member has applied the change; see `behind`."),
         "wait_lock": (Duration, "How long to wait for the lock if it is held, such as `30s`."),
         "token": (Count, "The fencing token that was returned when the lock was acquired."),
         "consistent": (bool, "Confirm with the leader that the data is current; 503 without a quorum."),

@@ -155,6 +155,8 @@ class ReadHandlers:
             data["coverage"] = stats.coverage()
         if views is not None:
             data["members"] = _views_for_backend(views, name, key)
+            answers = dict.fromkeys(views.received, True)
+            data["unreachable"] = list(instance.cluster.member.unconfirmed(answers).unreachable)
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", "/v1/config", Permission.READ)

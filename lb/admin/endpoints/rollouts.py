@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from aiohttp import web
@@ -23,7 +23,7 @@ from lb.admin.framework.middleware import (
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.views import CHANGES_MAX
+from lb.admin.views import CHANGES_MAX, confirmation_dict
 from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, request_actor
 from lb.config.source.rollout import describe_toml_error, strip_local_sections
 from lb.config.source.toml_positions import ScanError
@@ -46,13 +46,15 @@ class RolloutHandlers:
     @Operation("GET", "/v1/rollouts", Permission.READ)
     async def get_all(self, request: web.Request) -> JsonResponse[api.Rollouts]:
         """List rollouts, newest first."""
+        members = await self._instance.rollouts.member_states()
         registry = self._instance.store.registry
         changed = self._changes_by_rollout(registry.rollouts)
         return respond(
             {
                 "active": registry.active_rollout.id if registry.active_rollout else None,
                 "voting": registry.voting_rollout.id if registry.voting_rollout else None,
-                "members": await self._instance.rollouts.member_states(),
+                "members": members,
+                **self._confirmation(members, self._active_id()),
                 "rollouts": [
                     {**rollout_dict(each), "changed": changed.get(each.id, "")}
                     for each in reversed(registry.rollouts)
@@ -133,11 +135,23 @@ class RolloutHandlers:
         return respond(await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S))
 
     async def _rollout_dict_with_member_states(self, rollout: Rollout, seconds: float = 0.0) -> api.Rollout:
+        before = self._active_id()
         members = await self._instance.rollouts.member_states(seconds)
         registry = self._instance.store.registry  # Read after the wait: it may have changed.
         data = rollout_dict(registry.rollout(rollout.id) or rollout)
         active = registry.active_rollout.id if registry.active_rollout else None
-        return {**data, "active": active, "members": members}
+        confirmation = self._confirmation(members, before, self._active_id())
+        return {**data, "active": active, "members": members, **confirmation}
+
+    def _active_id(self) -> int:
+        """Return the ID of the active rollout, or 0 if each instance uses its own file."""
+        active = self._instance.store.registry.active_rollout
+        return active.id if active else 0
+
+    def _confirmation(self, members: Mapping[str, api.MemberRollout], *ids: int) -> api.Confirmation:
+        """Return the members that are not known to run one of the rollouts `ids`."""
+        answers = {name: each["rollout"] in ids for name, each in members.items() if "rollout" in each}
+        return confirmation_dict(self._instance, answers)
 
     def _require_rollout(self, request: web.Request) -> Rollout:
         text = request.match_info["id"]

@@ -15,6 +15,7 @@ from lb.admin.peers.shared_addresses import find_address_uses
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.views import upstream_entry
 from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, Tally, analyze, groups_for_percentage
+from lb.cluster.membership.confirmation import Unconfirmed
 from lb.cluster.transport.rpc import Call
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.worker_config import has_health_check
@@ -99,11 +100,17 @@ class FindListeners(Call[OwnListeners], method="find_listeners"):
 
 @dataclass(frozen=True, slots=True)
 class DeployView:
-    """A deploy as the cluster sees it: the reports by member, and the live members that sent none."""
+    """
+    A deploy as the cluster sees it: the reports by member, and the live members that sent none.
+
+    The deploy waits only for the `missing` members, so that it proceeds with a quorum. Its outcome holds
+    for the whole cluster once no member is `unconfirmed`.
+    """
 
     deploy: Deploy
     reports: Mapping[str, DeployReport]
     missing: Sequence[str]
+    unconfirmed: Unconfirmed = field(default_factory=Unconfirmed)
 
     @property
     def shared(self) -> list[str]:
@@ -172,7 +179,8 @@ async def view_deploys(instance: ControllerApi, deploys: Mapping[str, Deploy]) -
     """Ask all members about deploys. Both mappings are by upstream."""
     call = GetDeployReports(tuple(deploys)[:RUNNING_MAX])
     replies = await instance.cluster.member.ask_all(call, local_deploy_reports(instance, call))
-    live = {instance.name, *(each.name for each in instance.cluster.status().members if each.live)}
+    status = instance.cluster.status()
+    live = {instance.name, *({each.name for each in status.members if each.live} - status.stuck.keys())}
     views = {}
     for upstream, deploy in deploys.items():
         reports = {
@@ -182,7 +190,10 @@ async def view_deploys(instance: ControllerApi, deploys: Mapping[str, Deploy]) -
             and report.is_complete
             and report.revision == deploy.changed.revision
         }
-        views[upstream] = DeployView(deploy, reports, sorted(live - reports.keys()))
+        unconfirmed = instance.cluster.member.unconfirmed(
+            {name: name in reports for name in replies.received}
+        )
+        views[upstream] = DeployView(deploy, reports, sorted(live - reports.keys()), unconfirmed)
     return views
 
 

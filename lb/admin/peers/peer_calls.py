@@ -17,7 +17,7 @@ import orjson
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.stats.backend_status import BackendStatus, backend_status
-from lb.admin.views import BackendViews, upstream_entry, upstream_names
+from lb.admin.views import BackendViews, confirmation_dict, upstream_entry, upstream_names
 from lb.cluster.membership.calls import GetStatus
 from lb.cluster.transport.rpc import Call, Done, Replies, RpcHandler
 from lb.config.sections.schema import Config
@@ -159,17 +159,13 @@ async def backend_statuses_by_member(instance: ControllerApi, upstream: str) -> 
     return await instance.cluster.member.ask_all(GetBackendViews(upstream), own, VIEW_TIMEOUT_S)
 
 
-async def wait_all_members_applied(instance: ControllerApi, revision: int) -> tuple[list[str], list[str]]:
-    """
-    Wait until every live member's workers have applied `revision`.
-
-    Return the names of the members that did not apply it in time, and of those that did not respond.
-    """
+async def wait_all_members_applied(instance: ControllerApi, revision: int) -> api.Confirmation:
+    """Wait until every member's workers have applied `revision`, and return the members that have not."""
     seconds = WAIT_ALL_TIMEOUT_S
     request = WaitRouted(revision, seconds)
     own = _wait_routed_locally(instance, request)
     replies = await instance.cluster.member.ask_all(request, own, seconds + VIEW_TIMEOUT_S)
-    return sorted(name for name, reply in replies.received.items() if not reply.routed), replies.unresponsive
+    return confirmation_dict(instance, {name: reply.routed for name, reply in replies.received.items()})
 
 
 async def abort_backend_requests_cluster_wide(instance: ControllerApi, upstream: str, key: str) -> None:
@@ -183,11 +179,12 @@ async def members_using_upstream(instance: ControllerApi, upstream: str, *, forc
     """
     Return the members whose config lists `upstream`.
 
-    An unresponsive member might list it, so it is included unless `force` is set.
+    An unresponsive member might list it, so it is included unless `force` is set or it was stopped cleanly.
     """
     names = {instance.name} if upstream in instance.config.upstream else set()
     replies = await instance.cluster.member.ask_others(GetStatus(), VIEW_TIMEOUT_S)
     names |= {name for name, report in replies.received.items() if upstream in report.instance.upstreams}
     if not force:
-        names |= {f"{name} (not responding)" for name in replies.errors}
+        silent = instance.cluster.member.unconfirmed(dict.fromkeys(replies.received, True)).unreachable
+        names |= {f"{name} (not responding)" for name in silent}
     return tuple(sorted(names))

@@ -10,11 +10,13 @@ from typing import Final
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.stats.backend_status import StatusReader
 from lb.http.routes.runtime_hosts import HostRules
 from lb.registry.hosts import INACTIVE, Host, HostState, HostTable
 from lb.support.wall_clock import wall_time
 
 UNCOVERED: Final = "no certificate in the site's tls covers it"
+DOWN_LISTED_MAX: Final = 10
 # A name in one of these states has a problem if it has a reason. Waiting for a customer's DNS is normal.
 PROBLEM_STATES: Final = (HostState.READY, HostState.FAILED, HostState.RATE_LIMITED, INACTIVE)
 
@@ -53,6 +55,7 @@ class _ShardSummary:
     The names of one shard by site and state. It is valid until the next certificate expires.
 
     `most_urgent` has the expiry time and the name of the most urgent case of each problem, by state.
+    `with_own_backends` has the active names of the sites with `own_backends`.
     """
 
     shard: Mapping[str, str]
@@ -61,6 +64,7 @@ class _ShardSummary:
     counts: Counter[tuple[str, str]]
     failing_renewals: int
     most_urgent: dict[str, tuple[float, str]]
+    with_own_backends: list[str]
 
 
 class HostSummarizer:
@@ -75,7 +79,7 @@ class HostSummarizer:
         hosts = self._instance.store.registry.hosts
         if not hosts:
             self._known = {}
-            return {"counts": [], "failing_renewals": 0, "problems": []}
+            return {"counts": [], "failing_renewals": 0, "problems": [], "down": [], "down_count": 0}
         rules, now = self._instance.snapshot.host_rules, wall_time()
         return await run_in_thread(lambda: self._summarize(hosts, rules, now))
 
@@ -87,6 +91,7 @@ class HostSummarizer:
             if cases := [each.most_urgent[state] for each in shards if state in each.most_urgent]:
                 _, name = min(cases)
                 problems.append(host_dict(name, hosts[name], rules, now))
+        down = self._names_down([name for each in shards for name in each.with_own_backends], rules)
         return {
             "counts": [
                 {"site": site, "state": state, "count": count}
@@ -94,7 +99,21 @@ class HostSummarizer:
             ],
             "failing_renewals": sum(each.failing_renewals for each in shards),
             "problems": problems,
+            "down": down[:DOWN_LISTED_MAX],
+            "down_count": len(down),
         }
+
+    def _names_down(self, names: list[str], rules: HostRules) -> list[str]:
+        """Return the `names` without a usable backend. Those that have no backend at all come last."""
+        is_up: dict[str, bool] = {}
+        for upstream in rules.divided:
+            reader = StatusReader(self._instance, upstream)
+            entry = self._instance.store.registry.upstreams.get(upstream)
+            for backend in entry.backends.values() if entry else ():
+                is_up[backend.host] = is_up.get(backend.host) or reader.status(backend).usable
+        return sorted(
+            (name for name in names if not is_up.get(name)), key=lambda name: (name not in is_up, name)
+        )
 
     def _shard(self, index: int, shard: Mapping[str, str], rules: HostRules, now: float) -> _ShardSummary:
         known = self._known.get(index)
@@ -107,14 +126,17 @@ def _summarize_shard(shard: Mapping[str, str], rules: HostRules, now: float) -> 
     counts: Counter[tuple[str, str]] = Counter()
     most_urgent: dict[str, tuple[float, str]] = {}
     valid_until, failing_renewals = inf, 0
+    with_own_backends = []
     for name, row in shard.items():
         host = Host.decode(row)
         state, reason = host_state(name, host, rules, now)
         counts[host.site, state] += 1
+        if state != INACTIVE and rules.sites[host.site].upstream:
+            with_own_backends.append(name)
         expires = host.certificate.not_after if host.certificate else inf
         if expires > now:
             valid_until = min(valid_until, expires)
         if reason and state in PROBLEM_STATES:
             failing_renewals += state == HostState.READY
             most_urgent[state] = min((expires, name), most_urgent.get(state, (expires, name)))
-    return _ShardSummary(shard, rules, valid_until, counts, failing_renewals, most_urgent)
+    return _ShardSummary(shard, rules, valid_until, counts, failing_renewals, most_urgent, with_own_backends)

@@ -20,6 +20,7 @@ from lb.cli.toolkit.output import (
     print_result,
     print_table,
 )
+from lb.cli.toolkit.writes import warn_if_unconfirmed
 
 CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
 HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")
@@ -114,6 +115,7 @@ def add(name: str, address: str) -> None:
     )
     message = f"invited {name} at {address}; run `lb cluster status` to see its progress"
     print_result(data, f"{name} is already a member" if data["state"] == "member" else message)
+    warn_if_unconfirmed(data)
 
 
 @click.command()
@@ -127,14 +129,16 @@ def add(name: str, address: str) -> None:
 def remove(name: str) -> None:
     """Remove a member from the cluster permanently.
 
-    Afterwards, another instance can use the removed member's address.
+    Afterwards, commands no longer wait for the member, and another instance can use its address. A member
+    that is cut off does not learn of its removal, so make sure that it receives no more traffic.
 
     \b
     Examples:
       lb cluster remove c
     """
-    data = _send_cluster_op(api.Revision, "DELETE", api_path("v1", "cluster", "members", name))
+    data = _send_cluster_op(api.Committed, "DELETE", api_path("v1", "cluster", "members", name))
     print_result(data, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
+    warn_if_unconfirmed(data)
 
 
 @click.command("transfer-leader")
@@ -153,6 +157,7 @@ def transfer(name: str | None) -> None:
     """
     data = _send_cluster_op(api.Leader, "POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
     print_result(data, f"{data['leader']} is now the leader")
+    warn_if_unconfirmed(data)
 
 
 @click.command("ok-to-stop")
@@ -262,8 +267,9 @@ def bump_revision() -> None:
     Examples:
       lb cluster bump-revision
     """
-    data = _send_cluster_op(api.Revision, "POST", "/v1/cluster/bump-revision", {})
+    data = _send_cluster_op(api.Committed, "POST", "/v1/cluster/bump-revision", {})
     print_result(data, f"bumped the registry to revision {data['revision']}")
+    warn_if_unconfirmed(data)
 
 
 def is_healthy(data: api.Cluster) -> bool:

@@ -13,6 +13,7 @@ from lb.cli.toolkit.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client
 from lb.cli.toolkit.formats import now
 from lb.cli.toolkit.options import admin_options, note_option, output_option, yes_option
 from lb.cli.toolkit.output import confirm, echo, echo_err, print_json, print_result, wants_json
+from lb.cli.toolkit.writes import warn_if_unconfirmed
 from lb.errors import OperatorError, UsageError
 from lb.storage.atomic_file import write_atomically
 from lb.storage.data_format import require_backup_format
@@ -121,6 +122,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     if saved.get("locks"):
         messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
     print_result({**data, "changes": changes}, *messages)
+    warn_if_unconfirmed(data)
 
 
 def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:

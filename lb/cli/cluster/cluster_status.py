@@ -127,7 +127,9 @@ def _describe_healthy(status: api.ClusterDetails) -> Iterator[str]:
 
 def _describe_member_lag(member: api.Member, in_store: bool) -> Iterator[str]:
     contact, lag = member["last_contact_ms"], member["lag"]
-    if contact is not None and contact > NO_CONTACT_WARN_MS:
+    if member.get("stopped"):
+        yield f"{member['name']} was stopped cleanly, so commands do not wait for it"
+    elif contact is not None and contact > NO_CONTACT_WARN_MS:
         yield f"{member['name']} has not responded for {format_short_duration(contact / 1000)}"
     elif member["role"] == "learner" and not in_store:
         behind = f", {lag} entries behind" if lag else ""

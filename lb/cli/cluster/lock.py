@@ -43,6 +43,7 @@ from lb.cli.toolkit.output import (
     print_table,
 )
 from lb.cli.toolkit.param_types import DURATION, to_api_duration
+from lb.cli.toolkit.writes import warn_if_unconfirmed
 from lb.errors import AccordError, OperatorError
 
 RENEW_FRACTION = 1 / 3  # The renewal interval. All four values are fractions of the TTL.
@@ -333,8 +334,9 @@ def break_(name: str, yes: bool) -> None:
     path = api_path("v1", "locks", name)
     owner = resolve_admin_client().get(api.Lock, path)["owner"]
     confirm(f"{name} is held by {owner}, which may still be running.", yes)
-    revision = send_write_request(api.Revision, "POST", f"{path}/break").data["revision"]
-    echo_err(f"{name} is no longer held by {owner} (revision {revision})")
+    data = send_write_request(api.Committed, "POST", f"{path}/break").data
+    echo_err(f"{name} is no longer held by {owner} (revision {data['revision']})")
+    warn_if_unconfirmed(data)
 
 
 def now() -> float:

@@ -14,6 +14,7 @@ from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import admin_options, get_option, note_option, output_option, query_param_option
 from lb.cli.toolkit.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.toolkit.param_types import DURATION, to_api_duration
+from lb.cli.toolkit.writes import describe_unconfirmed, require_confirmation
 from lb.config.source.find_file import find_config
 from lb.config.source.rollout import inline_includes, is_partial_config
 from lb.errors import OperatorError, UsageError
@@ -60,7 +61,8 @@ def apply(file: str, confirm_within: float | None) -> None:
     sent with it. Certificates, password files and static files are not sent.
 
     Each instance validates FILE with its own environment variables and certificates, and then accepts
-    or rejects it. A single rejection cancels the rollout.
+    or rejects it. A single rejection cancels the rollout. The exit status is 11 if the rollout became
+    active, but an instance has not confirmed that it uses it.
 
     The [node], [cluster], [admin], [kubernetes], [acme_dns], [log] and [access_log] sections are
     not rolled out. Each instance keeps reading them from its own config file.
@@ -93,8 +95,7 @@ def apply(file: str, confirm_within: float | None) -> None:
     message = f"rollout {data['id']} became active{since}{replaced}"
     changed = [f"changed: {data['changed']}"] if data.get("changed") else []
     print_result(data, *skipped_sections, *changed, message, lambda: _print_confirm_deadline(data))
-    if not data["ended"]:
-        _exit_nonzero_if_members_behind(data["members"], data["id"])
+    _require_applied(data)
 
 
 @rollout.command()
@@ -103,7 +104,7 @@ def apply(file: str, confirm_within: float | None) -> None:
 def status() -> None:
     """Show which config was rolled out to the whole cluster, and which instances use it.
 
-    The exit status is 1 if an instance does not use the active rollout.
+    The exit status is 1 if an instance that may be serving does not use the active rollout.
 
     \b
     Examples:
@@ -111,8 +112,8 @@ def status() -> None:
       lb rollout status -o json | jq .active
     """
     data = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")
-    print_result(data, lambda: _print_status(data))
-    _exit_nonzero_if_members_behind(data["members"], data["active"] or 0, verbose=False)
+    is_behind = describe_unconfirmed(_unconfirmed_members(data))
+    print_result(data, lambda: _print_status(data), status=1 if is_behind else 0)
 
 
 @rollout.command()
@@ -158,6 +159,7 @@ def confirm() -> None:
     """
     data = _post_current_rollout_action("confirm")
     print_result(data, f"rollout {data['id']} is confirmed")
+    _require_applied(data)
 
 
 @rollout.command()
@@ -176,6 +178,7 @@ def rollback() -> None:
     """
     data = _post_current_rollout_action("rollback")
     print_result(data, f"rollout {data['id']} is {data['state']}")
+    _require_applied(data)
 
 
 @rollout.command()
@@ -198,6 +201,7 @@ def detach() -> None:
         data,
         f"rollout {data['id']} is detached; run `lb reload` on each instance to load its own config file",
     )
+    _require_applied(data)
 
 
 def _post_current_rollout_action(action: str) -> api.Rollout:
@@ -276,16 +280,21 @@ def _print_confirm_deadline(record: api.Rollout) -> None:
         echo_err(f"the rollout reverts in {remaining}, at {at}, unless you run `lb rollout confirm`")
 
 
-def _exit_nonzero_if_members_behind(
-    members: dict[str, api.MemberRollout], rollout_id: int, *, verbose: bool = True
-) -> None:
-    """
-    Exit with status 1 if any instance is not running rollout `rollout_id`, and otherwise with 0.
-    """
-    behind = {name: each for name, each in members.items() if each.get("rollout") != rollout_id}
-    for name, each in behind.items() if verbose else ():
-        echo_err(f"{name} has not applied the rollout: {_format_member_problem(each) or 'still pending'}")
-    click.get_current_context().exit(1 if behind else 0)
+def _require_applied(data: api.Rollout) -> None:
+    """Raise UnconfirmedError unless all instances run the config that the cluster has decided on."""
+    unconfirmed = _unconfirmed_members(data)
+    for name in unconfirmed.get("behind", ()):
+        if problem := _format_member_problem(data["members"][name]):
+            echo_err(f"{name} has not applied the rollout: {problem}")
+    require_confirmation(unconfirmed)
+
+
+def _unconfirmed_members(data: api.Rollout | api.Rollouts) -> api.Confirmation:
+    if "behind" in data:
+        return data
+    # Version 1.0.0rc6 reports only the rollout that each member runs.
+    members, active = data.get("members", {}), data.get("active") or 0
+    return {"behind": [name for name, each in members.items() if each.get("rollout") != active]}
 
 
 def _format_config_source(member: api.MemberRollout) -> str:

@@ -9,6 +9,7 @@ from lb.cli.toolkit.admin_client import send_write_request
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import admin_options, note_option, output_option
 from lb.cli.toolkit.output import print_result
+from lb.cli.toolkit.writes import warn_if_unconfirmed
 from lb.config.values.secrets import read_secret_file
 from lb.errors import UsageError
 
@@ -86,3 +87,4 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     elif to == "members":
         message = "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"
     print_result(data, message)
+    warn_if_unconfirmed(data)

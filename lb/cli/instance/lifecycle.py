@@ -42,6 +42,7 @@ from lb.cli.toolkit.output import (
 )
 from lb.cli.toolkit.param_types import DURATION, to_api_duration
 from lb.cli.toolkit.polling import poll_until
+from lb.cli.toolkit.writes import warn_if_unconfirmed
 from lb.errors import AccordError, OperatorError, UsageError
 
 POLL_TIMEOUT_S = 2.0  # Timeout of one polling request.
@@ -223,9 +224,12 @@ def print_reload_result(data: api.Reload, dry_run: bool) -> None:
     if pending := data.get("pending"):
         echo_err(f"pending: backends of {', '.join(pending['upstreams'])}: {pending['reason']}")
     message = "done" if data["changed"] else "done, nothing changed in the config"
+    if data.get("needs_restart"):
+        message = "done, except for the changes that need a restart"
     if data["refused"]:
         message = "done, except for the refused changes"
     echo_err("nothing was changed: this was a dry run" if dry_run else message)
+    warn_if_unconfirmed(data)
 
 
 def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
@@ -333,6 +337,9 @@ def _print_hosts(summary: api.HostSummary) -> None:
         counts[each["state"]] += each["count"]
     if counts:
         echo("hosts      " + ", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
+    if down := summary.get("down"):
+        others = summary["down_count"] - len(down)
+        echo(f"  no usable backend: {', '.join(down)}" + (f" and {others:,} more" if others else ""))
     for host in summary["problems"]:
         state = host["state"]
         if state == "ready":
@@ -353,6 +360,8 @@ def _print_config_status(data: api.Status) -> None:
     )
     if rolled_out:
         _print_rollout_override_note(config)
+    if keys := config.get("needs_restart"):
+        echo(f"  restart needed to apply: {', '.join(keys)}")
     if data["upgrade"] and data["upgrade"]["error"]:
         echo(f"upgrade    the last upgrade failed: {data['upgrade']['error']}")
     if config["error"]:

@@ -35,7 +35,7 @@ from lb.cli.toolkit.options import (
 from lb.cli.toolkit.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
 from lb.cli.toolkit.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
 from lb.cli.toolkit.polling import poll_until
-from lb.cli.toolkit.writes import print_write_result, wait_option
+from lb.cli.toolkit.writes import print_write_result, require_confirmation, wait_option
 from lb.errors import OperatorError, UsageError
 from lb.model import HOST_LABEL
 
@@ -55,11 +55,7 @@ HEADERS = (
 )
 
 
-NO_RESPONSE: Final = "possibly some requests (no response)"
-# After this, an unresponsive member counts as down and cannot block a deploy.
-NO_RESPONSE_GRACE_S: Final = 5.0
 STATS_DELAY_S: Final = 0.5  # Workers report in-flight counts only a few times per second.
-NOT_APPLIED: Final = "possibly some requests"  # For a member that has not applied the drain yet.
 
 
 class BackendCommandGroup(SuggestingCommandGroup):
@@ -433,7 +429,8 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
     type=DURATION_OR_ALL,
     help=(
         "Wait up to DURATION until no instance has requests in flight to the backend. With 'all', wait until"
-        " all live members have applied the drain, but do not wait for requests to finish."
+        " all instances have applied the drain, but do not wait for requests to finish. If an instance has"
+        " not confirmed the drain, the exit status is 11."
     ),
     metavar="DURATION|all",
 )
@@ -451,7 +448,7 @@ def drain(upstream: str, address: str, wait: float | str | None) -> None:
     """
     everywhere = "all" if wait == "all" else None
     response = _set_state(upstream, address, "draining", wait=everywhere)
-    print_write_result(response, f"draining {address}")
+    print_write_result(response, f"draining {address}", waited=wait == "all")
     if isinstance(wait, float):
         _wait_drained(resolve_admin_client(), upstream, address, wait, response.data["revision"])
 
@@ -560,47 +557,45 @@ def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiRes
 def _wait_drained(
     instance: AdminClient, upstream: str, address: str, timeout_s: float, revision: int
 ) -> None:
-    """Wait until every reachable member has applied the drain and has no request in flight."""
+    """Wait until every member has applied the drain and has no request in flight."""
     shown: dict[str, str] = {}
+    unconfirmed: api.Confirmation = {}
     idle_since = inf
 
     def is_drained() -> bool:
-        nonlocal idle_since
-        remaining = _in_flight_by_member(instance, upstream, address, revision)
+        nonlocal idle_since, shown, unconfirmed
+        remaining, unconfirmed = _in_flight_by_member(instance, upstream, address, revision)
         for member, amount in remaining.items():
-            if amount not in (NOT_APPLIED, NO_RESPONSE, shown.get(member)):
+            if amount != shown.get(member):
                 echo_err(f"{address}: {amount} left on {member}")
-        shown.clear()
-        shown.update(remaining)
-        now = monotonic()
-        idle_since = inf if {*remaining.values()} - {NO_RESPONSE} else min(idle_since, now)
-        return now - idle_since >= (NO_RESPONSE_GRACE_S if remaining else STATS_DELAY_S)
+        shown, now = remaining, monotonic()
+        idle_since = inf if remaining or any(unconfirmed.values()) else min(idle_since, now)
+        return now - idle_since >= STATS_DELAY_S
 
-    if not poll_until(is_drained, max(timeout_s, 2 * STATS_DELAY_S)) and shown:
+    poll_until(is_drained, max(timeout_s, 2 * STATS_DELAY_S))
+    require_confirmation(unconfirmed, f"do not stop {address} yet")
+    if shown:
         details = ", ".join(f"{amount} on {member}" for member, amount in shown.items())
         hint = "wait longer, or abort the requests with `lb backend remove --now`"
-        if {NOT_APPLIED, NO_RESPONSE} & {*shown.values()}:
-            hint = (
-                "instances that have not confirmed the drain may still send requests; see `lb cluster status`"
-            )
         raise OperatorError(f"{address} is not drained after {timeout_s:g} s: {details}", hint)
-    unchecked = f"; unreachable instances were not checked: {', '.join(shown)}" if shown else ""
-    echo_err(f"{address} has no requests left{unchecked}")
+    echo_err(f"{address} has no requests left")
 
 
-def _in_flight_by_member(instance: AdminClient, upstream: str, address: str, revision: int) -> dict[str, str]:
-    """Describe a backend's remaining requests by instance. One behind `revision` may send more."""
+def _in_flight_by_member(
+    instance: AdminClient, upstream: str, address: str, revision: int
+) -> tuple[dict[str, str], api.Confirmation]:
+    """Return a backend's remaining requests by instance, and the instances that may still send more."""
     data = instance.get(api.Backend, _backend_path(upstream, address), view="cluster")
     standalone: api.BackendView = {"in_flight": data["in_flight"], "revision": revision}
-    remaining = {}
-    for name, each in (data.get("members") or {"this instance": standalone}).items():
-        if each.get("in_flight"):
-            remaining[name] = _format_request_count(each["in_flight"])
-        elif "in_flight" not in each:
-            remaining[name] = NO_RESPONSE
-        elif each["revision"] < revision:
-            remaining[name] = NOT_APPLIED
-    return remaining
+    views = (data.get("members") or {"this instance": standalone}).items()
+    remaining = {
+        name: _format_request_count(each["in_flight"]) for name, each in views if each.get("in_flight")
+    }
+    return remaining, {
+        "behind": [name for name, each in views if each.get("revision", revision) < revision],
+        # Version 1.0.0rc6 does not report which of the silent members were stopped cleanly.
+        "unreachable": data.get("unreachable", [name for name, each in views if "error" in each]),
+    }
 
 
 def _format_request_count(count: int) -> str:

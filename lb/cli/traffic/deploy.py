@@ -23,13 +23,14 @@ from lb.cli.toolkit.admin_client import (
 from lb.cli.toolkit.completion import upstream_names
 from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option
 from lb.cli.toolkit.output import echo_err, format_ms, print_result, print_table, show_progress
+from lb.cli.toolkit.writes import describe_unconfirmed, require_confirmation, warn_if_unconfirmed
 from lb.errors import ExitCode, OperatorError, UsageError
 
 POLL_S: Final = 0.5
 RECONNECT_S: Final = 60.0
 DETAILS_AFTER_S: Final = 3.0  # A shorter wait needs no explanation in a log.
 DETAILS_EVERY_S: Final = 30.0
-REPORTS_WAIT_S: Final = 10.0  # After a failed deploy, the wait for members that do not report.
+REPORTS_WAIT_S: Final = 10.0  # After a deploy has ended, the wait for members that do not report.
 EXIT_CODES: Final = {
     "succeeded": ExitCode.OK,
     "rolled-back": ExitCode.ROLLED_BACK,
@@ -108,8 +109,9 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool
     instances, use `lb rollout`. A deploy continues if the command is interrupted.
 
     Exit status 0 means that the deploy succeeded, and you can stop the old backends. The exit status is
-    9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. With
-    --detach or --abort, exit status 0 means only that Accord accepted the command.
+    9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. It is 11 if an
+    instance has not confirmed the outcome; then stop neither version. With --detach or --abort, exit
+    status 0 means only that Accord accepted the command.
 
     \b
     Examples:
@@ -140,11 +142,13 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool
         if detach or abort:
             print_result(data, _headline(data))
             _print_purge_hints(data)
+            warn_if_unconfirmed(_absent_members(data))
             return
         data = _follow(path, deploy_id or data["id"])
+    print_result(data, lambda: _print_outcome(data))
+    require_confirmation(data, "do not stop either version yet")
     has_problem = data["stage"] == "succeeded" and data.get("reason")
-    status = ExitCode.FAILURE if has_problem else EXIT_CODES[data["stage"]]
-    print_result(data, lambda: _print_outcome(data), status=status)
+    click.get_current_context().exit(ExitCode.FAILURE if has_problem else EXIT_CODES[data["stage"]])
 
 
 def _check_start(upstream: str, options: Mapping[str, Any], deploy_id: int | None) -> None:
@@ -208,11 +212,15 @@ def _follow(path: str, deploy_id: int) -> api.Deploy:
         if data["id"] == deploy_id and data["stage"] in EXIT_CODES:
             ended = data
             is_drained = not data["in_flight"] and not data["old_workers_on"]
-            if is_drained and (not data["problems"] or now - shown_at > REPORTS_WAIT_S):
+            is_confirmed = not data["problems"] and not describe_unconfirmed(data)
+            if not is_drained:
+                shown_at = now  # The wait for the members' reports begins after the drain.
+            elif is_confirmed or now - shown_at > REPORTS_WAIT_S:
                 break
+        details = "; ".join(filter(None, (describe_unconfirmed(_absent_members(data)), _details(data))))
         if is_terminal:  # A line that wraps could not be replaced.
-            show_progress(f"  {_details(data)}"[: shutil.get_terminal_size().columns - 1])
-        elif now >= details_due_at and (details := _details(data)):
+            show_progress(f"  {details}"[: shutil.get_terminal_size().columns - 1])
+        elif now >= details_due_at and details:
             echo_err(f"  {details}")
             details_due_at = now + DETAILS_EVERY_S
         time.sleep(POLL_S)
@@ -234,6 +242,11 @@ def _poll(client: AdminClient, path: str) -> api.Deploy:
                 )
                 raise
         time.sleep(POLL_S)
+
+
+def _absent_members(data: api.Deploy) -> api.Confirmation:
+    """Return the members that are out of contact. The others lag for a moment after every step."""
+    return {"unreachable": data.get("unreachable", [])}
 
 
 def _headline(data: api.Deploy) -> str:

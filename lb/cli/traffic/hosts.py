@@ -15,7 +15,7 @@ from lb.cli.toolkit.options import admin_options, note_option, output_option, qu
 from lb.cli.toolkit.output import colourize_state, echo, format_utc, print_result, print_table
 from lb.cli.toolkit.param_types import DURATION
 from lb.cli.toolkit.polling import poll_until
-from lb.cli.toolkit.writes import print_write_result, write_options
+from lb.cli.toolkit.writes import print_write_result, require_confirmation, warn_if_unconfirmed, write_options
 from lb.errors import OperatorError
 from lb.registry.commands import RefusalError
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX, canonical_host_name, check_host_name
@@ -59,7 +59,7 @@ def add(site: str, name: str, wait: float | None) -> None:
     Examples:
       lb host add customers shop.example.org --wait 2m
     """
-    response = send_write_request(api.WriteResult, "PUT", _host_path(site, name), wait=wait and "all")
+    response = send_write_request(api.WriteResult, "PUT", _host_path(site, name))
     if wait is None:
         print_write_result(response, f"{name} belongs to site {site}")
         return
@@ -70,6 +70,9 @@ def add(site: str, name: str, wait: float | None) -> None:
         return found[0]["state"] in (HostState.READY, INACTIVE)
 
     poll_until(is_decided, wait)
+    # Repeating the write changes nothing, but waits until all instances know the name's current state.
+    confirmation = send_write_request(api.WriteResult, "PUT", _host_path(site, name), wait="all").data
+    require_confirmation(confirmation, f"{name} was added, and its state is {found[0]['state']}")
     if found[0]["state"] != HostState.READY:
         reason = f": {found[0]['reason']}" if found[0]["reason"] else ""
         raise OperatorError(
@@ -224,13 +227,17 @@ def sync(site: str, file: TextIO, force: bool, dry_run: bool) -> None:
     if dry_run:
         print_result(result, *(f"+ {name}" for name in added), *(f"- {name}" for name in removed))
         return
+    last_write: api.Confirmation = {}
     for action, names in (("add", added), ("remove", removed)):
         for start in range(0, len(names), HOSTS_PER_COMMAND_MAX):
             body = {action: names[start : start + HOSTS_PER_COMMAND_MAX]}
-            send_write_request(api.WriteResult, "PATCH", api_path("v1", "sites", site, "hosts"), body)
+            path = api_path("v1", "sites", site, "hosts")
+            last_write = send_write_request(api.WriteResult, "PATCH", path, body).data
     print_result(
-        result, f"site {site}: {len(added):,} added, {len(removed):,} removed, {len(wanted):,} in all"
+        result | {key: value for key, value in last_write.items() if key in ("behind", "unreachable")},
+        f"site {site}: {len(added):,} added, {len(removed):,} removed, {len(wanted):,} in all",
     )
+    warn_if_unconfirmed(last_write)
 
 
 def _read_names(file: TextIO) -> Iterator[str]:

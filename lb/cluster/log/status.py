@@ -32,6 +32,7 @@ class MemberStatus:
     uptime_s: float | None = None
     config_hash: str = ""
     live: bool = False
+    stopped: bool = False  # The member was stopped cleanly, and has not been seen since.
     alarms: Mapping[str, str] = field(default_factory=dict)  # Problems that the member reports.
 
     @property

@@ -95,6 +95,20 @@ class ReplicationProgress:
 
 
 @dataclass(frozen=True, slots=True)
+class StopRecord:
+    """
+    Whether a member was stopped cleanly.
+
+    Attributes:
+        counter: Rises at each of its stops and returns.
+        boot_id: The boot ID of the process that announced the stop, in hex. Empty after a return.
+    """
+
+    counter: Position = 0
+    boot_id: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class StatusReport:
     """
     The status that the members poll from each other.
@@ -108,6 +122,7 @@ class StatusReport:
         progress: On the leader, each member's progress by name.
         log_id: Identifies the log that `registry_hashes` refers to; see `DivergenceCheck`.
         registry_hashes: Hashes of its registry, by log index.
+        stops: What it knows of the other members' clean stops, by member ID.
     """
 
     identity: IdentityReport
@@ -120,10 +135,15 @@ class StatusReport:
     progress: dict[str, ReplicationProgress] = field(default_factory=dict)
     log_id: str = ""
     registry_hashes: dict[int, str] = field(default_factory=dict)
+    stops: dict[int, StopRecord] = field(default_factory=dict)
 
 
 class GetStatus(Call[StatusReport], method="status"):
     """Get a member's status."""
+
+
+class AnnounceStop(Call[Done], method="announce_stop"):
+    """Tell a member that the caller is exiting, and serves no more clients."""
 
 
 # --- Joining --------------------------------------------------------------------------------------

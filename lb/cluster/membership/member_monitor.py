@@ -117,6 +117,7 @@ class MemberMonitor:
                 await asyncio.sleep(FAST_POLL_INTERVAL_S)  # Coalesce joins that happen in quick succession.
             polled_at = self._loop.time()
             await self.poll_members()
+            await self._update_stops()
             self.clock_skew = describe_clock_skew(self.reports, cluster.wall())
             self._detect_own_removal()
             cluster.update_peer_connections()
@@ -143,6 +144,16 @@ class MemberMonitor:
         listeners |= {name: each.instance.listener_addresses for name, each in self.reports.items()}
         if listeners != self.listener_addresses:
             self.listener_addresses = listeners
+
+    async def _update_stops(self) -> None:
+        """Learn of the stops and returns that this member has missed, and save them."""
+        cluster = self._cluster
+        for report in self.reports.values():
+            cluster.stops.merge(report.stops)
+        for member, peer in cluster.peers.connected.items() if cluster.peers else ():
+            cluster.stops.on_contact(member, peer.boot_id)
+        cluster.stops.retain(cluster.registry.members.keys() - {cluster.own_id})
+        await cluster.stops.save()
 
     def _has_learner_without_report(self) -> bool:
         """

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
 from lb.cluster.log.last_known_good import ActiveRegistry
 from lb.cluster.log.replica import Replica
+from lb.cluster.membership.confirmation import StopRecords, Unconfirmed
 from lb.cluster.membership.member_identity import IdentityAndLogFiles
 from lb.cluster.transport.peers import PeerTransport
 from lb.cluster.transport.rpc import Call, R, Replies
@@ -32,6 +33,9 @@ class LocalMember(Protocol):
     async def ask_others(self, request: Call[R], seconds: float) -> Replies[R]:
         """Ask every other member."""
 
+    def unconfirmed(self, answers: Mapping[str, bool] | None = None) -> Unconfirmed:
+        """Return the members that have not confirmed a change."""
+
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait for a condition on the registry or the leader, and return whether it became true."""
 
@@ -44,6 +48,7 @@ class MemberState(Protocol):
     wall: Callable[[], float]  # Returns Unix time, in seconds.
     files: IdentityAndLogFiles
     active: ActiveRegistry
+    stops: StopRecords
     replica: Replica | None
     peers: PeerTransport | None
     halted: HaltReason | None

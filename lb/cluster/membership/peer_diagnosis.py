@@ -45,11 +45,13 @@ class MemberDiagnosis:
         reason: Why the member is not working with this one. Empty if no problem was found.
         can_vote: The member may still form a quorum with other members.
         stuck: The member will not participate again until an operator intervenes.
+        is_running: Something has responded at the member's address.
     """
 
     reason: str
     can_vote: bool = True
     stuck: bool = False
+    is_running: bool = True
     last_seen: RegistryVersion = field(default_factory=RegistryVersion)  # The member's newest registry.
 
 
@@ -67,7 +69,8 @@ async def probe_member(
         )
     except PeerUnreachable as error:
         if error.dns_failed:
-            return MemberDiagnosis(f"the member may be running, but {error.message}; {DNS_HINT}")
+            reason = f"the member may be running, but {error.message}; {DNS_HINT}"
+            return MemberDiagnosis(reason, is_running=False)
         return (
             MemberDiagnosis(f"the member is running, but {error.message}; {TLS_HINT}")
             if error.tls_untrusted

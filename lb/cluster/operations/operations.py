@@ -33,7 +33,7 @@ from lb.cluster.operations.host_restorer import HostRestorer
 from lb.cluster.operations.leader_rpc import LeaderRpc
 from lb.cluster.operations.migration import migrate_registry
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
-from lb.cluster.transport.rpc import RpcHandler
+from lb.cluster.transport.rpc import Done, RpcHandler
 from lb.config.values.value_types import NAME
 from lb.raft.messages import Role, Status
 from lb.registry.members import find_member
@@ -199,6 +199,7 @@ class ClusterOperations(LeaderRpc):
         else:
             instance = report.instance if report else calls.InstanceReport()
             known = progress.get(member.name, calls.ReplicationProgress())
+        is_stopped = member.name in self._cluster.stopped_members()  # Its last report may still be there.
         # Use the more recent of the leader's contact with the member and this instance's.
         contacts = known.last_contact_ms, self._last_contact_ms(member.id)
         return replace(
@@ -209,7 +210,8 @@ class ClusterOperations(LeaderRpc):
             version=instance.version,
             uptime_s=instance.uptime_s,
             config_hash=instance.config_hash,
-            live=member.id == status.id or report is not None,
+            live=member.id == status.id or (report is not None and not is_stopped),
+            stopped=is_stopped,
             alarms=instance.alarms,
         )
 
@@ -347,6 +349,7 @@ class ClusterOperations(LeaderRpc):
             calls.GetIdentity.handled_by(self._handle_identity),
             calls.GetStatus.handled_by(self._handle_status),
             calls.GetMembers.handled_by(self._handle_members),
+            RpcHandler(calls.AnnounceStop, self._handle_stop),
             RpcHandler(calls.Invite, self._handle_invite),
             RpcHandler(calls.Join, self._handle_join),
             *self._leader_handlers,
@@ -373,7 +376,13 @@ class ClusterOperations(LeaderRpc):
             progress=self.replication_progress(),
             log_id=cluster.monitor.divergence.log,
             registry_hashes=cluster.monitor.divergence.export_hashes(),
+            stops=dict(cluster.stops.records),
         )
+
+    async def _handle_stop(self, _: calls.AnnounceStop, claim: PeerIdentity) -> Done:
+        if (peers := self._cluster.peers) and (peer := peers.connected.get(claim.member)):
+            self._cluster.stops.on_stop(claim.member, peer.boot_id)
+        return Done()
 
     def _identity_report(self) -> calls.IdentityReport:
         cluster, config, replica = self._cluster, self._cluster.config(), self._cluster.replica

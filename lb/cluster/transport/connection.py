@@ -87,6 +87,7 @@ class ConnectedPeer:
 
     name: str
     last_contact: float  # On the loop's clock, which is monotonic.
+    boot_id: str  # Identifies the peer's process, in hex.
 
 
 class ConnectionState(Enum):

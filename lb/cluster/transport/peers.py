@@ -132,6 +132,7 @@ class PeerTransport:
         handlers: The calls that this instance serves.
         rejection_reason: Returns the reason to reject a peer, or an empty string.
         on_gone: Receives the ID of a member whose address refuses connections.
+        on_connected: Receives a member's ID and boot ID whenever a connection to or from it has opened.
         directory: Ties member IDs to the names in certificates. Without it, a peer's claim is believed,
             which suits a shared secret, because that proves no name.
     """
@@ -145,6 +146,7 @@ class PeerTransport:
         rejection_reason: Callable[[PeerIdentity], str],
         on_gone: Callable[[int], None] = lambda _: None,
         *,
+        on_connected: Callable[[int, str], None] = lambda *_: None,
         rng: random.Random | None = None,
         directory: Directory | None = None,
     ) -> None:
@@ -155,6 +157,7 @@ class PeerTransport:
         self._handlers = {each.call.method: each for each in handlers}
         self._rejection_reason = rejection_reason
         self._on_gone = on_gone
+        self._on_connected = on_connected
         self._rng = rng or random.Random()
         self._loop = asyncio.get_running_loop()
         self._boot_id = os.urandom(BOOT_BYTES)
@@ -385,6 +388,7 @@ class PeerTransport:
             if link is not None and link.connection is None:
                 link.retry_now.set()  # The peer is reachable again, so skip the backoff.
         self._select_send_connection(member)
+        self._on_connected(member, connection.boot_id.hex())
 
     def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
         """Deliver a message after checking its sender and recipient against the connection."""
@@ -720,7 +724,7 @@ class PeerTransport:
     def _peer_info(self, member: int, conn: PeerConnection) -> ConnectedPeer:
         other = self._inbound.get(member)
         last_contact = max(conn.last_contact, other.last_contact if other is not None else 0.0)
-        return ConnectedPeer(conn.peer.name, last_contact)
+        return ConnectedPeer(conn.peer.name, last_contact, conn.boot_id.hex())
 
     def _name_of(self, member: int) -> str:
         link = self._links.get(member)

@@ -117,7 +117,8 @@ class Node(SectionWithInternalFields):
 
     name: NameStr = restart_only_setting(
         default_node_name,
-        "Name of this instance. It must be unique within the cluster. Defaults to the host name.",
+        "Name of this instance. It must be unique within the cluster, and cannot change while the cluster has"
+        " other members. Defaults to the host name at the first start.",
         "a",
     )
     data_dir: String = restart_only_setting(
@@ -157,6 +158,10 @@ class Node(SectionWithInternalFields):
     public_files: bool = internal_field(False, "*public_files")
     # configured path -> real path
     served_directories: dict[str, str] = internal_field({}, "*served_directories")
+
+    def is_renamed_from(self, name: str) -> bool:
+        """Return whether `node.name` is set to another name. A new host name alone renames nothing."""
+        return "name" in self.model_fields_set and self.name != name
 
     def worker_count(self) -> int:
         """Return the number of workers to start on this machine."""

@@ -80,7 +80,9 @@ def plausible(schema: dict[str, Any], named: dict[str, Any]) -> st.SearchStrateg
             {key: plausible(each, named) for key, each in schema["properties"].items()}
         )
     if schema["type"] == "object":
-        keys = st.sampled_from(["1", "2"] if schema.get("title") == "Registry Hashes" else ["1", "a", "b"])
+        keys = st.sampled_from(
+            ["1", "2"] if schema.get("title") in ("Registry Hashes", "Stops") else ["1", "a", "b"]
+        )
         return st.dictionaries(keys, plausible(schema["additionalProperties"], named), max_size=2)
     if schema["type"] == "array":
         fixed = [plausible(each, named) for each in schema.get("prefixItems", ())]

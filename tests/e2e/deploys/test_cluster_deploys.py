@@ -29,6 +29,11 @@ def wait_for(instance: Instance, stage: str, percentage: int) -> None:
     until(is_reached, lambda: f"{stage} at {percentage}%: {instance.admin(PATH).text}", DEPLOY_TIMEOUT_S)
 
 
+def wait_for_end(instance: Instance) -> None:
+    stages = ("succeeded", "rolled-back")
+    until(lambda: instance.admin(PATH).json()["stage"] in stages, "the end of the deploy", DEPLOY_TIMEOUT_S)
+
+
 @pytest.mark.parametrize(
     ("stage", "percentage", "is_good"),
     [
@@ -68,6 +73,9 @@ def test_killing_the_command_and_the_leader_changes_no_outcome(
         old.hold.set()
 
         assert held.getresponse().status == 200
+        wait_for_end(watched)
+        # A killed member cannot be told from one that is cut off, until an operator removes it.
+        assert run_lb(watched, "cluster", "remove", leader.name).exit_code == ExitCode.OK
         assert follower.wait(DEPLOY_TIMEOUT_S) == (ExitCode.OK if is_good else ExitCode.ROLLED_BACK)
         cluster.wait_on_all(lambda each: each.routes() == {"b" if is_good else "a"}, "one version")
 
@@ -97,7 +105,9 @@ def test_without_a_quorum_the_percentage_stays_and_health_checks_work(
 
     assert "quorum" in f"{refused.output}{refused.exception}"
     assert survivor.admin(PATH).json()["percentage"] == 50
-    others[0].launch()
+    for each in others:
+        each.launch()
+    cluster.wait_formed()
     result = run_lb(survivor, "deploy", "app", "--follow")
     assert result.exit_code == ExitCode.OK, result.output
     assert survivor.routes() == {"b"}
