@@ -32,13 +32,18 @@ from lb.cluster.transport.handshake import (
 )
 from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error, trusted_cas
 from lb.errors import AccordError, InternalError
+from lb.support.fair_limiter import CURRENT_OWNER, FairLimiter, LimitReachedError, Owner, Rank
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
 # Large responses are refused while more than this is buffered. A burst of calls from the admin API
 # would otherwise fill the buffer, and close the connection that consensus needs.
 BACKLOG_BYTES_MAX: Final = 3 << 20
 LARGE_RESPONSE_BYTES: Final = 16 << 10
-CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection.
+CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection. Half of them are the reserve.
+TOKEN_CALLS_MAX: Final = 64  # The same limit for the calls that one token's requests cause.
+WAITING_CALLS_MAX: Final = 256  # Calls of one owner and method that may wait for their turn.
+# The calls on which failovers, membership and locks depend. They may use the whole reserve.
+CRITICAL_METHODS: Final = frozenset({"members", "renew_lock", "report_primaries", "status"})
 METHOD_CHARS_MAX: Final = 64
 
 _CALL: Final = struct.Struct("<IB")  # number, length of the method's name
@@ -142,6 +147,13 @@ class PeerConnection(asyncio.Protocol):
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
         self._calls: dict[int, asyncio.Future[bytes]] = {}
+        self.limiter = FairLimiter(
+            "outgoing_calls",
+            CALLS_MAX,
+            reserve=CALLS_MAX // 2,
+            token_max=TOKEN_CALLS_MAX,
+            waiting_max=WAITING_CALLS_MAX,
+        )
         self._last_call_id = 0
         self._buffered: list[bytes] | None = None  # Frames buffered after the first of this iteration.
         self._buffered_bytes = 0
@@ -297,11 +309,11 @@ class PeerConnection(asyncio.Protocol):
 
     async def call(self, method: str, body: bytes) -> bytes:
         """
-        Send an encoded request and return the encoded reply. The caller must apply a timeout.
+        Send an encoded request for `CURRENT_OWNER`, and return the encoded reply. It needs a timeout.
 
         Raises:
-            PeerRefused: The peer rejected the call.
-            PeerUnreachable: The connection is closed or lost, or too many calls are pending.
+            PeerRefused: The peer rejected the call, or too many calls of its owner are waiting.
+            PeerUnreachable: The connection is closed or lost, or its send buffer is full.
             InternalError: The request does not fit in a frame.
         """
         name = method.encode()
@@ -310,9 +322,17 @@ class PeerConnection(asyncio.Protocol):
             raise InternalError(
                 f"the {method} call is too large ({len(body)} bytes) to send to another cluster member"
             )
+        owner = Owner(Rank.CRITICAL, "the cluster") if method in CRITICAL_METHODS else CURRENT_OWNER.get()
+        try:
+            async with self.limiter.slot(owner._replace(part=method)):
+                return await self._send_call(name, body)
+        except LimitReachedError as error:
+            raise PeerRefused("busy", f"{error} to cluster member {self.address}", "try again") from None
+
+    async def _send_call(self, name: bytes, body: bytes) -> bytes:
         if self.state is not ConnectionState.OPEN:
             raise PeerUnreachable(f"the cluster connection to {self.address} is closed")
-        if len(self._calls) >= CALLS_MAX or self.queued_bytes + len(body) > QUEUE_BYTES_MAX:
+        if self.queued_bytes + len(body) > QUEUE_BYTES_MAX:
             raise PeerUnreachable(
                 f"too many calls to cluster member {self.address} are waiting for a response"
             )

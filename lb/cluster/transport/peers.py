@@ -28,6 +28,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from lb.cluster.transport.connection import (
+    CRITICAL_METHODS,
+    WAITING_CALLS_MAX,
     CallRefused,
     ConnectedPeer,
     ConnectionState,
@@ -62,6 +64,7 @@ from lb.cluster.transport.rpc import (
 from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import AccordError, OperatorError
 from lb.raft.codec import BadMessageError, peek_sender_recipient
+from lb.support.fair_limiter import FairLimiter, LimitReachedError, Owner, Rank
 
 __all__ = [
     "PROTOCOL",
@@ -80,8 +83,8 @@ log = logging.getLogger(__name__)
 MALFORMED_REPLY: Final = "malformed-reply"  # The code of the error for a reply that fails validation.
 CONNECT_TIMEOUT_S: Final = 2.0  # Covers connecting and the whole handshake.
 CALLERS_MAX: Final = 64  # Maximum inbound RPC-only connections.
-INBOUND_CALLS_MAX: Final = 256  # Maximum concurrent inbound RPCs.
-NON_MEMBER_CALLS_MAX: Final = 128  # At this many, the remaining capacity is reserved for members.
+INBOUND_CALLS_MAX: Final = 512  # Maximum concurrent inbound RPCs. Half of them are the reserve.
+NON_MEMBERS: Final = Owner(Rank.TOKEN, "an instance that is not a member")
 HANDLER_TIMEOUT_S: Final = 60.0
 LOGGED_MAX: Final = 1024  # Maximum entries in the table that deduplicates log messages.
 CHECK_INTERVAL_S: Final = 0.25  # Seconds between checks of all connections.
@@ -170,7 +173,9 @@ class PeerTransport:
         self._connections: set[PeerConnection] = set()
         self._expected: dict[PeerConnection, tuple[int, str]] = {}  # ID and name that we dialled.
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._running = 0
+        self._inbound_calls = FairLimiter(
+            "incoming_calls", INBOUND_CALLS_MAX, reserve=INBOUND_CALLS_MAX // 2, waiting_max=WAITING_CALLS_MAX
+        )
         self._logged: dict[tuple[str, str], None] = {}
         self._refusals: dict[int, PeerRefused] = {}
         self._checked_at = self._loop.time()
@@ -182,6 +187,11 @@ class PeerTransport:
             self._start_task(self._watch_certificates())
 
     # Interface for the replica and the controller
+
+    @property
+    def limiters(self) -> list[FairLimiter]:
+        """The limiters of the calls in both directions. Any thread may read this."""
+        return [self._inbound_calls, *(each.limiter for each in self._connections.copy())]
 
     @property
     def connected(self) -> Mapping[int, ConnectedPeer]:
@@ -405,19 +415,16 @@ class PeerTransport:
 
     def on_call(self, connection: PeerConnection, call_id: int, method: str, body: bytes) -> None:
         handler, is_member = self._handlers.get(method), self._is_member(connection)
-        limit = INBOUND_CALLS_MAX if is_member else NON_MEMBER_CALLS_MAX
         if handler is None:
             detail = f"{connection.local.name} does not support the call {method[:64]!r}"
             connection.send_call_error(call_id, CallRefused("unknown-method", detail))
         elif handler.call.members_only and not is_member:
             detail = f"only cluster members may call {method}"
             connection.send_call_error(call_id, CallRefused("not-a-member", detail))
-        elif self._running >= limit:
-            detail = f"too many calls are in progress between cluster members (limit {limit})"
-            connection.send_call_error(call_id, CallRefused("busy", detail, "try again"))
         else:
-            self._running += 1
-            task = self._start_task(self._run_handler(connection, call_id, handler, body))
+            rank = Rank.CRITICAL if method in CRITICAL_METHODS else Rank.OPERATOR
+            owner = Owner(rank, f"member {connection.peer.name}", method) if is_member else NON_MEMBERS
+            task = self._start_task(self._run_handler(connection, call_id, handler, body, owner))
             task.add_done_callback(lambda done: self._on_handler_done(done, connection, call_id, method))
 
     def on_connection_closed(self, connection: PeerConnection, reason: Refusal | None) -> None:
@@ -585,7 +592,7 @@ class PeerTransport:
     # Inbound RPCs
 
     async def _run_handler(
-        self, connection: PeerConnection, call_id: int, handler: RpcHandler, body: bytes
+        self, connection: PeerConnection, call_id: int, handler: RpcHandler, body: bytes, owner: Owner
     ) -> None:
         method = handler.call.method
         try:
@@ -594,8 +601,10 @@ class PeerTransport:
                 raise CallRefused(
                     "wrong-name", f"{caller.name} cannot call {method} in another member's name"
                 )
-            async with asyncio.timeout(HANDLER_TIMEOUT_S):
+            async with asyncio.timeout(HANDLER_TIMEOUT_S), self._inbound_calls.slot(owner):
                 reply = await handler.run(request, caller)
+        except LimitReachedError as error:
+            connection.send_call_error(call_id, CallRefused("busy", str(error), "try again"))
         except MalformedMessageError as error:
             detail = f"{connection.local.name} received a malformed {method} call: {error.message}"
             connection.send_call_error(call_id, CallRefused("bad-request", detail, UPGRADE_HINT))
@@ -610,7 +619,6 @@ class PeerTransport:
     def _on_handler_done(
         self, done: asyncio.Task[None], connection: PeerConnection, call_id: int, method: str
     ) -> None:
-        self._running -= 1
         if not done.cancelled() and (bug := done.exception()) is not None:
             log.error(
                 "handling the call %s from another cluster member failed; this is a bug", method, exc_info=bug

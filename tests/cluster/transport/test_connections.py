@@ -39,6 +39,7 @@ from lb.cluster.transport.peers import (
     PeerUnreachable,
 )
 from lb.ipc.event_loop import EventLoop
+from lb.support.fair_limiter import CURRENT_OWNER, Owner, Rank
 from lb.support.json_types import JsonDict
 
 SECURITIES = pytest.mark.parametrize("security", [PeerCredentials.none, with_secret])
@@ -225,9 +226,12 @@ async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
             assert gone.value.sent
 
 
-async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "INBOUND_CALLS_MAX", 3)
-    monkeypatch.setattr(connection, "CALLS_MAX", 5)
+@pytest.mark.parametrize(("module", "limit"), [(connection, "CALLS_MAX"), (peers, "INBOUND_CALLS_MAX")])
+async def test_slow_calls_wait_for_their_turn_and_delay_no_others(
+    monkeypatch: pytest.MonkeyPatch, module: object, limit: str
+) -> None:
+    monkeypatch.setattr(module, limit, 12)
+    monkeypatch.setattr(module, "WAITING_CALLS_MAX", 2)
     a, b = make_instances(2, with_secret)
     released = asyncio.Event()
 
@@ -235,19 +239,26 @@ async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
         await released.wait()
         return {}
 
-    b.methods = {"slow": slow}
+    async def quick(claim: PeerIdentity, params: JsonDict) -> JsonDict:
+        return {}
+
+    async def call_for(token: str, method: str) -> object:
+        CURRENT_OWNER.set(Owner(Rank.TOKEN, token))
+        return await a.call(2, method, {}, WAIT_TIMEOUT_S)
+
+    b.methods = {"slow": slow, "quick": quick}
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        calls = [asyncio.ensure_future(a.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "12345"]
-        await until(lambda: sum(call.done() for call in calls) == 2)
+        calls = [asyncio.ensure_future(call_for("greedy", "slow")) for _ in range(20)]
+        await asyncio.wait([calls[-1]])
+        assert await asyncio.ensure_future(call_for("modest", "quick")) == {}
         released.set()
         done = await asyncio.gather(*calls, return_exceptions=True)
-        busy = [each for each in done if isinstance(each, PeerRefused)]
-        assert [each.code for each in busy] == ["busy", "busy"]
-        calls = [asyncio.ensure_future(a.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "123456"]
-        done = await asyncio.gather(*calls, return_exceptions=True)
-        assert sum(isinstance(each, PeerUnreachable) for each in done) == 1
+
+    busy = [each for each in done if isinstance(each, PeerRefused)]
+    assert {(each.code, "limit of 12" in each.message) for each in busy} == {("busy", True)}
+    assert done.count({}) == len(done) - len(busy) == (4 if module is connection else 5)
 
 
 async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptureFixture) -> None:
@@ -494,7 +505,7 @@ async def test_close_during_activity_leaks_nothing() -> None:
         calls: list[Any] = [
             asyncio.ensure_future(a.call(to, "slow", {}, 60.0)) for to in (2, b.address, wire.address)
         ]
-        await until(lambda: b.peers._running == 2)
+        await until(lambda: b.peers.limiters[0].used == 2)
         for each in range(100):
             a.peers.send(2, message(1, 2, each) + b"x" * 50_000)
         await a.peers.close()
