@@ -181,7 +181,7 @@ class HostOrders:
         while is_held and self._queued_before_limit:
             self._plan(self._queued_before_limit.pop())  # Its check reports the limit as its state.
         for name, priority in self._timers.pop_due(self._wall()):
-            self._checks.add(name, priority)
+            self._checks.add(name, priority, host.owner if (host := self._host(name)) else "")
         while started := self._checks.start_next():
             tasks.create_task(self._run_check(started))
         while not is_held and self._clock() >= self._paused_until and (started := self._orders.start_next()):
@@ -264,7 +264,7 @@ class HostOrders:
     def _queue_order(self, name: str, host: Host, *, is_promising: bool) -> None:
         priority = schedule.priority_of(host, self._policy.issuer, self._wall(), is_promising=is_promising)
         self._orders.discard(name)
-        self._orders.add(name, priority)
+        self._orders.add(name, priority, host.owner)
         if not schedule.is_in_state(host, HostState.RATE_LIMITED):
             self._queued_before_limit.add(name)
 

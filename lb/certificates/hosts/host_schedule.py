@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import heapq
-from collections import OrderedDict
 from collections.abc import Iterator
 from enum import IntEnum
 from math import ceil, inf
@@ -12,6 +11,7 @@ from typing import Final, NamedTuple
 from lb.certificates.advice import ARI_RENEWAL_GAP_S
 from lb.certificates.managed import OrderFailure
 from lb.certificates.schedule import needs_renewal, renewal_time
+from lb.net.admission import PerNetworkQueue
 from lb.registry.host_commands import storable_reason
 from lb.registry.hosts import Host, HostCertificate, HostFailure, HostState
 
@@ -157,35 +157,37 @@ class Timers:
 
 
 class WorkQueue:
-    """Names that wait for one of `capacity` slots: by priority, and then in the order of arrival."""
+    """Names that wait for one of `capacity` slots: by priority, and then in turns between their owners."""
 
     def __init__(self, capacity: int) -> None:
         self._capacity = capacity
-        self._waiting: dict[Priority, OrderedDict[str, None]] = {each: OrderedDict() for each in Priority}
+        self._waiting: dict[Priority, PerNetworkQueue[str]] = {each: PerNetworkQueue() for each in Priority}
+        self._places: dict[str, tuple[Priority, str]] = {}  # The priority and owner of each waiting name.
         self.running: dict[str, Priority] = {}
 
     def __contains__(self, name: str) -> bool:
-        return name in self.running or any(name in each for each in self._waiting.values())
+        return name in self.running or name in self._places
 
-    def add(self, name: str, priority: Priority) -> None:
-        """Queue a name that is not in the queue."""
-        self._waiting[priority][name] = None
+    def add(self, name: str, priority: Priority, owner: str = "") -> None:
+        """Queue a name that is not in the queue. `owner` is the token that added it."""
+        self._places[name] = priority, owner
+        self._waiting[priority].add(name, owner)
 
     def discard(self, name: str) -> None:
         """Remove a name if it is waiting."""
-        for names in self._waiting.values():
-            names.pop(name, None)
+        if place := self._places.pop(name, None):
+            self._waiting[place[0]].remove(name, place[1])
 
     def clear(self) -> None:
         """Remove all waiting names."""
-        for names in self._waiting.values():
-            names.clear()
+        for name in list(self._places):
+            self.discard(name)
 
     def start_next(self) -> str | None:
         """Move the most urgent name to `running` and return it. Return None if none can start."""
         for priority, names in self._waiting.items():
             if names and self._has_room_for(priority):
-                name, _ = names.popitem(last=False)
+                self.discard(name := names.next_round_robin())
                 self.running[name] = priority
                 return name
         return None
