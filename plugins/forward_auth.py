@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 BODY_BYTES_MAX: Final = 64 * 1024  # For a response that is returned to the client.
 TIMEOUT_MAX_S = 25.0  # A hook may take 30 s. Not Final: tests patch it.
 CONCURRENT_MAX: Final = 10_000
+CALLS_MAX: Final = 8  # For one request, which needs a call for each reading of its path.
 RETRY_AFTER_S: Final = 1
 LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged failures.
 NOT_FORWARDED: Final = frozenset(
@@ -112,6 +113,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
         self._duplicate_auth = reply(400, body="400 Bad Request: more than one Authorization header\n")
+        self._ambiguous = reply(
+            400, body=f"400 Bad Request: backends could read the path in more than {CALLS_MAX} ways\n"
+        )
         self._unavailable = reply(503, {"Retry-After": str(RETRY_AFTER_S)})
 
     def stop(self) -> None:
@@ -122,11 +126,13 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         """Authorize a request. Each reading of an ambiguous path is checked, because any may be served."""
         if len(req.headers.all("authorization")) > 1:
             return self._duplicate_auth  # The service and the backend might read different ones.
+        path, *others = req.path_readings
+        if len(others) >= CALLS_MAX:
+            return self._ambiguous  # Checking only some readings would let the others through.
         if self._running >= self.config.max_concurrent:
             return self._on_service_failure(
                 req, f"{self._running} authorization requests are already in progress"
             )
-        path, *others = req.path_readings
         self._running += 1
         deadline = asyncio.get_running_loop().time() + TIMEOUT_MAX_S
         try:

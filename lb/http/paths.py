@@ -26,7 +26,7 @@ from lb.errors import ClientError
 ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
 # Routing, each plugin and static files all ask for the forms of the same path, one after the other.
 PATHS_CACHED_MAX: Final = 4
-# Limits on the readings of one path, each of which costs a route lookup or an authorization request.
+# Limits on the readings of one path, each of which costs a route lookup.
 READINGS_MAX: Final = 32
 READINGS_CHARS_MAX: Final = 32 * 1024  # For all readings together.
 READINGS_MIN: Final = 4  # A path of any length may have this many.

@@ -245,6 +245,19 @@ async def test_two_auth_requests_share_the_hook_timeout(
             assert (await call_async(plugin, "GET /a;b")).received.status == status
 
 
+@pytest.mark.parametrize("on_failure", ["closed", "open"])
+@pytest.mark.parametrize(
+    ("path", "status", "calls"),
+    [("/a%2Fb;jsessionid=1", 200, 4), ("/a%2Fb%5Cc\\d", 200, 8), ("/a%2Fb%5Cc\\d;e", 400, 0)],
+)
+async def test_one_request_causes_few_calls(on_failure: str, path: str, status: int, calls: int) -> None:
+    auth_server = AuthServer()
+
+    outcome = await asked_once(auth_server, f"GET {path}", on_failure=on_failure)
+
+    assert (outcome.received.status, len(auth_server.asked)) == (status, calls)
+
+
 async def test_unreachable_auth_service_returns_503() -> None:
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
