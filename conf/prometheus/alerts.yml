@@ -194,6 +194,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reopen a log file after rotation"
           do: "Run `lb status` to see the cause. Fix it, then send SIGUSR1 to lb."
+      - alert: LbHeldBack
+        expr: lb_alarm{alarm="held-back"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A token or an upstream needs more than its share of {{ $labels.instance }}"
+          do: "Run `lb status` to see which one. Remove its silent or surplus backends, or revoke the token."
       - alert: LbUnknownProxy
         expr: lb_alarm{alarm="unknown-proxy"} == 1
         for: 10m

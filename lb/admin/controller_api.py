@@ -17,6 +17,7 @@ from lb.balance.outlier import Ejected
 from lb.cluster.log.registry_store import RegistryStore
 from lb.cluster.operations.operations import ClusterOperations
 from lb.config.sections.schema import Config
+from lb.discovery.endpoint_budget import EndpointBudget
 from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import EndpointDenial, Resolved
@@ -24,6 +25,7 @@ from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.worker_messages import Row, WorkerQuery
 from lb.registry.rollouts import ProposeRollout
 from lb.registry.values import Actor, BackendEntry, Rollout
+from lb.support.fair_limiter import FairLimiter
 from lb.support.gc_control import gc_young_only
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -209,6 +211,13 @@ class ControllerApi(Protocol):
 
         A backend that is not added yet has revision 0. Only the event loop's thread may ask about one.
         """
+        ...
+
+    @property
+    def endpoint_budget(self) -> EndpointBudget: ...
+
+    def limiters(self) -> list[FairLimiter]:
+        """Return the limiters of the controller's shared resources, except the admin API's own."""
         ...
 
     def resolved(self) -> Resolved:

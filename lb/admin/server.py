@@ -105,6 +105,7 @@ class AdminServer(Server):
         # The caller must subscribe this to applied log entries.
         self.events = EventHandlers(instance, self._access.is_still_authorized)
         self._locks = LockHandlers(instance)
+        self.alarms.admin_limiters += self._access.slots.limiter, self.events.limiter, self._locks.limiter
         super().__init__(self._build_app(), tls)
 
     async def start(self, sock: socket.socket) -> None:
@@ -191,7 +192,7 @@ def revision_header_hook(instance: ControllerApi) -> Any:
 class OpenApiHandler:
     """The handler for `/openapi.json`."""
 
-    @Operation("GET", "/openapi.json", Permission.ANY)
+    @Operation("GET", "/openapi.json", Permission.ANY, cost=16)
     async def get(self, request: web.Request) -> JsonResponse[api.OpenApiDocument]:
         """Get the OpenAPI description of the admin API."""
         return respond(await run_in_thread(openapi_document))

@@ -29,13 +29,25 @@ from lb.cluster.log.proposal_checks import refuse_invalid_command, try_on_copy
 from lb.cluster.log.registry_store import RefusedError, UnknownOutcome
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.registry.codec import encode_command
-from lb.registry.commands import BackendCommand, Command, IfMatch, Outcome, PatchUpstream, Reply, Restore
+from lb.registry.commands import (
+    BackendCommand,
+    BackendFields,
+    Command,
+    IfMatch,
+    Outcome,
+    PatchUpstream,
+    PutBackend,
+    Reply,
+    Restore,
+)
+from lb.registry.deploys import StartDeploy
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
 from lb.registry.hosts import HostTable
 from lb.registry.ownership import force_if_deregistration, removed_backend_keys
 from lb.registry.restore import restorable_parts, split_restore
 from lb.registry.type_check import INTEGER_MAX
 from lb.registry.values import Actor
+from lb.support.fair_limiter import LimitReachedError
 from lb.support.wall_clock import wall_time
 
 # Maximum age, in seconds, of the counters in a write response. It grows towards COUNTERS_TTL_MAX_S
@@ -130,6 +142,21 @@ class RegistryWriter:
             raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
         if is_anonymous(request):
             check_anonymous_write(self._instance.store.registry, command)
+        if isinstance(command, PutBackend | StartDeploy) and command.networks is not None:
+            self._check_endpoint_budget(request[CALLER].token, command)
+
+    def _check_endpoint_budget(self, token: str, command: PutBackend | StartDeploy) -> None:
+        if isinstance(command, PutBackend):
+            added = [(command.key, command.fields)]
+        else:
+            added = [(address, BackendFields()) for address in command.settings.addresses]
+        try:
+            self._instance.endpoint_budget.check(token, command.upstream, added, command.by.note)
+        except LimitReachedError as error:
+            hint = (
+                "each address of a name counts; remove backends that are not needed, or use a further token"
+            )
+            raise ApiProblem("registry-full", str(error), hint) from None
 
     async def _respond(
         self, request: web.Request, command: Command, reply: Reply

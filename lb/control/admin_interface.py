@@ -21,6 +21,7 @@ from lb.control.components import (
 )
 from lb.control.reloader import Wait
 from lb.control.rollouts import RolloutManager
+from lb.discovery.endpoint_budget import EndpointBudget
 from lb.errors import AccordError
 from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus
@@ -30,6 +31,7 @@ from lb.ipc.purge_history import Scope
 from lb.ipc.worker_messages import Row, WorkerQuery
 from lb.registry.describe import summarize_changes
 from lb.registry.values import Actor, BackendEntry
+from lb.support.fair_limiter import FairLimiter
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -124,7 +126,16 @@ class AdminInterface:
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         return self._components.backends.policy.explain(upstream, backend)
 
+    @property
+    def endpoint_budget(self) -> EndpointBudget:
+        return self._components.backends.policy.budget
+
     # The instance
+
+    def limiters(self) -> list[FairLimiter]:
+        backends, peers = self._components.backends, self.store.peers
+        own = backends.policy.budget.limiter, backends.prober.limiter, backends.resolver.limiter
+        return [*own, *backends.dns.limiters, *(peers.limiters if peers else ())]
 
     def status(self) -> InstanceStatus:
         components = self._components

@@ -55,6 +55,8 @@ class ChangePropagator:
     def on_registry_change(self, registry: Registry) -> None:
         """Notify the workers of a change in the registry, if it affects routing."""
         components = self._components
+        if registry.upstreams is self._checked_upstreams:  # Compare it in the form that was published.
+            registry = components.backends.policy.admitted()
         # Lock operations occur by the thousand and do not concern the workers.
         if not components.publisher.advance_revision_if_routing_unchanged(registry) and self._state.started:
             components.rules.schedule_update()
@@ -70,7 +72,7 @@ class ChangePropagator:
         components = self._components
         backends = components.backends
         self._checked_upstreams = components.storage.member.registry.upstreams
-        backends.resolver.watch(backends.policy.names_to_resolve())
+        backends.policy.update_names()
         # This comes first, so that an endpoint that has just departed keeps its health status.
         components.rules.update()
         backends.prober.update(backends.targets.collect(self.snapshot_inputs()))
@@ -97,7 +99,7 @@ class ChangePropagator:
         backends = components.backends
         return SnapshotInputs(
             config=components.config,
-            registry=components.storage.member.registry,
+            registry=backends.policy.admitted(),
             health=backends.prober.statuses,
             resolved=backends.resolver.resolved,
             weights=backends.resolver.weights,

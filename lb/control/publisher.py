@@ -36,6 +36,7 @@ UNACKED_MAX = 2  # Maximum unacknowledged config snapshots per worker.
 WAITERS_MAX = 1024  # Maximum concurrent requests waiting for workers.
 HISTORY_MAX: Final = 64  # Config snapshots retained to explain how past requests were routed.
 HISTORY_CONFIG_BYTES_MAX: Final = 32 * 1024 * 1024  # Total size of their distinct `config` parts.
+HISTORY_CHANGED_BYTES_MAX: Final = 8 * 1024 * 1024  # The same for changes of the other parts.
 PAUSE_MIN_S = 0.002  # Minimum seconds between config snapshots; changes in between are combined.
 PAUSE_FACTOR = 3.0  # The pause is also at least this multiple of the last build time.
 POLL_S: Final = 1.0  # Polling interval of `poll_for_stable_change`.
@@ -93,6 +94,7 @@ class SnapshotPublisher:
         self._saved_number = 0  # The latest snapshot that the supervisor has confirmed.
         self._snapshot: ConfigSnapshot | None = None
         self._history: deque[tuple[float, ConfigSnapshot]] = deque(maxlen=HISTORY_MAX)
+        self._changed_bytes: deque[int] = deque(maxlen=HISTORY_MAX)  # For each snapshot in `_history`.
         self._registry: Registry | None = None  # The registry of the latest config snapshot.
         self._workers: dict[int, _WorkerState] = {}
         self._waiters = Waiters()
@@ -289,15 +291,20 @@ class SnapshotPublisher:
         # Omit the controller's parts, which differ every time, and keys, which must not outlive their use.
         omitted = (CONTROL, TICKETS)
         parts = {name: body for name, body in snapshot.parts.items() if not name.startswith(omitted)}
-        history = self._history
+        history, changed = self._history, self._changed_bytes
+        before = history[-1][1].parts if history else parts
+        changed.append(
+            sum(len(b) for name, b in parts.items() if name != CONFIG and before.get(name) is not b)
+        )
         history.append(
             (wall_time(), ConfigSnapshot(snapshot.number, snapshot.revision, parts, hosts=snapshot.hosts))
         )
         while len(history) > 1:
             sizes = {id(each.parts[CONFIG]): len(each.parts[CONFIG]) for _, each in history}
-            if sum(sizes.values()) <= HISTORY_CONFIG_BYTES_MAX:
+            if sum(sizes.values()) <= HISTORY_CONFIG_BYTES_MAX and sum(changed) <= HISTORY_CHANGED_BYTES_MAX:
                 break
             history.popleft()
+            changed.popleft()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:

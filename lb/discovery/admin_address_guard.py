@@ -67,14 +67,12 @@ class AdminEndpoints:
 
     def __contains__(self, endpoint: object) -> bool:
         assert isinstance(endpoint, str)
-        ip = endpoint_ip(endpoint)
-        if ip is None:
-            path = endpoint.removeprefix("unix:")
-            return os.path.realpath(path) in self._socket_paths
+        if endpoint.startswith(UNIX_PREFIX):
+            return os.path.realpath(endpoint.removeprefix(UNIX_PREFIX)) in self._socket_paths
         if endpoint.removeprefix(HTTPS) in self._relays:
             return True
         hosts = self._hosts_by_port.get(int(split_host_port(endpoint.removeprefix(HTTPS))[1]))
-        if hosts is None:
+        if hosts is None or (ip := endpoint_ip(endpoint)) is None:  # Parsing is slow, so it comes last.
             return False
         if str(ip) in hosts:
             return True

@@ -20,11 +20,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from lb.discovery.dns_pacing import ResponsePacer
 from lb.ipc.backend_endpoints import SRV
 from lb.net.ip import unmap_ipv4
+from lb.support.fair_limiter import CURRENT_OWNER, OPERATOR, FairLimiter, LimitReachedError, Owner, Rank
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.host_port import join_host_port, split_host_port
 from lb.support.lazy_import import LazyModule
+from lb.support.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
     import dns.asyncresolver
@@ -46,7 +49,14 @@ QUERY_TIMEOUT_S: Final = 5.0
 TCP_TIMEOUT_S: Final = 1.0  # Short, since some networks drop DNS over TCP and startup waits only 2 s.
 TARGETS_MAX: Final = 1_000  # Maximum targets of one SRV name.
 TARGET_QUERIES_MAX: Final = 32  # Maximum concurrent queries per record type for those targets.
-QUERIES_MAX: Final = 256  # Maximum concurrent queries per record type, over all names.
+SRV_ENDPOINTS_MAX: Final = 2 * TARGETS_MAX  # Each target can have many addresses, and many ports.
+QUERIES_MAX: Final = 384  # Maximum concurrent queries per record type. A third of them is the reserve.
+TOKEN_QUERIES_MAX: Final = 128  # The same limit for one token's names.
+CACHE_BYTES_MAX: Final = 96 << 20  # The memory for the queries and responses of all tokens' names.
+TOKEN_CACHE_BYTES_MAX: Final = 16 << 20  # The same limit for one token.
+QUERY_BYTES: Final = 4096  # The memory of a query's task, or of a minimal response.
+PARSED_FACTOR: Final = 20  # The memory of a parsed response, as a multiple of its length.
+EVICT_INTERVAL_S: Final = 1.0  # Minimum seconds between evictions of one token's cached responses.
 PRIORITIES_MAX: Final = 4  # SRV priorities that are tried in turn until one has an address.
 GRACE_S: Final = 0.1  # If no response arrives for this long, a lookup returns a partial result.
 PARTIAL_TTL_S: Final = 1.0  # TTL of a partial result. The next lookup collects the late responses.
@@ -112,6 +122,8 @@ class _Query:
 
     name: str
     rdtype: str
+    owner: Owner
+    cost: int = 0  # The bytes that are counted for it, if its owner is a token.
     task: asyncio.Task[None] | None = None
     records: Any = None
     error: Exception | None = None  # From the last attempt.
@@ -156,10 +168,20 @@ class DnsClient:
         self._hosts_cache: tuple[FileStamps, dict[str, list[str]]] = ((), {})
         self._resolver: dns.asyncresolver.Resolver | None = None
         self._conf_stamp: FileStamps | None = None  # None makes the next query build a resolver.
-        self._queries: dict[tuple[str, str], _Query] = {}
+        # By the owner's name first. A shared query would wait in the queue of whoever started it.
+        self._queries: defaultdict[str, dict[tuple[str, str], _Query]] = defaultdict(dict)
         self._running: set[asyncio.Task[None]] = set()
         self._swept_at = 0.0
-        self._slots = _semaphores_by_record_type(QUERIES_MAX)
+        self._slots = {
+            kind: FairLimiter(
+                "dns_queries", QUERIES_MAX, reserve=QUERIES_MAX // 3, token_max=TOKEN_QUERIES_MAX
+            )
+            for kind in (*IP_VERSIONS, "SRV")
+        }
+        self._memory = FairLimiter("dns_cache_bytes", CACHE_BYTES_MAX, token_max=TOKEN_CACHE_BYTES_MAX)
+        self._evictions = LogThrottle(EVICT_INTERVAL_S)
+        self._pacer = ResponsePacer()
+        self.limiters = (*self._slots.values(), self._memory, self._pacer.limiter)
 
     def set_servers(self, servers: Sequence[str]) -> None:
         """Use these DNS servers from the next lookup on."""
@@ -174,10 +196,11 @@ class DnsClient:
         await asyncio.gather(*self._running, return_exceptions=True)
 
     async def __call__(self, name: str) -> DnsAnswer:
-        """Look up a name. Raise LookupFailedError if there is no result."""
-        if name.startswith(SRV):
-            return await self._resolve_srv(name.removeprefix(SRV))
-        return await self._resolve_host(name)
+        """Look up a name for `CURRENT_OWNER`. Raise LookupFailedError if there is no result."""
+        is_srv = name.startswith(SRV)
+        found = await (self._resolve_srv(name.removeprefix(SRV)) if is_srv else self._resolve_host(name))
+        await self._pacer.pace_addresses(len(found.addresses))
+        return found
 
     def _address_types(self) -> tuple[str, ...]:
         return tuple(IP_VERSIONS) if self._always_ipv6 else _address_record_types()
@@ -266,7 +289,9 @@ class DnsClient:
         weights: dict[str, float] = {}
         for record in records:
             host = _srv_target(record)
-            if ips := hosts[host].addresses:
+            if len(weights) >= SRV_ENDPOINTS_MAX:
+                unresolved.append(f"{host} (over the limit of {SRV_ENDPOINTS_MAX} endpoints)")
+            elif ips := hosts[host].addresses:
                 # RFC 2782: next to positive weights, weight 0 gets a very small share.
                 share = max(record.weight, 0.1) / len(ips)
                 weights |= {join_host_port(ip, record.port): share for ip in ips}
@@ -289,12 +314,15 @@ class DnsClient:
         self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots
     ) -> _Query:
         """Return a query, starting it unless it is running or its last response is still valid."""
-        now = _now()
+        now, owner = _now(), CURRENT_OWNER.get()
         if now - self._swept_at > UNUSED_S:
             self._swept_at = now
-            known = self._queries.items()
-            self._queries = {key: each for key, each in known if now - each.used_at < UNUSED_S}
-        query = self._queries.setdefault((name, kind), _Query(name, kind))
+            for each in list(self._queries):
+                self._evict(each, now - UNUSED_S)
+        if (query := self._queries[owner.name].get((name, kind))) is None:
+            query = _Query(name, kind, owner)
+            self._count_memory(query, QUERY_BYTES)
+            self._queries[owner.name][name, kind] = query
         query.used_at = now
         expired = not query.has_fresh_records or (
             now - query.answered_at > min(_min_ttl(query.records), TTL_MAX) - TTL_MARGIN_S
@@ -305,14 +333,42 @@ class DnsClient:
             query.task.add_done_callback(self._running.discard)
         return query
 
+    def _evict(self, owner: str, used_before: float) -> None:
+        """Drop an owner's queries that are not running, and were last used before this loop time."""
+        queries = self._queries[owner]
+        for key in [key for key, each in queries.items() if each.used_at < used_before and not each.running]:
+            query = queries.pop(key)
+            self._count_memory(query, 0)
+            query.records, query.error = None, LookupFailedError(0, "the response was dropped from the cache")
+        if not queries:
+            del self._queries[owner]
+
+    def _count_memory(self, query: _Query, cost: int) -> None:
+        """Set the bytes that a token's query occupies. Raise LookupFailedError if they do not fit."""
+        owner, more = query.owner._replace(part=""), cost - query.cost
+        if owner.rank is not Rank.TOKEN:
+            return
+        if more > 0 and not self._memory.has_room(owner, more) and self._evictions.allow(_now(), owner):
+            self._evict(owner.name, _now() - EVICT_INTERVAL_S)
+        try:
+            self._memory.take(owner, more)
+        except LimitReachedError as error:
+            raise LookupFailedError(0, str(error)) from None
+        query.cost = cost
+
     async def _run_query(self, resolver: dns.asyncresolver.Resolver, query: _Query, slots: Slots) -> None:
         try:
-            async with slots[query.rdtype], self._slots[query.rdtype]:
-                query.records = await self._fetch_records(resolver, query.name, query.rdtype)
-        except Exception as error:  # `_wait_for_queries` re-raises unexpected errors.
-            query.error = error
+            shared = self._slots[query.rdtype].slot(query.owner, paced=query.owner.rank is Rank.TOKEN)
+            async with slots[query.rdtype], shared:
+                records = await self._fetch_records(resolver, query.name, query.rdtype)
+            self._count_memory(query, QUERY_BYTES + PARSED_FACTOR * len(records.response.wire))
+            query.records = records
+        except LookupFailedError as error:
+            query.error = type(error)(0, error.strerror)  # The original refers to the whole response.
             if isinstance(error, NoSuchNameError):
                 query.records = None
+        except Exception as error:  # `_wait_for_queries` re-raises unexpected errors.
+            query.error = error
         else:
             query.error, query.answered_at = None, _now()
 
@@ -336,7 +392,9 @@ class DnsClient:
         edns = resolver.edns  # A concurrent query may disable EDNS while this one is in flight.
         seconds = TCP_TIMEOUT_S if tcp else None
         try:
-            return await resolver.resolve(name, kind, search=not self._servers, tcp=tcp, lifetime=seconds)
+            return await resolver.resolve(
+                name, kind, search=not self._servers, tcp=tcp, lifetime=seconds, backend=self._pacer.backend()
+            )
         except dns.resolver.NXDOMAIN:
             raise NoSuchNameError(0, NXDOMAIN) from None
         except dns.resolver.NoAnswer:
@@ -362,7 +420,11 @@ class DnsClient:
         except (OSError, ImportError) as error:  # The stamp is unchanged, so the next lookup tries again.
             raise LookupFailedError(0, f"cannot set up the DNS client: {error}") from None
         self._conf_stamp = stamp
-        self._queries = {}  # Discard the responses of the previous servers.
+        for queries in self._queries.values():  # Discard the responses of the previous servers.
+            for query in queries.values():
+                self._count_memory(query, 0)
+                query.owner = OPERATOR  # A late response must not be counted again.
+        self._queries.clear()
         return self._resolver
 
     def _build_resolver(self) -> dns.asyncresolver.Resolver | None:

@@ -73,17 +73,23 @@ class _Uses:
     Attributes:
         source: What the other fields were computed from, apart from `answers`.
         answers: The resolver's results for each name that they depend on.
+        reserved_names: Those among the names that the operator has chosen.
         unknown: For each port, a reserved name whose endpoints are not known yet.
         claims: The claims, by each of their aliases.
         outside: The claims that their token's `networks` no longer include.
+        scopes: Each `Scope.upstreams` among the claims.
+        by_backend: For each key, the backend, its endpoints, and its claims, each with whether it is allowed.
     """
 
     source: tuple[object, ...] = ()
     answers: dict[str, object] = field(default_factory=dict)
+    reserved_names: set[str] = field(default_factory=set)
     reserved: dict[str, Reservation] = field(default_factory=dict)
     unknown: dict[str, tuple[str, Reservation]] = field(default_factory=dict)
     claims: dict[str, list[Claim]] = field(default_factory=dict)
     outside: list[Claim] = field(default_factory=list)
+    scopes: set[frozenset[str]] = field(default_factory=set)
+    by_backend: dict[str, tuple[BackendEntry, object, list[tuple[Claim, bool]]]] = field(default_factory=dict)
 
     def all_claims(self) -> Iterator[Claim]:
         return (each for alias, claims in self.claims.items() for each in claims if each.own[0] == alias)
@@ -99,6 +105,7 @@ class _Collector:
         self._inputs = inputs
         self._aliases = aliases
         self._member_hosts = member_hosts
+        self.earlier = _Uses()  # The upstream's last uses, if only its backends have changed since.
 
     def endpoints(self, address: str) -> tuple[str, ...]:
         if not needs_resolving(address):
@@ -108,9 +115,10 @@ class _Collector:
 
     def reserve(self, address: str, reservation: Reservation, health_port: int | None = None) -> None:
         """Reserve all endpoints of a backend address, including those that are only on standby."""
-        standby = filter(_is_backend_address, self._inputs.standby.get(address, ()))
+        addresses = (address, *filter(_is_backend_address, self._inputs.standby.get(address, ())))
+        self._uses.reserved_names.update(filter(needs_resolving, addresses))
         health = reservation._replace(is_health_port=True) if health_port else reservation
-        for endpoint in (each for listed in (address, *standby) for each in self.endpoints(listed)):
+        for endpoint in (each for listed in addresses for each in self.endpoints(listed)):
             for alias in self._on_every_member(endpoint):
                 self._uses.reserved[alias] = reservation
             if probed := _probed_endpoint(endpoint, health_port):
@@ -140,7 +148,24 @@ class _Collector:
     def claim(
         self, upstream: str, backend: BackendEntry, scopes: TokenScopes, health_port: int | None
     ) -> None:
-        aliases, claims = self._aliases, self._uses.claims
+        """Add a backend's claims. They are reused if possible, or one write would cost thousands of them."""
+        uses, endpoints = self._uses, self.endpoints(backend.address)
+        known = self.earlier.by_backend.get(backend.key)
+        if known is None or known[0] is not backend or known[1] != endpoints:
+            known = backend, endpoints, list(self._claims_of(upstream, backend, scopes, health_port))
+        uses.by_backend[backend.key] = known
+        uses.scopes.update(claim.scope.upstreams for claim, _ in known[2][:1])
+        for claim, is_allowed in known[2]:
+            if not is_allowed:
+                uses.outside.append(claim)
+                continue
+            for alias in claim.reached + claim.probed:
+                uses.claims.setdefault(alias, []).append(claim)
+
+    def _claims_of(
+        self, upstream: str, backend: BackendEntry, scopes: TokenScopes, health_port: int | None
+    ) -> Iterator[tuple[Claim, bool]]:
+        aliases, scope = self._aliases, scopes.of(backend)
         for endpoint in self.endpoints(backend.address):
             if not is_endpoint_allowed(endpoint, backend.networks or ()):
                 continue  # A token must have no effect outside its networks.
@@ -149,17 +174,13 @@ class _Collector:
                 upstream,
                 backend.key,
                 endpoint,
-                scopes.of(backend),
+                scope,
                 backend.revision,
                 aliases.of(endpoint),
                 aliases.reached_by(endpoint),
                 aliases.of(probed) if probed else (),
             )
-            if not claim.scope.allows(endpoint):
-                self._uses.outside.append(claim)
-                continue
-            for alias in claim.reached + claim.probed:
-                claims.setdefault(alias, []).append(claim)
+            yield claim, scope.allows(endpoint)
 
     def _on_every_member(self, endpoint: str) -> Aliases:
         """Return an endpoint's aliases. A loopback address stands for a server on each member."""
@@ -200,11 +221,13 @@ class EndpointGuard:
         withheld: The result of the last `update`, by upstream. It and each of its values remain the
             same object until they change. Other threads may read it.
         names: The backend addresses that must be resolved for the result to be complete.
+        reserved_names: Those among them that the operator has chosen.
     """
 
     def __init__(self, aliases: EndpointAliases | None = None) -> None:
         self.withheld: Mapping[str, Withheld] = {}
         self.names: set[str] = set()
+        self.reserved_names: set[str] = set()
         self.aliases = aliases or EndpointAliases()
         self._inputs: GuardInputs | None = None
         self._aliases_version = 0
@@ -226,6 +249,7 @@ class EndpointGuard:
         self._uses = self._collect(inputs, facts) if is_needed else {}
         self._index_reservations(before)
         self.names = {name for each in self._uses.values() for name in each.answers}
+        self.reserved_names = {name for each in self._uses.values() for name in each.reserved_names}
         found = self._decide(inputs.registry, facts, before)
         if found != self.withheld:
             known = self.withheld
@@ -274,8 +298,10 @@ class EndpointGuard:
                 or uses.source != source
                 or not (same_answers or all(_answer(inputs, k) == v for k, v in uses.answers.items()))
             ):
-                uses = _Uses(source)
+                earlier, uses = uses, _Uses(source)
                 collector = _Collector(uses, inputs, self.aliases, self._member_hosts)
+                if earlier is not None and earlier.source[1:] == source[1:]:
+                    collector.earlier = earlier
                 _collect_upstream(collector, name, section, entry, facts)
             found[name] = uses
         return found
@@ -324,9 +350,14 @@ class EndpointGuard:
         claimed = [each.claims for each in self._uses.values() if each.claims]
         seen: set[str] = set()
         contested: set[str] = set()
-        for claims in claimed if len(claimed) > 1 else ():
-            contested.update(seen.intersection(claims))
-            seen.update(claims)
+        # Upstreams whose claims all have the same scope may share their endpoints, so they count as one.
+        groups: dict[object, set[str]] = {}
+        for name, uses in self._uses.items() if len(claimed) > 1 else ():
+            scope = next(iter(uses.scopes)) if len(uses.scopes) == 1 else frozenset()
+            groups.setdefault(scope if name in scope else name, set()).update(uses.claims)
+        for aliases in groups.values():
+            contested.update(seen & aliases)
+            seen.update(aliases)
         reasons = {
             claim: reservation_conflict(claim, self._reserved)
             for claims in claimed

@@ -12,25 +12,35 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Container,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, contextmanager
 from random import Random
 
-from lb.config.sections.schema import Config
 from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import OperatorError
 from lb.ipc.backend_endpoints import (
+    ADDRESS_CACHE_SIZE,
     KUBERNETES,
     Resolved,
     Weights,
-    backend_addresses,
     is_service_address,
     needs_resolving,
 )
 from lb.model import HTTPS
 from lb.net.ip import unmap_ipv4
-from lb.registry.state import Registry
+from lb.support.fair_limiter import CURRENT_OWNER, OPERATOR, FairLimiter, Owner, Rank
 from lb.support.host_port import join_host_port, split_host_port
+from lb.support.reclaim import shrinking_cache
 
 log = logging.getLogger(__name__)
 
@@ -39,23 +49,17 @@ STARTUP_WAIT_S = 60.0  # Maximum seconds after startup that a never-resolved nam
 RETRY_S = 5.0  # Minimum seconds from a failed lookup to the next attempt.
 NXDOMAIN_COUNT = 3  # Addresses are discarded after this many consecutive "no such name" results.
 NXDOMAIN_SPAN_S = 3 * TTL_MAX  # Those results must also span at least this many seconds.
-LOOKUPS_MAX = 64  # Maximum concurrent lookups.
+LOOKUPS_MAX = 192  # Maximum concurrent lookups. A third of them is the reserve.
+TOKEN_LOOKUPS_MAX = 64  # Maximum concurrent lookups of one token's names.
 ADDRESSES_MAX = 1_000  # Per name. Further addresses are ignored and reported in the status.
 LISTED_MAX = 5  # Maximum ignored addresses listed in that report.
 # Pause between notifications, as a multiple of the last one's duration. Thousands of results arrive
 # at startup.
 PAUSE_FACTOR = 3.0
+TOKEN_PAUSE_FACTOR = 20.0  # The same if only the names of tokens have new results.
 
 Lookup = Callable[[str], Awaitable[DnsAnswer]]  # Takes a hostname or a `srv://` address.
 WatchService = Callable[[str], AsyncGenerator[DnsAnswer]]  # Takes a `kubernetes://` address.
-
-
-def names_to_resolve(config: Config, registry: Registry) -> set[str]:
-    """Return the backend addresses that need to be resolved."""
-    found: set[str] = set()
-    for name, upstream in config.upstream.items():
-        found.update(filter(needs_resolving, backend_addresses(upstream, registry.upstreams.get(name))))
-    return found
 
 
 class Resolver:
@@ -63,6 +67,11 @@ class Resolver:
     Keeps `resolved` up to date for the addresses passed to `watch`.
 
     `on_change` is called whenever `resolved` or `standby` is replaced by a new mapping.
+
+    Attributes:
+        unused: Returns the addresses for which there is no room; see `EndpointBudget`. They are missing
+            from `resolved`, and only their `size` is kept.
+        sizes_version: A new object whenever a `size` has changed.
     """
 
     def __init__(
@@ -78,7 +87,14 @@ class Resolver:
         self._retry = retry
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
-        self._slots = asyncio.Semaphore(LOOKUPS_MAX)
+        self.limiter = FairLimiter(
+            "dns_lookups", LOOKUPS_MAX, reserve=LOOKUPS_MAX // 3, token_max=TOKEN_LOOKUPS_MAX
+        )
+        self.unused: Callable[[], Container[str]] = frozenset
+        self.sizes_version = object()
+        self._sizes: dict[str, int] = {}  # By host.
+        self._owners: dict[str, Owner] = {}  # By host.
+        self._discarded: set[str] = set()  # The hosts whose addresses are all `unused`.
         self._rng = Random()
         self._wanted: frozenset[str] = frozenset()
         self._extra: frozenset[str] = frozenset()
@@ -91,7 +107,8 @@ class Resolver:
         self._untried: set[str] = set()
         self._all_tried = asyncio.Event()
         self._notify_timer: asyncio.TimerHandle | None = None
-        self._notify_at = 0.0  # Earliest time of the next notification (loop clock).
+        self._notify_at = 0.0  # When that timer is due (loop clock).
+        self._last_notify = 0.0, 0.0  # When the last notification ended, and how long it took.
         self._resolved: dict[str, tuple[str, ...]] = {}
         self._standby: dict[str, tuple[str, ...]] = {}
         self._standby_by_host: dict[str, tuple[str, ...]] = {}  # Has each host with a definite answer.
@@ -122,6 +139,10 @@ class Resolver:
         """The SRV weights of each address's endpoints. See `DnsAnswer`."""
         return self._weights
 
+    def size(self, address: str) -> int:
+        """Return how many endpoints, including those on standby, a backend's name had at its last lookup."""
+        return self._sizes.get(_name_to_look_up(address), 0) if needs_resolving(address) else 0
+
     def lookup_problem(self, address: str) -> str | None:
         """Return why a backend's addresses are missing, stale or incomplete, or None."""
         if not needs_resolving(address):
@@ -130,11 +151,11 @@ class Resolver:
         return self.errors.get(host) or self._unused.get(host)
 
     def first_never_resolved_name(self) -> str:
-        """Return a name whose lookups have all failed, or "". Always "" after `STARTUP_WAIT_S`."""
+        """Return an operator's name whose lookups have all failed, or "", as it is after `STARTUP_WAIT_S`."""
         if self._loop.time() - self._started_at >= STARTUP_WAIT_S:
             return ""
         silent = self.errors.keys() - self._addresses.keys() - self._nxdomain.keys()
-        return min(silent, default="")
+        return min((host for host in silent if self._owner(host).rank is not Rank.TOKEN), default="")
 
     def to_dict(self) -> dict[str, list[str]]:
         """Return the last good addresses for the next controller, as JSON data."""
@@ -144,9 +165,18 @@ class Resolver:
         """Restore the previous resolver's addresses, so that they survive a DNS outage."""
         self._restored = {host: tuple(answer) for host, answer in data.items()}
 
-    def watch(self, addresses: Iterable[str]) -> None:
-        """Resolve exactly these addresses."""
+    def watch(self, addresses: Iterable[str], owners: Mapping[str, Collection[Owner]] | None = None) -> None:
+        """Resolve exactly these addresses, for their `owners`. The default owner is the operator."""
         self._wanted = frozenset(addresses)
+        by_host: dict[str, set[Owner]] = {}
+        for address in self._wanted:
+            by_host.setdefault(_name_to_look_up(address), set()).update(
+                (owners or {}).get(address, [OPERATOR])
+            )
+        before, self._owners = self._owners, {host: _joint_owner(each) for host, each in by_host.items()}
+        for host in self._tasks.keys() & self._owners.keys():
+            if host in before and before[host] != self._owners[host]:
+                self._start_lookup(host)  # The name must not stay in the queue of its previous owner.
         self._start_and_stop_lookup_tasks()
 
     @contextmanager
@@ -186,11 +216,26 @@ class Resolver:
             self._untried.add(host)
             if (answer := self._restored.pop(host, None)) is not None:
                 self._addresses[host] = self._unconfirmed[host] = answer
+                self._set_size(host, len(answer))
             self._start_lookup(host)
         self._update_first_lookups_done()
         self._publish_resolved_addresses()
 
+    def _owner(self, host: str) -> Owner:
+        return self._owners.get(host, OPERATOR)
+
+    def _set_size(self, host: str, size: int) -> None:
+        if self._sizes.get(host, 0) != size:
+            self._sizes[host], self.sizes_version = size, object()
+
+    def _stop_lookup(self, host: str) -> None:
+        if (task := self._tasks.pop(host, None)) is not None:
+            self._cancelled.add(task)
+            task.add_done_callback(self._cancelled.discard)
+            task.cancel()
+
     def _start_lookup(self, host: str) -> None:
+        self._stop_lookup(host)
         task = self._tasks[host] = self._loop.create_task(self._lookup_loop(host))
         task.add_done_callback(lambda task: self._on_task_done(host, task))
 
@@ -212,17 +257,19 @@ class Resolver:
             self._start_lookup(host)
 
     def _remove_host(self, host: str) -> None:
-        task = self._tasks.pop(host)
-        self._cancelled.add(task)
-        task.add_done_callback(self._cancelled.discard)
-        task.cancel()
-        self._addresses.pop(host, None)
-        self._unconfirmed.pop(host, None)
+        self._stop_lookup(host)
+        self._forget_addresses(host)
+        self._sizes.pop(host, None)
+        self._discarded.discard(host)
         self._nxdomain.pop(host, None)
         self.errors.pop(host, None)
         self._unused.pop(host, None)
         self._warned.discard(host)
         self._untried.discard(host)
+
+    def _forget_addresses(self, host: str) -> None:
+        self._addresses.pop(host, None)
+        self._unconfirmed.pop(host, None)
         self._weights.pop(host, None)
         self._standby_by_host.pop(host, None)
 
@@ -232,6 +279,7 @@ class Resolver:
                 async with aclosing(self._watch_or_poll_name(host)) as answers:
                     async for found in answers:
                         self._record_answer(host, found)
+                        del found
                         self._schedule_notify(host)
             except LookupFailedError as error:
                 self._record_failure(host, error)
@@ -246,10 +294,13 @@ class Resolver:
 
     async def _poll_dns(self, host: str) -> AsyncGenerator[DnsAnswer]:
         while True:
-            async with self._slots:
+            CURRENT_OWNER.set(owner := self._owner(host))
+            async with self.limiter.slot(owner, paced=owner.rank is Rank.TOKEN):
                 found = await self._lookup(host)
+            ttl = TTL_MAX if host in self._discarded else min(max(found.ttl, TTL_MIN), TTL_MAX)
             yield found
-            await asyncio.sleep(min(max(found.ttl, TTL_MIN), TTL_MAX))
+            del found  # The addresses of a discarded host must not stay in memory.
+            await asyncio.sleep(ttl)
 
     def _record_answer(self, host: str, found: DnsAnswer) -> None:
         if self.errors.pop(host, None) is not None:
@@ -264,6 +315,7 @@ class Resolver:
             self._unconfirmed[host] = retained
         self._addresses[host], unused = _normalize_addresses((*found.addresses, *retained))
         self._standby_by_host[host] = found.standby
+        self._set_size(host, max(len(self._addresses[host]), len(found.weights)) + len(found.standby))
         self._record_excluded_endpoints(host, (*found.unresolved, *unused), found.inactive)
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
@@ -273,9 +325,15 @@ class Resolver:
     def _schedule_notify(self, host: str) -> None:
         """Schedule a notification for a finished lookup, batched with others that finish soon."""
         self._untried.discard(host)
-        if self._notify_timer is None:
-            at = max(self._notify_at, self._loop.time())
-            self._notify_timer = self._loop.call_at(at, self._notify)
+        ended_at, seconds = self._last_notify
+        at = ended_at + seconds * (
+            TOKEN_PAUSE_FACTOR if self._owner(host).rank is Rank.TOKEN else PAUSE_FACTOR
+        )
+        if self._notify_timer is not None:
+            if self._notify_at <= at:
+                return
+            self._notify_timer.cancel()
+        self._notify_at, self._notify_timer = at, self._loop.call_at(max(at, self._loop.time()), self._notify)
 
     def _notify(self) -> None:
         self._notify_timer = None
@@ -283,7 +341,7 @@ class Resolver:
         self._update_first_lookups_done()
         self._publish_resolved_addresses()
         done = self._loop.time()
-        self._notify_at = done + PAUSE_FACTOR * (done - start)
+        self._last_notify = done, done - start
 
     def _record_excluded_endpoints(self, host: str, unusable: Sequence[str], inactive: Sequence[str]) -> None:
         """Record why endpoints are left out. Warn once if any is unusable or none is left."""
@@ -314,6 +372,8 @@ class Resolver:
             expired = times + 1 >= NXDOMAIN_COUNT and now - since >= NXDOMAIN_SPAN_S
         else:
             self._nxdomain.pop(host, None)
+        if expired:
+            self._set_size(host, 0)
         if expired and self._addresses.pop(host, ()):
             self._unconfirmed.pop(host, None)
             log.warning("%s: discarding its last known addresses: %s", host, reason)
@@ -331,8 +391,14 @@ class Resolver:
             self._all_tried.set()
 
     def _publish_resolved_addresses(self) -> None:
-        resolved, standby = {}, {}
-        for address in sorted(self._wanted | self._extra):
+        resolved, standby, unused = {}, {}, self.unused()
+        used = sorted(self._extra.union(each for each in self._wanted if each not in unused))
+        before, self._discarded = self._discarded, self._tasks.keys() - map(_name_to_look_up, used)
+        for host in self._discarded:
+            self._forget_addresses(host)
+        for host in before - self._discarded:
+            self._start_lookup(host)
+        for address in used:
             scheme = HTTPS if address.startswith(HTTPS) else ""
             port = (
                 "" if is_service_address(address) else f":{split_host_port(address.removeprefix(HTTPS))[1]}"
@@ -348,6 +414,16 @@ class Resolver:
             self._on_change()
 
 
+def _joint_owner(owners: Collection[Owner]) -> Owner:
+    """Return the owner of a name. A shared name gets a queue of its own, which no single user can fill."""
+    if len(owners) == 1:
+        return next(iter(owners))
+    best = max(owners)
+    names = sorted({each.name for each in owners if each.rank is best.rank})
+    return best if len(names) == 1 else Owner(best.rank, " and ".join(names[:LISTED_MAX]))
+
+
+@shrinking_cache(ADDRESS_CACHE_SIZE)
 def _name_to_look_up(address: str) -> str:
     """Return the name to look up: the hostname, or the whole address of a service."""
     if not needs_resolving(address):

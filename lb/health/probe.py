@@ -91,6 +91,7 @@ class ProbeTarget:
     has_primary: bool = False
     site_scheme: str = ""
     is_new_version: bool = False
+    token: str | None = field(default=None, compare=False)  # See `BackendSettingsRow`.
 
     @property
     def endpoint(self) -> str:

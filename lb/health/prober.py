@@ -2,8 +2,8 @@
 Schedules active health checks: one prober per instance, regardless of the number of workers.
 
 Each checked endpoint has a task that probes it, records the result and sleeps. Probes of the same
-address run one at a time as long as it responds promptly, and at most `PROBES_MAX` probes run in
-total. Upstreams with `primary` have a limit of their own, and never wait for an address.
+address run one at a time as long as it responds promptly. At most `PROBES_MAX` probes run in total,
+shared fairly among upstreams and tokens. Upstreams with `primary` never wait for an address.
 
 Workers receive only the health status (`statuses`); the last result and its reason are for operators.
 Both survive a reload if the check is unchanged, and survive a controller restart through the config
@@ -20,6 +20,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple, TypedDict
 
 from lb.balance.health import HealthState, SavedHealth
@@ -29,7 +31,7 @@ from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, WRONG_REPLY, ProbeResu
 from lb.health.redis_masters import RedisMasters
 from lb.health.redis_probe import SERVER_FULL
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
-from lb.ipc.backend_endpoints import backend_hostname, backend_rows
+from lb.ipc.backend_endpoints import backend_addresses, backend_hostname, backend_rows, token_owner
 from lb.ipc.config_snapshot import HealthStatuses, SnapshotInputs
 from lb.model import (
     HTTPS,
@@ -45,17 +47,19 @@ from lb.net.tls import HTTP2
 from lb.registry.deploy_changes import new_backends
 from lb.registry.deploys import Deploy
 from lb.registry.values import UpstreamEntry
+from lb.support.fair_limiter import FairLimiter, Owner, Rank
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
-PROBES_MAX = 256  # Maximum concurrent probes: once for all upstreams with `primary`, and once for the rest.
+PROBES_MAX = 768  # Maximum concurrent probes. A third of them is the reserve.
+TOKEN_PROBES_MAX = 192  # The same limit for one token's backends.
 ADDRESS_LOCK_S = 0.1  # How long an unresponsive address delays other upstreams' probes of it.
 BATCH_S = 0.1  # Probes that are due within this many seconds start together.
 RESTORE_JITTER_S = 1.0  # Endpoints with a known status are probed again within this many seconds.
 CRASH_RESTART_S = 5.0  # Seconds until a crashed probe task is restarted.
-RECOVERY_LOGS_MAX = 20  # Maximum recoveries logged individually per `LOG_WINDOW_S`.
-LOG_WINDOW_S = 1.0  # Seconds. Further recoveries in this time are logged as a count.
+RECOVERY_LOGS_MAX = 20  # Recoveries, and failures of one token's backends, logged per `LOG_WINDOW_S`.
+LOG_WINDOW_S = 1.0  # Seconds. Further ones in this time are logged as a count.
 EXHAUSTION_WARN_S = 60.0  # Minimum seconds between warnings about exhausted local resources.
 FIRST_RESULTS_S = 10.0  # Maximum seconds that readiness waits for the first results.
 DENIAL_CHANGES_MAX = 16  # Per endpoint. They explain past connections.
@@ -166,107 +170,120 @@ def _sites_by_upstream(config: Config) -> dict[str, _Site]:
     return found
 
 
+class _Checked(NamedTuple):
+    """What the checks of one backend depend on, apart from the config. See `BackendSettingsRow`."""
+
+    host: str
+    addresses: tuple[str, ...]
+    in_service: bool = False
+    serves: str = ""
+    token: str | None = None
+    is_new_version: bool = False
+
+
 class ProbeTargetCollector:
     """
     Lists the endpoints to probe: those of every upstream with an active health check.
 
-    The result is cached per upstream, because a write or a reload usually changes one of thousands.
+    The result is cached per upstream and per backend, because a change usually concerns one of thousands.
     """
 
     def __init__(self, context: Context | None = None) -> None:
         self._context = context  # Returns the TLS context for an upstream's health checks.
         self._last: SnapshotInputs | None = None
         self._targets: dict[str, list[ProbeTarget]] = {}
+        self._by_backend: dict[str, dict[_Checked, list[ProbeTarget]]] = {}
         self._sites: dict[str, _Site] = {}
 
     def collect(self, sources: SnapshotInputs) -> list[ProbeTarget]:
         """Return all subjects. `sources.certificates` must change whenever TLS contexts do."""
-        known, targets = self._still_valid_targets(sources), {}
-        if self._last is None or self._last.config is not sources.config:
-            before, self._sites = self._sites, _sites_by_upstream(sources.config)
-            known = {name: each for name, each in known.items() if before.get(name) == self._sites.get(name)}
+        old, targets, by_backend = self._last or sources, {}, {}
+        is_same_config = self._last is not None and old.config is sources.config
+        sites = self._sites if is_same_config else _sites_by_upstream(sources.config)
         for name, upstream in sources.config.upstream.items():
-            if name in known:
-                targets[name] = known[name]
-            elif upstream.health is not None:
-                entry = sources.registry.upstreams.get(name)
-                targets[name] = list(
-                    _upstream_targets(name, sources, entry, self._context, self._sites.get(name))
-                )
-        self._last, self._targets = sources, targets
+            if upstream.health is None or not upstream.health.active:
+                continue
+            site = sites.get(name)
+            is_same = site == self._sites.get(name) and self._has_same_settings(name, old, sources)
+            known = self._by_backend[name] if is_same else {}
+            if known and _has_same_backends(name, old, sources):
+                targets[name], by_backend[name] = self._targets[name], known
+                continue
+            by_backend[name] = {
+                each: known.get(each)
+                or list(_backend_targets(name, sources.config, each, self._context, site))
+                for each in _backends_to_check(name, sources, sources.registry.upstreams.get(name))
+            }
+            found: dict[str, ProbeTarget] = {}
+            for target in chain.from_iterable(by_backend[name].values()):
+                if target.in_service or target.endpoint not in found:
+                    found[target.endpoint] = target
+            targets[name] = list(found.values())
+        self._last, self._targets, self._by_backend, self._sites = sources, targets, by_backend, sites
         return [target for each in targets.values() for target in each]
 
-    def _still_valid_targets(self, new: SnapshotInputs) -> dict[str, list[ProbeTarget]]:
-        old = self._last
-        if old is None or old.resolved is not new.resolved or old.admins is not new.admins:
-            return {}
-        if old.config.plugins.code != new.config.plugins.code:
-            return {}
-        same_tls = old.certificates is new.certificates
-        return {
-            name: targets
-            for name, targets in self._targets.items()
-            if old.config.upstream[name] is new.config.upstream.get(name)
-            and old.registry.upstreams.get(name) is new.registry.upstreams.get(name)
-            and old.registry.deploys.get(name) is new.registry.deploys.get(name)
-            and old.withheld.get(name) is new.withheld.get(name)
-            and old.departed.get(name) == new.departed.get(name)
-            and (same_tls or all(each.tls is None for each in targets))
-        }
-
-
-def _upstream_targets(
-    name: str,
-    sources: SnapshotInputs,
-    entry: UpstreamEntry | None,
-    context: Context | None,
-    site: _Site | None,
-) -> Collection[ProbeTarget]:
-    """Return the subjects of one upstream."""
-    found: dict[str, ProbeTarget] = {}
-    config = sources.config
-    upstream = config.upstream[name]
-    check = upstream.health
-    if check is None or not check.active:
-        return ()
-    code = config.plugins.code.get(f"health_check:{check.type}")
-    http2 = upstream.protocol == HTTP2
-    proxy_header = _proxy_header_of_checks(upstream)
-    new = _addresses_being_deployed(sources.registry.deploys.get(name), entry)
-    for host, addresses, in_service, serves in _backends_to_check(name, sources, entry):
-        tls = None
-        if context is not None and addresses:
-            uses_tls = addresses[0].startswith(HTTPS) if check.tls is None else check.tls
-            tls = context(config, name) if uses_tls else None
-        for address in addresses:
-            host_header, scheme = upstream.host_header, ""  # The same Host header as for proxied requests.
-            if host_header == "preserve" and serves:
-                host_header = serves
-            elif host_header == "preserve" and site is not None and not check.host:
-                host_header, scheme = site
-            elif host_header in ("preserve", "backend"):
-                host_header = endpoint_authority(address, host)
-            expected = "" if tls is None else _server_name(upstream, check.host or host_header, address, host)
-            target = ProbeTarget(
-                name,
-                address,
-                host_header,
-                check,
-                tls,
-                expected,
-                proxy_header,
-                code,
-                host,
-                http2,
-                in_service,
-                serves,
-                has_primary=upstream.primary is not None,
-                site_scheme=scheme,
-                is_new_version=address.removeprefix(HTTPS) in new,
+    def _has_same_settings(self, name: str, old: SnapshotInputs, new: SnapshotInputs) -> bool:
+        return (
+            name in self._targets
+            and old.config.upstream[name] is new.config.upstream[name]
+            and old.config.plugins.code == new.config.plugins.code
+            and (
+                old.certificates is new.certificates or all(each.tls is None for each in self._targets[name])
             )
-            if in_service or target.endpoint not in found:
-                found[target.endpoint] = target
-    return found.values()
+        )
+
+
+def _has_same_backends(name: str, old: SnapshotInputs, new: SnapshotInputs) -> bool:
+    addresses = backend_addresses(new.config.upstream[name], new.registry.upstreams.get(name))
+    return (
+        (old.resolved is new.resolved or all(old.resolved.get(k) == new.resolved.get(k) for k in addresses))
+        and old.admins is new.admins
+        and old.registry.upstreams.get(name) is new.registry.upstreams.get(name)
+        and old.registry.deploys.get(name) is new.registry.deploys.get(name)
+        and old.withheld.get(name) is new.withheld.get(name)
+        and old.departed.get(name) == new.departed.get(name)
+    )
+
+
+def _backend_targets(
+    name: str, config: Config, backend: _Checked, context: Context | None, site: _Site | None
+) -> Iterator[ProbeTarget]:
+    """Yield the subjects of one backend of the upstream `name`."""
+    upstream, (host, addresses, in_service, serves, token, is_new_version) = config.upstream[name], backend
+    check, tls = upstream.health, None
+    assert check is not None
+    code = config.plugins.code.get(f"health_check:{check.type}")
+    proxy_header = _proxy_header_of_checks(upstream)
+    if context is not None and addresses:
+        uses_tls = addresses[0].startswith(HTTPS) if check.tls is None else check.tls
+        tls = context(config, name) if uses_tls else None
+    for address in addresses:
+        host_header, scheme = upstream.host_header, ""  # The same Host header as for proxied requests.
+        if host_header == "preserve" and serves:
+            host_header = serves
+        elif host_header == "preserve" and site is not None and not check.host:
+            host_header, scheme = site
+        elif host_header in ("preserve", "backend"):
+            host_header = endpoint_authority(address, host)
+        expected = "" if tls is None else _server_name(upstream, check.host or host_header, address, host)
+        yield ProbeTarget(
+            name,
+            address,
+            host_header,
+            check,
+            tls,
+            expected,
+            proxy_header,
+            code,
+            host,
+            upstream.protocol == HTTP2,
+            in_service,
+            serves,
+            has_primary=upstream.primary is not None,
+            site_scheme=scheme,
+            is_new_version=is_new_version,
+            token=token,
+        )
 
 
 def _addresses_being_deployed(deploy: Deploy | None, entry: UpstreamEntry | None) -> set[str]:
@@ -293,21 +310,27 @@ def _proxy_header_of_checks(upstream: Upstream) -> bytes:
     return encode_proxy_header("v1" if version == "off" else version, None) if wanted else b""
 
 
-def _backends_to_check(
-    name: str, sources: SnapshotInputs, entry: UpstreamEntry | None
-) -> Iterator[tuple[str, tuple[str, ...], bool, str]]:
-    """Yield each backend's host name and addresses, whether it is in service, and `Endpoint.serves`."""
+def _backends_to_check(name: str, sources: SnapshotInputs, entry: UpstreamEntry | None) -> Iterator[_Checked]:
+    new = _addresses_being_deployed(sources.registry.deploys.get(name), entry)
     for row in backend_rows(name, sources.config.upstream[name], entry):
         # Include draining and disabled backends, so their health is known when they are re-enabled.
-        addresses = sources.allowed_endpoints(name, row)
-        yield (
-            backend_hostname(row.address),
-            addresses,
+        addresses, in_service = (
+            sources.allowed_endpoints(name, row),
             row.state == State.ACTIVE and row.weight > 0,
-            row.serves,
         )
+        is_new = any(each.removeprefix(HTTPS) in new for each in addresses)
+        yield _Checked(backend_hostname(row.address), addresses, in_service, row.serves, row.token, is_new)
     for address, host in sources.departed.get(name, ()):
-        yield host, (address,), False, ""
+        yield _Checked(host, (address,))
+
+
+def _owner_of(target: ProbeTarget) -> Owner:
+    """Return whose share a probe uses. A token's share is divided among its upstreams."""
+    if target.token is None:
+        owner = Owner(Rank.OPERATOR, f"upstream {target.upstream}")
+    else:
+        owner = token_owner(target.token, target.upstream)
+    return owner._replace(rank=Rank.CRITICAL) if target.has_primary else owner
 
 
 def _passed_without_redirect(last: LastCheck | None) -> bool:
@@ -350,12 +373,14 @@ class Prober:
         self._wall_clock = wall
         self._rng = rng
         self._loop = loop or asyncio.get_running_loop()
-        self._slots = asyncio.Semaphore(PROBES_MAX)
-        # Whoever can add backends to another upstream must not be able to delay a failover. The probes
-        # of upstreams with `primary` therefore have their own slots, and take no address lock.
-        self._primary_slots = asyncio.Semaphore(PROBES_MAX)
-        self._locks: dict[str, asyncio.Lock] = {}  # For each address that has several endpoints.
+        self.limiter = FairLimiter(
+            "health_checks", PROBES_MAX, reserve=PROBES_MAX // 3, token_max=TOKEN_PROBES_MAX
+        )
+        # For each address that has several endpoints. Each token has its own locks, or it could delay the
+        # probes of someone else's address by registering it under many names.
+        self._locks: dict[tuple[str, str | None], asyncio.Lock] = {}
         self._states: dict[Key, _ProbeState] = {}
+        self._given: dict[int, ProbeTarget] = {}  # The subjects of the last `update`, by their `id`.
         self._redis: dict[str, RedisMasters] = {}  # For each upstream with a "redis" check.
         self._primaries: Mapping[str, str] = {}
         self._batches: dict[int, list[asyncio.Future[None]]] = {}  # By due time, in units of `BATCH_S`.
@@ -364,7 +389,7 @@ class Prober:
         self._statuses: dict[str, dict[str, Health]] = {}
         self._updates: dict[str, dict[str, Health]] = {}  # Updates not yet merged into `_statuses`.
         self._ready_by = self._loop.time() + FIRST_RESULTS_S
-        self._recovered = 0  # Recoveries in the current `LOG_WINDOW_S` window.
+        self._transitions: Counter[str] = Counter()  # In the current `LOG_WINDOW_S`, by their summary.
         self._exhaustion_throttle = LogThrottle(EXHAUSTION_WARN_S)
 
     # Queries
@@ -417,23 +442,31 @@ class Prober:
 
     def update(self, targets: Iterable[ProbeTarget]) -> None:
         """Check exactly these subjects. An endpoint with an unchanged check retains its status."""
-        wanted = {(each.upstream, each.endpoint): each for each in targets}
-        uses = Counter(each.address for each in wanted.values())
-        shared = [address for address, count in uses.items() if count > 1]
-        self._locks = {address: self._locks.get(address) or asyncio.Lock() for address in shared}
-        self._update_redis_masters(wanted)
-        for key in self._states.keys() - wanted.keys():
+        # A change usually concerns a few of thousands, and the others are the same objects as before.
+        before, given = self._given, {id(each): each for each in targets}
+        added = {(each.upstream, each.endpoint): each for key, each in given.items() if key not in before}
+        removed = [each for key, each in before.items() if key not in given]
+        self._given = given
+        gone = {(each.upstream, each.endpoint) for each in removed} - added.keys()
+        for key in gone & self._states.keys():
             self._stop_probing(self._states.pop(key))
-        for key, target in wanted.items():
+        for key, target in added.items():
             watch = self._states.get(key)
             if watch is None:
                 self._add_target(key, target)
-            elif watch.target is not target and watch.target != target:
+            elif watch.target != target:
                 self._update_target(key, watch, target)
+            else:
+                watch.target = target  # Its token may have changed.
             self._states[key].set_in_service(target.in_service)
         if self._loop.time() >= self._ready_by:
             self._restored = {}  # Endpoints that appear later start without a status.
-        self._publish_all_health_statuses()
+        if added or removed:
+            uses = Counter(map(attrgetter("address", "token"), given.values()))
+            self._locks = {key: self._locks.get(key) or asyncio.Lock() for key, n in uses.items() if n > 1}
+            if any(each.check.type == "redis" for each in (*added.values(), *removed)):
+                self._update_redis_masters({key: each.target for key, each in self._states.items()})
+            self._publish_health_statuses((*gone, *added))
 
     def set_primaries(self, primaries: Mapping[str, str]) -> None:
         """Set the known primaries by upstream, with "" for none. A "redis" check favours them."""
@@ -443,7 +476,7 @@ class Prober:
         """Stop all probes, and wait until they have stopped."""
         for watch in self._states.values():
             self._stop_probing(watch)
-        self._states = {}
+        self._states, self._given = {}, {}
         await asyncio.gather(*self._cancelled, return_exceptions=True)
 
     # Internals
@@ -537,10 +570,10 @@ class Prober:
                 sleeper.set_result(None)
 
     async def _probe_loop(self, watch: _ProbeState, delay: float) -> None:
-        target = watch.target
         while True:
             await self._sleep(delay)
-            if target.has_primary or (lock := self._locks.get(target.address)) is None:
+            target = watch.target
+            if target.has_primary or (lock := self._locks.get((target.address, target.token))) is None:
                 result, elapsed = await self._probe_with_limits(target)
             else:
                 await lock.acquire()
@@ -553,13 +586,16 @@ class Prober:
 
     async def _probe_with_limits(self, target: ProbeTarget) -> tuple[ProbeResult, float]:
         """Probe once, within `PROBES_MAX` and the timeout. Return the result and its duration in seconds."""
-        async with self._primary_slots if target.has_primary else self._slots:
-            limit = StallAwareTimeout(self._loop, target.check.timeout)
-            try:
-                async with limit:
-                    result = await self._probe(target)
-            except TimeoutError as error:
-                result = _timeout_result(error, target)
+        owner = _owner_of(target)
+        await self.limiter.acquire(owner)  # Thousands may wait here, and `slot` would need more memory.
+        limit = StallAwareTimeout(self._loop, target.check.timeout)
+        try:
+            async with limit:
+                result = await self._probe(target)
+        except TimeoutError as error:
+            result = _timeout_result(error, target)
+        finally:
+            (self.limiter.release if target.token is None else self.limiter.release_paced)(owner)
         return result, limit.spent
 
     def _record_result(self, watch: _ProbeState, result: ProbeResult, elapsed: float) -> None:
@@ -644,31 +680,36 @@ class Prober:
         )
 
     def _log_transition(self, target: ProbeTarget, state: Health, reason: str) -> None:
-        """Log a status change. Bursts of recoveries, as at startup, are summarised as a count."""
-        if state is Health.HEALTHY:
-            self._recovered += 1
-            if self._recovered == 1:
-                self._loop.call_later(LOG_WINDOW_S, self._log_suppressed_recoveries)
-            if self._recovered > RECOVERY_LOGS_MAX:
-                return
+        """Log a status change. Bursts of recoveries, or of a token's failures, are logged as a count."""
         level = logging.INFO if state is Health.HEALTHY else logging.WARNING
+        if state is Health.HEALTHY or target.token is not None:
+            summary = "are healthy" if state is Health.HEALTHY else f"of {_owner_of(target).name} are failing"
+            self._transitions[summary] += 1
+            if self._transitions[summary] == 1:
+                self._loop.call_later(LOG_WINDOW_S, self._log_suppressed_transitions, level, summary)
+            if self._transitions[summary] > RECOVERY_LOGS_MAX:
+                return
         where = f"{target.upstream}/{target.endpoint}"
         extra = {"upstream": target.upstream, "backend": target.endpoint}
         log.log(level, "%s is %s: %s", where, state.value, reason, extra=extra)
 
-    def _log_suppressed_recoveries(self) -> None:
-        more, self._recovered = self._recovered - RECOVERY_LOGS_MAX, 0
-        if more > 0:
-            log.info("%d more backends are healthy", more)
+    def _log_suppressed_transitions(self, level: int, summary: str) -> None:
+        if (more := self._transitions.pop(summary, 0) - RECOVERY_LOGS_MAX) > 0:
+            log.log(level, "%d more backends %s", more, summary)
 
     def _publish_endpoint_health(self, target: ProbeTarget, state: Health) -> None:
         self._updates.setdefault(target.upstream, {})[target.endpoint] = state
         self._on_change()
 
-    def _publish_all_health_statuses(self) -> None:
-        statuses: dict[str, dict[str, Health]] = {}
-        for (upstream, address), watch in self._states.items():
-            statuses.setdefault(upstream, {})[address] = watch.health.effective_state
-        if statuses != self.statuses:
-            self._statuses = statuses
+    def _publish_health_statuses(self, keys: Collection[Key]) -> None:
+        """Publish the statuses of endpoints that were added, changed or removed."""
+        known = self.statuses
+        changed = {upstream: dict(known.get(upstream, {})) for upstream in {key[0] for key in keys}}
+        for upstream, endpoint in keys:
+            if (watch := self._states.get((upstream, endpoint))) is None:
+                changed[upstream].pop(endpoint, None)
+            else:
+                changed[upstream][endpoint] = watch.health.effective_state
+        if any(each != known.get(upstream, {}) for upstream, each in changed.items()):
+            self._statuses = {name: each for name, each in {**self._statuses, **changed}.items() if each}
             self._on_change()

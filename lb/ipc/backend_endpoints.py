@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.model import HTTPS, State, endpoint_id
+from lb.support.fair_limiter import Owner, Rank
 from lb.support.host_port import split_host_port
 from lb.support.reclaim import shrinking_cache
 
@@ -50,6 +51,17 @@ class BackendSettingsRow(NamedTuple):
     networks: tuple[str, ...] | None = None  # Allowed networks of endpoints; None allows all.
     discovered_tls: bool = False  # The upstream's `tls.discovered`.
     serves: str = ""  # See `Endpoint`.
+    token: str | None = None  # The last writer, if a register or deploy token has added the backend.
+
+
+def token_owner(token: str, part: str = "") -> Owner:
+    """Return the owner of what a register or deploy token's backends cost. `token` is "" if unknown."""
+    return Owner(Rank.TOKEN, f"token {token}" if token else "an unknown token", part)
+
+
+def upstream_owner(name: str, upstream: schema.Upstream | None) -> Owner:
+    """Return the owner of what the operator's backends in an upstream cost."""
+    return Owner(Rank.CRITICAL if upstream and upstream.primary else Rank.OPERATOR, f"upstream {name}")
 
 
 def is_service_address(address: str) -> bool:
@@ -187,7 +199,9 @@ def make_backend_row(
     key: str, backend: BackendEntry, declared: FileBackend | None, discovered_tls: bool = False
 ) -> BackendSettingsRow:
     """Build the row of a registry backend. `declared` is its last-applied config, if any."""
-    policy = is_from_file(backend, declared), backend.networks, discovered_tls, backend.host
+    from_file = is_from_file(backend, declared)
+    token = None if from_file or backend.networks is None else backend.changed.by.token_name
+    policy = from_file, backend.networks, discovered_tls, backend.host, token
     return BackendSettingsRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 

@@ -112,12 +112,12 @@ class AdmissionQueue(Generic[EntryT]):
         else:
             self._queues[known].remove(entry, network)
 
-    def mark_busy(self, entry: EntryT) -> None:
-        """Mark an entry as authenticated and busy, which protects it from eviction."""
+    def mark_busy(self, entry: EntryT, group: str = "") -> None:
+        """Mark an entry as authenticated and busy, so it is not evicted. `group` replaces its network."""
         if entry in self._entries and entry not in self._busy:
             network, known = self._entries[entry]
             self._queues[known].remove(entry, network)
-            self._entries[entry] = network, True
+            self._entries[entry] = group or network, True
             self._busy.add(entry)
 
     def mark_idle(self, entry: EntryT) -> None:

@@ -299,6 +299,12 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_alarm": _gauge(
         "alarm", "1 while the alarm is active. `lb status` describes the problem and how to fix it."
     ),
+    "lb_limiter_used_ratio": _gauge(
+        "limiter", "The fraction of one of the controller's shared resources that is in use."
+    ),
+    "lb_limiter_held_back": _gauge(
+        "limiter owner", "1 for a token, upstream or member that needs more than its share of a resource."
+    ),
     "lb_metrics_dropped_total": _counter(
         "", "Metric updates dropped because the shared memory for metrics has no room for another series."
     ),

@@ -27,6 +27,7 @@ from lb.registry.members import apply_member_change, encode_member_context
 from lb.registry.rollouts import ProposeRollout
 from lb.registry.state import Registry
 from lb.registry.values import Actor, FileBackend, Member
+from lb.support.fair_limiter import FairLimiter
 
 pytestmark = pytest.mark.core
 
@@ -398,7 +399,7 @@ async def watchers(admin_api: AdminHarness) -> int:
 
 
 def test_number_of_streams_is_limited(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "WATCHERS_MAX", 1)
+    monkeypatch.setattr(admin_api.admin.events, "limiter", FairLimiter("event_streams", 2))
     with Stream(admin_api) as first:
         first.event()
         response = admin_api.get("/v1/events")

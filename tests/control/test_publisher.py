@@ -321,3 +321,15 @@ async def test_only_the_newest_parts_of_a_controller_are_kept_for_the_next() -> 
     rig.publisher.attach(0, worker.send)
     assert rig.saved[0].parts["control/config"] == b"{}"
     assert "control/config" not in worker.assembly.digests
+
+
+async def test_the_history_of_changed_backends_is_limited_by_its_size(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("lb.control.publisher.HISTORY_CHANGED_BYTES_MAX", 200)
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    for health in [Health.HEALTHY, Health.UNHEALTHY] * 10:
+        rig.set_health(health)
+        rig.publisher.publish()
+
+    assert 10 < rig.publisher.snapshot_at(0.0).number < 20

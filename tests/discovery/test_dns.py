@@ -13,6 +13,8 @@ from harness.dns_server import DnsServer
 from lb.certificates.hosts.host_dns import lookup_uncached
 from lb.discovery import dns as naming
 from lb.discovery.dns import TCP_TIMEOUT_S, DnsAnswer, DnsClient, LookupFailedError, NoSuchNameError
+from lb.ipc.backend_endpoints import token_owner
+from lb.support.fair_limiter import CURRENT_OWNER, OPERATOR
 
 
 def ask(server: DnsServer, question: str, hosts: str = "/nowhere") -> DnsAnswer:
@@ -235,3 +237,41 @@ async def test_invalid_line_in_the_system_file_does_not_break_lookups(
         with pytest.raises(LookupFailedError):
             await names("srv://_http._tcp.app.test")
         assert (await names("127.0.0.1")).addresses == ("127.0.0.1",), "the system resolver was queried"
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+async def test_large_responses_for_a_token_are_paced_and_their_memory_is_limited(
+    monkeypatch: pytest.MonkeyPatch, tcp: bool
+) -> None:
+    monkeypatch.setattr(naming, "TOKEN_CACHE_BYTES_MAX", 40_000)
+    monkeypatch.setattr(naming, "EVICT_INTERVAL_S", 3600.0)
+    with DnsServer(ttl=60) as server:
+        server.records = {(f"{name}.test.", "A"): [f"10.0.1.{n}" for n in range(60)] for name in "ab"}
+        if tcp:
+            server.cut = 10
+            server.serve_tcp()
+        client = DnsClient([server.address], "/nowhere")
+        CURRENT_OWNER.set(token_owner("ci"))
+        paced: list[object] = []
+        monkeypatch.setattr(client.limiters[-1], "release_paced", paced.append)
+
+        assert len((await client("a.test")).addresses) == 60
+        assert paced == [token_owner("ci")]
+        client.limiters[-1].release(token_owner("ci"))
+        with pytest.raises(LookupFailedError, match="token ci has used up its share"):
+            await client("b.test")
+        CURRENT_OWNER.set(OPERATOR)
+        assert len((await client("b.test")).addresses) == 60
+
+
+def test_ports_and_addresses_of_srv_targets_do_not_multiply(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(naming, "SRV_ENDPOINTS_MAX", 4)
+    with DnsServer() as server:
+        server.records = {
+            ("_http._tcp.app.test.", "SRV"): [f"1 1 {port} one.test." for port in range(80, 85)],
+            ("one.test.", "A"): ["10.0.0.1", "10.0.0.2"],
+        }
+        found = ask(server, "srv://_http._tcp.app.test")
+
+    assert len(found.addresses) == 4
+    assert "over the limit" in found.unresolved[0]

@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
-from lb.config.sections.schema import Config
+from harness.waiting import async_until
 from lb.discovery import resolver as resolving
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
-from lb.discovery.resolver import ADDRESSES_MAX, Resolver, names_to_resolve
+from lb.discovery.resolver import ADDRESSES_MAX, Resolver
 from lb.errors import OperatorError
-from lb.registry.state import Registry
+from lb.ipc.backend_endpoints import token_owner
+from lb.support.fair_limiter import Owner, Rank
 from simulator.virtual_loop import VirtualLoop
 
 LOOP_FACTORY = VirtualLoop  # With real time, a retry could overtake an assertion on a busy machine.
@@ -298,15 +299,31 @@ async def test_there_is_no_wait_without_names() -> None:
     await resolver.close()
 
 
-def test_names_are_collected_from_a_config() -> None:
-    config = Config.model_validate(
-        {
-            "upstream": {
-                "a": {"backends": ["app.example:80", "10.0.0.1:80", "unix:/a"]},
-                "b": {"backends": ["app.example:81", "srv://_http._tcp.b.example"]},
-            }
-        }
-    )
-    assert names_to_resolve(config, Registry("r")) == {
-        "app.example:80", "app.example:81", "srv://_http._tcp.b.example",
-    }  # fmt: skip
+@pytest.mark.parametrize("crowd", [token_owner("ci", "app"), Owner(Rank.OPERATOR, "upstream app")])
+async def test_silent_names_delay_only_their_owner(crowd: Owner) -> None:
+    async def lookup(host: str) -> DnsAnswer:
+        if host.startswith("silent"):
+            await asyncio.Event().wait()
+        return DnsAnswer(("10.0.0.1",), 60.0)
+
+    # The crowd gets hold of one name before its other user does.
+    owners = {f"{name}:80": [crowd] for name in (*(f"silent{n}" for n in range(300)), "wanted")}
+    resolver = Resolver(Changes(), lookup)
+    resolver.watch(owners, owners)
+    await asyncio.sleep(0)
+    others = {"wanted:81": [crowd._replace(name="other")], "own:80": [token_owner("modest", "blog")]}
+    resolver.watch(owners | others, owners | others)
+
+    await async_until(lambda: others.keys() <= resolver.resolved.keys())
+    await resolver.close()
+
+
+async def test_the_name_of_a_token_does_not_delay_readiness() -> None:
+    names = FakeDns()
+    names.failures["silent"] = LookupFailedError(0, "timed out")
+    resolver = Resolver(Changes(), names)
+    resolver.watch(["silent:80"], {"silent:80": [token_owner("ci")]})
+
+    assert await resolver.wait_first_lookups(30)
+    assert resolver.first_never_resolved_name() == ""
+    await resolver.close()

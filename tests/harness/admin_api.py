@@ -11,6 +11,7 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -32,6 +33,7 @@ from lb.cluster.transport.rpc import Call, Done, R, Replies, decode_message, enc
 from lb.config.display.diff import diff
 from lb.config.load import load
 from lb.config.sections.schema import Config
+from lb.discovery.endpoint_budget import EndpointBudget
 from lb.errors import AccordError, OperatorError
 from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus, LastCheck
@@ -46,6 +48,7 @@ from lb.registry.serialize import to_dict
 from lb.registry.state import Registry
 from lb.registry.state_machine import apply
 from lb.registry.values import Actor, BackendEntry, DeclaredBackends, FileBackend, Rollout
+from lb.support.fair_limiter import FairLimiter
 from lb.support.waiters import Waiters
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
@@ -399,6 +402,13 @@ class FakeInstance:
 
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         return NONE_DENIED
+
+    @cached_property
+    def endpoint_budget(self) -> EndpointBudget:
+        return EndpointBudget(lambda _: 0)
+
+    def limiters(self) -> list[FairLimiter]:
+        return [self.endpoint_budget.limiter]
 
     def resolved(self) -> Resolved:
         return {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import random
 import ssl
 import time
@@ -166,7 +167,7 @@ async def test_many_healthy_transitions_are_logged_as_a_count(
         many = [subject(f"10.0.0.{number}:80", interval="1h") for number in range(200)]
         rig.prober.update([*many, ill])
         await rig.until(lambda: rig.prober.count_awaiting_first_result() == 0)
-        rig.prober._log_suppressed_recoveries()  # The prober calls this itself when the interval ends.
+        rig.prober._log_suppressed_transitions(logging.INFO, "are healthy")  # As when the interval ends.
 
     assert sum("is healthy: status 200" in each for each in caplog.messages) == probers.RECOVERY_LOGS_MAX
     assert f"{200 - probers.RECOVERY_LOGS_MAX} more backends are healthy" in caplog.messages
@@ -243,7 +244,7 @@ async def test_address_that_becomes_shared_gets_one_probe_at_a_time() -> None:
         await rig.until(lambda: rig.state() is Health.HEALTHY)
         rig.prober.update([subject(), subject(upstream="other", interval="1h")])
         await async_until(lambda: rig.prober.statuses["other"]["10.0.0.1:80"] is Health.HEALTHY)
-        async with rig.prober._locks["10.0.0.1:80"]:
+        async with rig.prober._locks["10.0.0.1:80", None]:
             rig.script.asked.clear()
             rig.prober.update([subject(), subject(upstream="other", interval="1h"), subject("10.0.0.2:80")])
             await async_until(lambda: len(rig.script.asked) >= 5)
@@ -316,6 +317,36 @@ async def test_other_upstreams_cannot_delay_the_checks_of_a_primary(
     try:
         prober.update([*crowd, primary])
         await async_until(lambda: prober.statuses["db"][primary.endpoint] is Health.STARTING)
+    finally:
+        await prober.close()
+
+
+@pytest.mark.parametrize(
+    ("upstreams", "token", "other_token", "address"),
+    [
+        (1, None, None, "10.9.0.{}:80"),
+        (50, "ci", None, "10.9.0.{}:80"),
+        (1, "ci", "ci", "10.9.0.{}:80"),
+        (50, "ci", "modest", "10.0.0.1:80"),
+    ],
+)
+async def test_silent_backends_delay_only_their_own_checks(
+    monkeypatch: pytest.MonkeyPatch, upstreams: int, token: str | None, other_token: str | None, address: str
+) -> None:
+    monkeypatch.setattr(probers, "PROBES_MAX", 12)
+    monkeypatch.setattr(probers, "ADDRESS_LOCK_S", 3600.0)
+    silent = [subject(address.format(n), f"app{n % upstreams}", timeout="1h") for n in range(50)]
+    other = replace(subject(upstream="shop"), token=other_token)
+
+    async def ask(target: ProbeTarget) -> ProbeResult:
+        if target.upstream != "shop":
+            await asyncio.Event().wait()
+        return GOOD
+
+    prober = Prober(ask, lambda: None, lambda: 1_000.0, random.Random(7))
+    try:
+        prober.update([*(replace(each, token=token) for each in silent), other])
+        await async_until(lambda: prober.statuses["shop"][other.endpoint] is Health.HEALTHY)
     finally:
         await prober.close()
 

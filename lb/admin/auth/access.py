@@ -26,6 +26,7 @@ from lb.admin.auth.register_token import (
     check_upstream_scope,
     insufficient_role_error,
 )
+from lb.admin.auth.request_slots import RequestSlots
 from lb.admin.auth.sessions import (
     SESSION_TTL_S,
     SessionStore,
@@ -35,7 +36,6 @@ from lb.admin.auth.sessions import (
     set_cookie,
 )
 from lb.admin.auth.tokens import SUBJECT_MAX, Caller, TokenLockout, find_token
-from lb.admin.framework.connections import AdminConnection
 from lb.admin.framework.middleware import (
     JsonResponse,
     is_proxied,
@@ -69,6 +69,7 @@ class AccessControl:
         self._registry = registry
         self._sessions = SessionStore(now)
         self._lockout = TokenLockout(now)
+        self.slots = RequestSlots()
 
     def middleware(self) -> Any:
         """
@@ -82,11 +83,7 @@ class AccessControl:
             if permission is Permission.NOTHING:
                 return await handler(request)
             caller = request[CALLER] = self._authenticate(request)
-            connection = request.protocol
-            assert isinstance(connection, AdminConnection), (
-                "internal error: the request has no admin connection"
-            )
-            with connection.protect_from_eviction():
+            async with self.slots.serving(request, caller.owner):
                 if not role_allows(caller.role, permission):
                     raise _missing_permission_error(caller, permission)
                 # An operation without an upstream in its path limits its own results.

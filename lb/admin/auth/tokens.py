@@ -20,6 +20,7 @@ from lb.config.sections.admin import Token
 from lb.config.values.secrets import SECRET_LENGTH_MAX, token_digest
 from lb.net.admission import RecentlyAuthenticated
 from lb.net.ip import client_network
+from lb.support.fair_limiter import OPERATOR, Owner, Rank
 from lb.support.log_throttle import LogThrottle
 
 INVALID_TOKENS_MAX: Final = 20  # Distinct invalid tokens from one address that trigger a lockout.
@@ -57,6 +58,12 @@ class Caller:
         if self.token and self.subject:
             return f"{self.token} ({self.subject})"
         return self.token or self.subject
+
+    @property
+    def owner(self) -> Owner:
+        """Whose share of the controller's resources the request uses."""
+        rank = {"admin": Rank.CRITICAL, "write": Rank.OPERATOR}.get(self.role, Rank.TOKEN)
+        return Owner(rank, f"token {self.token}" if self.token else OPERATOR.name)
 
 
 def find_token(tokens: Sequence[Token], presented: str) -> Token | None:

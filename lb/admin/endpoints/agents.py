@@ -35,13 +35,13 @@ class AgentHandlers:
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/agents/{agent}", Permission.REGISTER)
+    @Operation("GET", "/v1/agents/{agent}", Permission.REGISTER, cost=8)
     async def show(self, request: web.Request) -> JsonResponse[api.Agent]:
         """List the leased backends whose label `agent` has this value."""
         await linearize_read(self._instance)
         return respond(self._agent_dict(request))
 
-    @Operation("POST", "/v1/agents/{agent}/renew", Permission.REGISTER)
+    @Operation("POST", "/v1/agents/{agent}/renew", Permission.REGISTER, cost=8)
     async def renew(self, request: web.Request) -> JsonResponse[api.Agent]:
         """Renew and list the leased backends whose label `agent` has this value."""
         reject_unknown_fields(await read_json_body(request))

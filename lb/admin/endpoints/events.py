@@ -28,6 +28,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import CALLER
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import SECURITY_HEADERS
 from lb.admin.framework.operation_decorator import EVENTS, Operation, Permission
@@ -42,11 +43,12 @@ from lb.registry.splits import SetSplits
 from lb.registry.state import Registry
 from lb.registry.values import Lock
 from lb.support.aligned_timers import aligned_delay
+from lb.support.fair_limiter import FairLimiter
 
 HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_AGE_MAX_S: Final = 600.0
 HISTORY_BYTES_MAX: Final = 4 << 20
-WATCHERS_MAX: Final = 512
+WATCHERS_MAX: Final = 1024  # Open streams. Half of them are the reserve, and one token gets half at most.
 # A stream is closed as slow if more than this accumulates while one write to it is blocked.
 LAG_EVENTS_MAX: Final = 1_000
 LAG_BYTES_MAX: Final = 4 << 20
@@ -214,6 +216,7 @@ class EventHandlers:
         self._is_authorized = is_authorized
         self._log = EventLog(instance.store.registry, monotonic)  # Earlier revisions are compacted.
         self.watchers: set[EventStream] = set()
+        self.limiter = FairLimiter("event_streams", WATCHERS_MAX, reserve=WATCHERS_MAX // 2)
         self._timer: asyncio.TimerHandle | None = None
         self._leader_seen_at = monotonic()
 
@@ -238,10 +241,14 @@ class EventHandlers:
     @Operation("GET", "/v1/events", Permission.READ, media=EVENTS, params="from last_event")
     async def get(self, request: web.Request) -> Annotated[web.StreamResponse, api.Event]:
         """Stream registry changes as server-sent events, one per revision; 410 if compacted."""
-        if len(self.watchers) >= WATCHERS_MAX:
-            raise ApiProblem(
-                "busy", f"the limit of {WATCHERS_MAX} open event streams is reached", "try again later"
-            )
+        owner = request[CALLER].owner
+        self.limiter.take(owner)
+        try:
+            return await self._open_stream(request)
+        finally:
+            self.limiter.release(owner)
+
+    async def _open_stream(self, request: web.Request) -> web.StreamResponse:
         start = start_revision(request)
         self._require_leader()
         await self._catch_up_event_log()

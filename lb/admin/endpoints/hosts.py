@@ -83,7 +83,9 @@ class HostHandlers:
         self._instance = instance
         self._writes = writes
 
-    @Operation("GET", "/v1/hosts", Permission.ANY, params="site find_host state after limit_host consistent")
+    @Operation(
+        "GET", "/v1/hosts", Permission.ANY, params="site find_host state after limit_host consistent", cost=16
+    )
     async def list(self, request: web.Request) -> JsonResponse[api.Hosts]:
         """List runtime host names in alphabetical order; a `register` token gets only its own."""
         query = request.query

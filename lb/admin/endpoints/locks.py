@@ -20,6 +20,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import CALLER
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.connections import AdminConnection
 from lb.admin.framework.middleware import (
@@ -43,12 +44,13 @@ from lb.registry.serialize import to_full_dict
 from lb.registry.state import Registry
 from lb.registry.values import Actor, Lock, LockRequest
 from lb.support.error_text import truncate_for_error
+from lb.support.fair_limiter import FairLimiter
 from lb.support.wall_clock import wall_time
 
 DEFAULT_TTL_S = 30.0
 FRESH_FRACTION = 1 / 3  # A lock granted within this fraction of its TTL needs no renewal.
 FENCING_TOKEN_MAX = 2**63 - 1  # A larger integer could not be sent to the leader.
-WAITERS_MAX = 512  # Maximum number of requests waiting for locks on this instance.
+WAITERS_MAX = 1024  # Requests that wait for locks on this instance. One token gets half at most.
 CLAIM_RETRY_S = 0.1  # Seconds between renewal attempts while there is no leader.
 REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
 
@@ -62,6 +64,7 @@ class LockHandlers:
         # Lock name -> {future: request ID}. A retried request appears twice if the loss of its
         # first connection has not been noticed yet.
         self._waiters: dict[str, dict[asyncio.Future[None], str]] = {}
+        self.limiter = FairLimiter("lock_waiters", WAITERS_MAX, reserve=WAITERS_MAX // 2)
         self._stopping = False
         instance.store.subscribe(self._wake_waiters)
 
@@ -223,12 +226,7 @@ class LockHandlers:
         """
         if not command.wait:  # An earlier attempt queued this request, but this one does not wait.
             return False
-        if sum(map(len, self._waiters.values())) >= WAITERS_MAX:
-            raise ApiProblem(
-                "busy",
-                f"{WAITERS_MAX} requests are already waiting for locks on this instance",
-                "try again later",
-            )
+        self.limiter.take(request[CALLER].owner)
         connection = request.protocol
         assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
         dequeued = asyncio.get_running_loop().create_future()
@@ -242,6 +240,7 @@ class LockHandlers:
                 return_when=asyncio.FIRST_COMPLETED,
             )
         finally:
+            self.limiter.release(request[CALLER].owner)
             del waiters[dequeued]
             if not waiters:
                 self._waiters.pop(command.lock, None)

@@ -255,6 +255,17 @@ class ProbeAndMetricsHandlers:
     def _alarm_metrics(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> Iterator[RenderedFamily]:
         now = {each.alarm for each in self._alarms.active(cluster, reading)}
         yield make_family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
+        fullest: dict[str, float] = {}
+        for each in self._alarms.limiters():
+            fullest[each.name] = max(fullest.get(each.name, 0.0), each.used / each.total)
+        yield make_family(
+            "lb_limiter_used_ratio", [({"limiter": name}, used) for name, used in fullest.items()]
+        )
+        held_back = self._alarms.held_back().items()
+        yield make_family(
+            "lb_limiter_held_back",
+            [({"limiter": name, "owner": owner}, 1) for name, owners in held_back for owner in owners],
+        )
 
     @Operation("GET", "/metrics", Permission.READ, media="text/plain")
     async def metrics(self, request: web.Request) -> web.Response:

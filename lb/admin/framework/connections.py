@@ -115,9 +115,9 @@ class AdminListener:
         """Release the slot of a closed connection."""
         self._admission.remove(connection)
 
-    def mark_busy(self, connection: AdminConnection) -> None:
-        """Mark a connection as serving an authenticated request, and remember its network."""
-        self._admission.mark_busy(connection)
+    def mark_busy(self, connection: AdminConnection, owner: str) -> None:
+        """Mark a connection as serving a request of `owner`, and remember its network."""
+        self._admission.mark_busy(connection, owner)
         self._trusted.record_auth(connection.network, self._loop.time())
 
     def mark_idle(self, connection: AdminConnection) -> None:
@@ -173,9 +173,9 @@ class AdminConnection(web.RequestHandler):
                 self._sock.shutdown(socket.SHUT_RDWR)
 
     @contextmanager
-    def protect_from_eviction(self) -> Iterator[None]:
-        """Protect the connection from eviction while it serves an authenticated request."""
-        self._listener.mark_busy(self)
+    def protect_from_eviction(self, owner: str) -> Iterator[None]:
+        """Protect the connection during a request of `owner`. Afterwards, it counts as that owner's."""
+        self._listener.mark_busy(self, owner)
         try:
             yield
         finally:

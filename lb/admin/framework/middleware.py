@@ -30,6 +30,7 @@ from lb.config.values.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.routes.route_patterns import host_matches
 from lb.registry.commands import RefusalError
+from lb.support.fair_limiter import LimitReachedError
 from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024
@@ -131,6 +132,8 @@ async def error_middleware(request: web.Request, handler: Handler) -> web.Stream
             response.headers["Allow"] = error.headers["Allow"]
     except RefusalError as error:  # A handler has applied one of the registry's checks in advance.
         response = problem_response(ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint))
+    except LimitReachedError as error:
+        response = problem_response(ApiProblem("busy", str(error), "try again later, or use a further token"))
     except AccordError as error:
         response = problem_response(error_to_api_problem(error))
     # Catch everything else here, so that a bug still produces a response.

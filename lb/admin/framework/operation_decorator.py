@@ -77,7 +77,8 @@ class Operation:
 
     `body` names a type in `api_types`. `params` is a space-separated list of keys of
     `openapi.PARAMETERS` and `openapi.HEADERS`. `returns` is the source text of the handler's return
-    annotation, which names the response type as `api.NAME`.
+    annotation, which names the response type as `api.NAME`. `cost` is the number of ordinary requests that
+    one request counts as; see `request_slots`.
     """
 
     method: str
@@ -89,6 +90,7 @@ class Operation:
     params: str = ""
     statuses: str = "200"
     media: str = "application/json"
+    cost: int = 1
     summary: str = field(default="", init=False)
     returns: str = field(default="", init=False)
 

@@ -21,6 +21,7 @@ from lb.cluster.log.status import ClusterStatus
 from lb.config.sections.schema import Upstream
 from lb.model import FOLLOW, STOP
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.fair_limiter import FairLimiter
 from lb.telemetry import daemon_log
 from lb.telemetry.line_writer import INHERITED, diagnose_log_path
 from lb.telemetry.metrics import MetricsSnapshot
@@ -31,6 +32,7 @@ ALARMS: Final = (
     "configs-differ",
     "disk-full",
     "disk-slow",
+    "held-back",
     "log-dropped",
     "log-stale",
     "no-primary",
@@ -48,6 +50,7 @@ SLOW_S: Final = 0.5
 ERRORS_MIN: Final = 10
 ERRORS_FRACTION: Final = 0.1  # The 4xx responses must be at least this fraction of all responses.
 ERRORS_FACTOR: Final = 3  # Their fraction must also be at least this multiple of the usual one.
+OWNERS_LISTED_MAX: Final = 5  # The owners that are named for each limiter.
 
 
 class Alarm(NamedTuple):
@@ -64,6 +67,18 @@ class AlarmMonitor:
     def __init__(self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory) -> None:
         self._instance, self._recent, self._history = instance, recent, history
         self.for_peers: dict[str, str] = {}  # Alarm name -> text, as reported to other members.
+        self.admin_limiters: list[FairLimiter] = []
+
+    def limiters(self) -> list[FairLimiter]:
+        """Return all limiters of the controller. Several may have the same name."""
+        return [*self._instance.limiters(), *self.admin_limiters]
+
+    def held_back(self) -> dict[str, list[str]]:
+        """Return some of the owners that each limiter holds back, by the limiter's name."""
+        found: dict[str, set[str]] = {}
+        for limiter in self.limiters():
+            found.setdefault(limiter.name, set()).update(limiter.held_back())
+        return {name: sorted(owners)[:OWNERS_LISTED_MAX] for name, owners in found.items() if owners}
 
     async def run(self) -> None:
         """
@@ -93,6 +108,7 @@ class AlarmMonitor:
         return [
             *self._primary_alarms(),
             *self._traffic_alarms(reading),
+            *self._limiter_alarms(),
             *self._disk_and_log_file_alarms(reading),
             *_cluster_alarms(cluster),
         ]
@@ -108,6 +124,19 @@ class AlarmMonitor:
                 unanswered = unanswered_former_primary(self._instance, name) if is_vacant else ""
                 for alarm, text in _primary_problems(name, upstreams[name], state, unanswered):
                     yield Alarm(alarm, text, "upstreams")
+
+    def _limiter_alarms(self) -> Iterator[Alarm]:
+        limits: dict[str, list[str]] = {}
+        for name, owners in self.held_back().items():
+            for owner in owners:
+                limits.setdefault(owner, []).append(name.replace("_", " "))
+        if limits:
+            owners_text = "; ".join(f"{owner} ({', '.join(names)})" for owner, names in limits.items())
+            text = (
+                f"held back for exceeding a fair share of the controller: {owners_text}; that work is"
+                " delayed or refused, so remove its silent or surplus backends, or revoke the token"
+            )
+            yield Alarm("held-back", text, "instance")
 
     def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
         stats = self._recent.stats(reading)

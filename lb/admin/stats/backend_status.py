@@ -17,7 +17,7 @@ from lb.balance.outlier import Ejection
 from lb.health.ejections import CAUSES
 from lb.health.overrides import DOWN, UP
 from lb.health.prober import CheckStatus
-from lb.ipc.backend_endpoints import endpoint_ids_of, endpoints_of, needs_resolving
+from lb.ipc.backend_endpoints import Resolved, endpoint_ids_of, endpoints_of, needs_resolving
 from lb.ipc.worker_config import has_health_check
 from lb.model import FOLLOW, Health, State
 from lb.registry.deploy_changes import is_replaced
@@ -107,7 +107,7 @@ class StatusReader:
         unusable = ""
         if excluded := self._reason_excluded_by_operator(backend, forced):
             unusable = excluded
-        elif not endpoints:
+        elif not endpoints and not barred.all:
             unusable = instance.dns_problem(address) or "its host name has not been resolved yet"
         elif barred.all:
             unusable = barred.reason
@@ -141,6 +141,12 @@ class StatusReader:
             replaced,
         )
 
+    def _resolved_for(self, backend: BackendEntry) -> Resolved:
+        """A backend beyond its token's share has no endpoints, even if others use the same name."""
+        return (
+            {} if self._instance.endpoint_budget.is_excluded(self._upstream, backend.key) else self._resolved
+        )
+
     def _role(self, address: str, health: Health) -> str:
         addresses = endpoints_of(address, self._resolved, self._discovered_tls)
         if self._primary is not None and self._primary.endpoint in addresses:
@@ -162,13 +168,13 @@ class StatusReader:
 
     def checks_by_address(self, backend: BackendEntry) -> dict[str, CheckStatus]:
         """Return the health check state of each of a backend's endpoints."""
-        addresses = endpoints_of(backend.address, self._resolved, self._discovered_tls)
+        addresses = endpoints_of(backend.address, self._resolved_for(backend), self._discovered_tls)
         return dict(zip(addresses, self._check_statuses(backend).values(), strict=True))
 
     def endpoint_dicts(self, backend: BackendEntry) -> list[api.Endpoint]:
         """Return the health and ejection status of each endpoint of a backend."""
         endpoints = self._check_statuses(backend)
-        addresses = endpoints_of(backend.address, self._resolved, self._discovered_tls)
+        addresses = endpoints_of(backend.address, self._resolved_for(backend), self._discovered_tls)
         return [
             {
                 "address": address,
@@ -182,7 +188,9 @@ class StatusReader:
 
     def _check_statuses(self, backend: BackendEntry) -> dict[str, CheckStatus]:
         """Return the health check state of each of a backend's endpoints, by endpoint ID."""
-        found = endpoint_ids_of(backend.address, self._resolved, self._discovered_tls, backend.host)
+        found = endpoint_ids_of(
+            backend.address, self._resolved_for(backend), self._discovered_tls, backend.host
+        )
         if not self._is_checked:
             return dict.fromkeys(found, _NOT_CHECKED)
         return {each: self._instance.check_status(self._upstream, each) or _NOT_CHECKED_YET for each in found}

@@ -1,0 +1,65 @@
+"""
+Limits the admin API requests that `register`, `deploy` and `read` tokens have in progress.
+
+A request in progress holds a connection, its body, and often a place in the cluster's queues or a
+thread. This one limit therefore keeps such a token from filling any of those. Other callers never wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from typing import Final
+
+from aiohttp import web
+
+from lb.admin.framework.connections import AdminConnection
+from lb.admin.framework.middleware import BODY_BYTES_MAX
+from lb.admin.framework.operation_decorator import EVENTS, Operation
+from lb.support.fair_limiter import CURRENT_OWNER, FairLimiter, Owner, Rank
+
+REQUESTS_MAX: Final = 256  # For all such tokens together, measured in ordinary requests.
+TOKEN_REQUESTS_MAX: Final = 32  # For one token.
+WAITING_MAX: Final = 256  # The further requests of one token that may wait for their turn.
+WAIT_MAX_S: Final = 5.0  # Seconds until a waiting request is refused.
+BODY_BYTES_PER_REQUEST: Final = 128 * 1024  # This much of a body counts as one more request.
+
+
+class RequestSlots:
+    """Admits authenticated requests, and protects the connections of the admitted ones."""
+
+    def __init__(self) -> None:
+        self.limiter = FairLimiter(
+            "admin_requests", REQUESTS_MAX, token_max=TOKEN_REQUESTS_MAX, waiting_max=WAITING_MAX
+        )
+
+    @asynccontextmanager
+    async def serving(self, request: web.Request, owner: Owner) -> AsyncIterator[None]:
+        """Serve a request for `owner` in the block. Raise `LimitReachedError` if its turn does not come."""
+        connection = request.protocol
+        assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
+        with ExitStack() as stack:
+            if owner.rank is Rank.TOKEN and (cost := _cost_of(request)):
+                with connection.protect_from_eviction(owner.name):
+                    pass  # While it waits, the connection is evicted with the owner's idle ones.
+                try:
+                    async with asyncio.timeout(WAIT_MAX_S):
+                        await self.limiter.acquire(owner, cost)
+                except TimeoutError:
+                    raise self.limiter.refuse(owner) from None
+                stack.callback(self.limiter.release_paced, owner, cost)
+                stack.callback(CURRENT_OWNER.reset, CURRENT_OWNER.set(owner))
+            stack.enter_context(connection.protect_from_eviction(owner.name))
+            yield
+
+
+def _cost_of(request: web.Request) -> int:
+    """Return how many ordinary requests a request counts as. Event streams have a limiter of their own."""
+    operation: Operation | None = getattr(request.match_info.handler, "operation", None)
+    if operation is not None and operation.media == EVENTS:
+        return 0
+    size = request.content_length or 0
+    if request.body_exists and (not size or "Content-Encoding" in request.headers):
+        size = BODY_BYTES_MAX
+    return (operation.cost if operation else 1) + min(size, BODY_BYTES_MAX) // BODY_BYTES_PER_REQUEST

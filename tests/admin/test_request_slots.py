@@ -1,0 +1,57 @@
+"""One token must not be able to fill the admin API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from admin.conftest import admin_with_tokens, bearer
+from harness.admin_api import AdminHarness
+from lb.admin.auth import request_slots
+from lb.ipc.backend_endpoints import token_owner
+from lb.net.admission import AdmissionQueue
+
+BACKEND = "/v1/upstreams/app/backends/10.0.0.9:80"
+
+
+@pytest.fixture
+def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
+    with admin_with_tokens(tmp_path) as admin_api:
+        yield admin_api
+
+
+@pytest.mark.parametrize(
+    ("name", "status", "code"), [("admin_requests", 503, "busy"), ("endpoints", 409, "registry-full")]
+)
+def test_a_token_beyond_its_share_is_refused_and_named(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, name: str, status: int, code: str
+) -> None:
+    monkeypatch.setattr(request_slots, "WAIT_MAX_S", 0.0)
+    owner = token_owner(admin_api.get("/v1/session", **bearer("register")).plain["name"])
+    [limiter] = [each for each in admin_api.admin.alarms.limiters() if each.name == name]
+
+    async def fill() -> None:
+        limiter.add(owner, limiter.total // 4)
+
+    admin_api.run(fill())
+    refused = admin_api.ask("PUT", BACKEND, {"ttl": "15s"}, **bearer("register"))
+
+    assert (refused.status, refused.code) == (status, code)
+    assert f"{limiter.total:,} {name.replace('_', ' ')}" in refused.plain["detail"]
+    assert admin_api.ask("PUT", BACKEND, {"ttl": "15s"}, **bearer("write")).status == 201
+    alarms = admin_api.get("/v1/status", **bearer("read")).plain["alarms"]
+    assert [owner.name in each["text"] for each in alarms if each["alarm"] == "held-back"] == [True]
+    metrics = str(admin_api.get("/metrics", **bearer("read")).body)
+    assert f'lb_limiter_held_back{{limiter="{name}",owner="{owner.name}"}} 1' in metrics
+
+
+def test_the_token_with_the_most_idle_connections_loses_one() -> None:
+    connections: AdmissionQueue[int] = AdmissionQueue(3)
+    for number, token in enumerate(["modest", "greedy", "greedy"]):
+        connections.admit(number, "127.0.0.1", known=True)
+        connections.mark_busy(number, token)
+        connections.mark_idle(number)
+
+    assert connections.admit(3, "127.0.0.1", known=True) == 1
