@@ -56,7 +56,8 @@ from lb.errors import StartError
 from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides
 from lb.health.probe import run_probe
-from lb.health.prober import Prober, ProbeTargetCollector
+from lb.health.probe_targets import ProbeTargetCollector
+from lb.health.prober import Prober
 from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder
 from lb.ipc.relay_rules import RelayRules

@@ -30,7 +30,8 @@ from lb.discovery.kubernetes import KubernetesClient
 from lb.discovery.resolver import Resolver
 from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides
-from lb.health.prober import Prober, ProbeTargetCollector
+from lb.health.probe_targets import ProbeTargetCollector
+from lb.health.prober import Prober
 from lb.ipc.purge_history import PurgeHistory
 
 

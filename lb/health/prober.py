@@ -15,38 +15,24 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple, TypedDict
 
 from lb.balance.health import HealthState, SavedHealth
-from lb.config.sections.schema import Config, Upstream
 from lb.errors import InternalError
 from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, WRONG_REPLY, ProbeResult, ProbeTarget, wrong_reply
 from lb.health.redis_masters import RedisMasters
 from lb.health.redis_probe import SERVER_FULL
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
-from lb.ipc.backend_endpoints import backend_addresses, backend_hostname, backend_rows, token_owner
-from lb.ipc.config_snapshot import HealthStatuses, SnapshotInputs
+from lb.ipc.backend_endpoints import token_owner
+from lb.ipc.config_snapshot import HealthStatuses
 from lb.model import (
-    HTTPS,
-    SNI_FROM_HOST,
     Health,
-    State,
-    endpoint_authority,
-    endpoint_server_name,
-    sni_from_host,
 )
-from lb.net.proxy_protocol import encode_proxy_header
-from lb.net.tls import HTTP2
-from lb.registry.deploy_changes import new_backends
-from lb.registry.deploys import Deploy
-from lb.registry.values import UpstreamEntry
 from lb.support.fair_limiter import FairLimiter, Owner, Rank
 from lb.support.log_throttle import LogThrottle
 
@@ -148,180 +134,6 @@ class _ProbeState:
                 "target": self.target.fingerprint,
             }
         return self.cached
-
-
-Context = Callable[[Config, str], ssl.SSLContext]
-
-
-class _Site(NamedTuple):
-    """The host name and the scheme of a site's requests."""
-
-    host: str
-    scheme: str
-
-
-def _sites_by_upstream(config: Config) -> dict[str, _Site]:
-    """Return the first exact host name among the sites that forward to each upstream."""
-    found: dict[str, _Site] = {}
-    for route in config.route.values():
-        if route.site and (host := next((each for each in route.host if "*" not in each), "")):
-            for name in route.upstream_names():
-                found.setdefault(name, _Site(host, "https" if route.needs_certificate else "http"))
-    return found
-
-
-class _Checked(NamedTuple):
-    """What the checks of one backend depend on, apart from the config. See `BackendSettingsRow`."""
-
-    host: str
-    addresses: tuple[str, ...]
-    in_service: bool = False
-    serves: str = ""
-    token: str | None = None
-    is_new_version: bool = False
-
-
-class ProbeTargetCollector:
-    """
-    Lists the endpoints to probe: those of every upstream with an active health check.
-
-    The result is cached per upstream and per backend, because a change usually concerns one of thousands.
-    """
-
-    def __init__(self, context: Context | None = None) -> None:
-        self._context = context  # Returns the TLS context for an upstream's health checks.
-        self._last: SnapshotInputs | None = None
-        self._targets: dict[str, list[ProbeTarget]] = {}
-        self._by_backend: dict[str, dict[_Checked, list[ProbeTarget]]] = {}
-        self._sites: dict[str, _Site] = {}
-
-    def collect(self, sources: SnapshotInputs) -> list[ProbeTarget]:
-        """Return all subjects. `sources.certificates` must change whenever TLS contexts do."""
-        old, targets, by_backend = self._last or sources, {}, {}
-        is_same_config = self._last is not None and old.config is sources.config
-        sites = self._sites if is_same_config else _sites_by_upstream(sources.config)
-        for name, upstream in sources.config.upstream.items():
-            if upstream.health is None or not upstream.health.active:
-                continue
-            site = sites.get(name)
-            is_same = site == self._sites.get(name) and self._has_same_settings(name, old, sources)
-            known = self._by_backend[name] if is_same else {}
-            if known and _has_same_backends(name, old, sources):
-                targets[name], by_backend[name] = self._targets[name], known
-                continue
-            by_backend[name] = {
-                each: known.get(each)
-                or list(_backend_targets(name, sources.config, each, self._context, site))
-                for each in _backends_to_check(name, sources, sources.registry.upstreams.get(name))
-            }
-            found: dict[str, ProbeTarget] = {}
-            for target in chain.from_iterable(by_backend[name].values()):
-                if target.in_service or target.endpoint not in found:
-                    found[target.endpoint] = target
-            targets[name] = list(found.values())
-        self._last, self._targets, self._by_backend, self._sites = sources, targets, by_backend, sites
-        return [target for each in targets.values() for target in each]
-
-    def _has_same_settings(self, name: str, old: SnapshotInputs, new: SnapshotInputs) -> bool:
-        return (
-            name in self._targets
-            and old.config.upstream[name] is new.config.upstream[name]
-            and old.config.plugins.code == new.config.plugins.code
-            and (
-                old.certificates is new.certificates or all(each.tls is None for each in self._targets[name])
-            )
-        )
-
-
-def _has_same_backends(name: str, old: SnapshotInputs, new: SnapshotInputs) -> bool:
-    addresses = backend_addresses(new.config.upstream[name], new.registry.upstreams.get(name))
-    return (
-        (old.resolved is new.resolved or all(old.resolved.get(k) == new.resolved.get(k) for k in addresses))
-        and old.admins is new.admins
-        and old.registry.upstreams.get(name) is new.registry.upstreams.get(name)
-        and old.registry.deploys.get(name) is new.registry.deploys.get(name)
-        and old.withheld.get(name) is new.withheld.get(name)
-        and old.departed.get(name) == new.departed.get(name)
-    )
-
-
-def _backend_targets(
-    name: str, config: Config, backend: _Checked, context: Context | None, site: _Site | None
-) -> Iterator[ProbeTarget]:
-    """Yield the subjects of one backend of the upstream `name`."""
-    upstream, (host, addresses, in_service, serves, token, is_new_version) = config.upstream[name], backend
-    check, tls = upstream.health, None
-    assert check is not None
-    code = config.plugins.code.get(f"health_check:{check.type}")
-    proxy_header = _proxy_header_of_checks(upstream)
-    if context is not None and addresses:
-        uses_tls = addresses[0].startswith(HTTPS) if check.tls is None else check.tls
-        tls = context(config, name) if uses_tls else None
-    for address in addresses:
-        host_header, scheme = upstream.host_header, ""  # The same Host header as for proxied requests.
-        if host_header == "preserve" and serves:
-            host_header = serves
-        elif host_header == "preserve" and site is not None and not check.host:
-            host_header, scheme = site
-        elif host_header in ("preserve", "backend"):
-            host_header = endpoint_authority(address, host)
-        expected = "" if tls is None else _server_name(upstream, check.host or host_header, address, host)
-        yield ProbeTarget(
-            name,
-            address,
-            host_header,
-            check,
-            tls,
-            expected,
-            proxy_header,
-            code,
-            host,
-            upstream.protocol == HTTP2,
-            in_service,
-            serves,
-            has_primary=upstream.primary is not None,
-            site_scheme=scheme,
-            is_new_version=is_new_version,
-            token=token,
-        )
-
-
-def _addresses_being_deployed(deploy: Deploy | None, entry: UpstreamEntry | None) -> set[str]:
-    if deploy is None or entry is None or not deploy.is_running:
-        return set()
-    return {each.address.removeprefix(HTTPS) for each in new_backends(entry, deploy)}
-
-
-def _server_name(upstream: Upstream, host_header: str, address: str, hostname: str) -> str:
-    """Return the TLS server name that a check sends and expects."""
-    name = upstream.tls.server_name
-    if name == SNI_FROM_HOST:
-        name = sni_from_host(host_header.encode())
-    return name or endpoint_server_name(address, hostname)
-
-
-def _proxy_header_of_checks(upstream: Upstream) -> bytes:
-    """Return the PROXY protocol header with which an upstream's checks start, or b"" for none."""
-    check, version = upstream.health, upstream.proxy_protocol
-    assert check is not None
-    wanted = check.proxy_protocol
-    if wanted is None:  # Another port usually belongs to another program, which expects no header.
-        wanted = version != "off" and check.port is None
-    return encode_proxy_header("v1" if version == "off" else version, None) if wanted else b""
-
-
-def _backends_to_check(name: str, sources: SnapshotInputs, entry: UpstreamEntry | None) -> Iterator[_Checked]:
-    new = _addresses_being_deployed(sources.registry.deploys.get(name), entry)
-    for row in backend_rows(name, sources.config.upstream[name], entry):
-        # Include draining and disabled backends, so their health is known when they are re-enabled.
-        addresses, in_service = (
-            sources.allowed_endpoints(name, row),
-            row.state == State.ACTIVE and row.weight > 0,
-        )
-        is_new = any(each.removeprefix(HTTPS) in new for each in addresses)
-        yield _Checked(backend_hostname(row.address), addresses, in_service, row.serves, row.token, is_new)
-    for address, host in sources.departed.get(name, ()):
-        yield _Checked(host, (address,))
 
 
 def _owner_of(target: ProbeTarget) -> Owner:

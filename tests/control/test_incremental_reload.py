@@ -31,7 +31,7 @@ from lb.control.parser_process import (
     parse,
     validate_with_cache,
 )
-from lb.health.prober import ProbeTargetCollector
+from lb.health.probe_targets import ProbeTargetCollector
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.ipc.message import encode_message
 from lb.registry.state import Registry

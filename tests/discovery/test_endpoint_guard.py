@@ -13,7 +13,7 @@ import pytest
 from lb.config.sections.schema import Config
 from lb.discovery.endpoint_aliases import EndpointAliases
 from lb.discovery.endpoint_guard import EndpointGuard, GuardInputs
-from lb.health.prober import ProbeTargetCollector
+from lb.health.probe_targets import ProbeTargetCollector
 from lb.ipc.backend_endpoints import Resolved, backend_rows, explain_endpoint_denial
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.registry.commands import LEASE_ACTOR

@@ -25,7 +25,8 @@ from lb.config.source.rollout import StoredRollout
 from lb.config.validation.privileged_settings import find_settings_requiring_token
 from lb.control.parser_process import config_to_dict
 from lb.health.probe import ProbeResult, ProbeTarget, run_probe
-from lb.health.prober import CheckStatus, Prober, ProbeTargetCollector
+from lb.health.probe_targets import ProbeTargetCollector
+from lb.health.prober import CheckStatus, Prober
 from lb.registry.state import Registry
 
 SECRET = "correct-horse-battery-staple"

@@ -22,8 +22,9 @@ from lb.config.sections.schema import Config
 from lb.config.sections.schema import Health as Check
 from lb.health import prober as probers
 from lb.health.probe import ProbeResult, ProbeTarget
+from lb.health.probe_targets import ProbeTargetCollector
 from lb.health.prober import CheckStatus as Known
-from lb.health.prober import Prober, ProbeTargetCollector
+from lb.health.prober import Prober
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
 from lb.ipc.backend_endpoints import Resolved
 from lb.ipc.config_snapshot import SnapshotInputs
