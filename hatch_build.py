@@ -48,6 +48,7 @@ DATA_PATH_MODULES: Final = (
     "lb/net/cidr.py",
     "lb/net/client_hello.py",
     "lb/net/ip.py",
+    "lb/net/request_queue.py",
     "lb/net/shedding.py",
     "lb/plugin/message_state.py",
     "lb/support/charset.py",

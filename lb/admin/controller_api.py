@@ -161,6 +161,10 @@ class ControllerApi(Protocol):
         """Send a query to all workers, and return their combined results."""
         ...
 
+    def heavy_clients(self) -> list[str]:
+        """Return the addresses or networks that overload any worker, heaviest first."""
+        ...
+
     async def purge_locally(self, scopes: list[tuple[str, str, str, str]], seconds: float) -> bool:
         """
         Purge this instance's cache. Each scope is a tag, a host, a path and a route.

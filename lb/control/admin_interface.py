@@ -89,6 +89,9 @@ class AdminInterface:
     async def query_workers(self, query: WorkerQuery[Row]) -> list[Row]:
         return await self._components.links.query_all(query)
 
+    def heavy_clients(self) -> list[str]:
+        return self._components.links.heavy_clients()
+
     def abort_requests(self, upstream: str, key: str) -> None:
         self._components.links.abort_requests(upstream, key)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from time import monotonic
 from typing import Any, Final
 
 import orjson
@@ -21,6 +23,7 @@ from lb.ipc.channel import FrameStream
 REPLACE_DELAY_S: Final = 1.0  # Delay from a link closing to replacing a worker that still runs.
 QUERY_TIMEOUT_S: Final = 1.0  # A slower worker is busy, and is left out of the result.
 QUERIES_MAX: Final = 64  # Maximum concurrent queries.
+HEAVY_CLIENTS_TTL_S: Final = 5.0  # An overloaded worker repeats its report several times per second.
 
 
 class WorkerConnections:
@@ -45,6 +48,7 @@ class WorkerConnections:
         self._on_unusable_certificate = on_unusable_certificate
         self._streams: dict[int, FrameStream] = {}
         self._latest: dict[int, socket.socket] = {}  # Identifies the newest worker of each slot.
+        self._heavy_clients: dict[int, tuple[float, dict[str, float]]] = {}  # Each report has its expiry.
         self._query_ids = count(1)
         self._pending: dict[int, tuple[set[int], list[Any], asyncio.Future[None]]] = {}
 
@@ -84,6 +88,8 @@ class WorkerConnections:
                 self._ejections.on_recovered(upstream, address)
             case link.UnusableCertificate(name):
                 self._on_unusable_certificate(name)
+            case link.HeavyClients(usage):
+                self._heavy_clients[slot] = monotonic() + HEAVY_CLIENTS_TTL_S, usage
             case link.QueryResult(number):
                 self._on_response(slot, number, orjson.loads(body))
 
@@ -92,6 +98,15 @@ class WorkerConnections:
         streams, self._streams = self._streams, {}
         for stream in streams.values():
             stream.close()
+
+    def heavy_clients(self) -> list[str]:
+        """Return the clients that overload any worker, heaviest first. Any thread may call this."""
+        totals: dict[str, float] = defaultdict(float)
+        for expires, report in tuple(self._heavy_clients.values()):
+            if monotonic() < expires:
+                for client, usage in report.items():
+                    totals[client] += usage
+        return sorted(totals, key=totals.__getitem__, reverse=True)
 
     def abort_requests(self, upstream: str, key: str) -> None:
         """Tell the workers to abort in-flight requests to a removed backend."""

@@ -53,6 +53,12 @@ class UnusableCertificate(Message):
     name: str
 
 
+class HeavyClients(Message):
+    """The worker is overloaded. `usage` has the recent requests of its heaviest addresses or networks."""
+
+    usage: dict[str, float]
+
+
 class QueryResult(Message):
     """The response to a `WorkerQuery`. The frame's body is a JSON list of the query's `Row` type."""
 
@@ -169,6 +175,6 @@ class CacheQuery(WorkerQuery[WorkerCacheState]):
 
 
 EjectionReport = OutlierDetected | EndpointRecovered
-FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | QueryResult
+FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | HeavyClients | QueryResult
 Query = DeploysQuery | RequestsQuery | RequestListQuery | ClientsQuery | CacheQuery
 FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | ReadRelayRules | Query

@@ -161,11 +161,12 @@ class Listeners:
         The 503 matters because wget, libcurl, Java's HttpURLConnection and other clients resend a
         request, even a POST, if the connection closes without a response.
         """
+        has_rejected = self._server.shedder.gate.reject_all()
         clients = tuple(self._server.clients)
         pending = [each for client in clients for each in client.exchanges if each.awaiting_response]
         for exchange in pending:
             exchange.end_early(Reply(503, "shutdown", reason))
-        if pending:
+        if pending or has_rejected:
             await self._drain_client_connections(FINAL_FLUSH_S, FINAL_FLUSH_S)
         for client in tuple(self._server.clients):
             client.kill("shutdown")
@@ -194,8 +195,11 @@ class Listeners:
             )
             if is_at_limit or not shedder.accepted or (length := accept_queue_length(sock)) is None:
                 shedder.reset()
-            else:
-                shedder.update(elapsed, length, server.listener_of(queue[0]))
+                continue
+            listener = server.listener_of(queue[0])
+            shedder.update(elapsed, length, listener, server.config.trusted_proxies_of(listener.name))
+            if shedder.is_rationed:
+                self._switch_to_throttled_accept({listener.name})
 
     # Throttling at connection and descriptor limits.
 
@@ -242,18 +246,21 @@ class Listeners:
             _, sock = self._servers[queue]
             listener = self._server.listener_name(queue[0])
             capacity = self._server.free_connection_slots(queue[0]) - self._pending[listener]
+            is_at_limit = capacity <= 0
+            capacity = self._shedders[sock].allowance(capacity)
             if capacity > 0:
                 # Move this queue to the end, for fairness between queues.
                 del self._throttled_since[queue]
                 self._throttled_since[queue] = now
                 emptied = self._accept_batch(queue[0], sock, min(capacity, ACCEPT_BATCH))
-                if emptied and self._has_headroom(queue[0]):
+                # The event loop's servers would exceed a ration, and restore the size of the queue.
+                if emptied and self._has_headroom(queue[0]) and not self._shedders[sock].is_rationed:
                     self._stop_throttling(queue, sock)
                     self._spawn(self._restart_servers(queue, sock))
                 else:
                     self._watch_for_manual_accept(queue, sock)
                 continue
-            paused += 1
+            paused += is_at_limit
             if queue in self._manual_queues:
                 self._manual_queues.discard(queue)
                 self._loop.remove_reader(sock.fileno())

@@ -16,6 +16,8 @@ from lb.net import quic
 from lb.net.ip import client_network
 from lb.net.quic_resets import StatelessResets
 from lb.net.quic_steering import LONG_HEADER, RANDOM_ID_BYTES, covers, destination_id, id_prefix
+from lb.net.request_queue import client_key
+from lb.net.shedding import BEHIND_S
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.clients.http3 import Http3Connection
 from lb.proxy.server import ProxyServer
@@ -28,6 +30,7 @@ log = logging.getLogger(__name__)
 # Reading stops at either limit, so that a flood cannot starve the clients that use TCP.
 DATAGRAMS_PER_TURN_MAX: Final = 64
 TURN_NS_MAX: Final = 2_000_000
+QUEUEING_FACTOR: Final = 16  # Both limits grow while requests take turns, so that they wait in that queue.
 # From this many open or recently failed handshakes, clients must prove their address.
 RETRY_FROM_HANDSHAKES: Final = 32
 FAILURE_MEMORY_NS: Final = 10_000_000_000
@@ -72,6 +75,7 @@ class QuicListener(QuicServer):
         self._handshakes_by_network: Counter[str] = Counter()
         self._failed_at: deque[int] = deque(maxlen=RETRY_FROM_HANDSHAKES)
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
+        self._backlog_since = 0  # The time in nanoseconds since which the socket has not been empty, or 0.
         self.loop.add_reader(sock.fileno(), self._read)
 
     def link_if_overlapping(self, other: QuicListener) -> None:
@@ -100,18 +104,33 @@ class QuicListener(QuicServer):
                 transport.process()
 
     def _read_batch(self, touched: dict[QuicTransport, None]) -> None:
-        until = monotonic_ns() + TURN_NS_MAX
-        for _ in range(DATAGRAMS_PER_TURN_MAX):
+        gate, start = self._server.gate, monotonic_ns()
+        self._backlog_since = self._backlog_since or start
+        is_behind = start - self._backlog_since >= BEHIND_S * 1e9
+        if is_behind:
+            gate.start_queueing()
+        factor = QUEUEING_FACTOR if gate.is_queueing else 1
+        until = start + factor * TURN_NS_MAX
+        for _ in range(factor * DATAGRAMS_PER_TURN_MAX):
             now = monotonic_ns()
-            if now > until or (received := self.socket.receive()) is None:
+            if now > until:
+                break
+            if (received := self.socket.receive()) is None:
+                self._backlog_since = 0
                 break
             datagram, path = received
             if len(datagram) < PACKET_BYTES_MIN:
                 continue
             transport = self.transports.get(destination_id(datagram)) or self._on_unknown_id(datagram, path)
-            if transport is not None:
+            # All clients share the socket, so a heavy one cannot be left unread. It slows down after a loss.
+            if transport is not None and not (is_behind and self._is_heavy(transport)):
                 touched[transport] = None
                 transport.receive(datagram, path, now)
+
+    def _is_heavy(self, transport: QuicTransport) -> bool:
+        """Whether the address that a connection has proven in its handshake is that of a heavy client."""
+        usage = self._server.gate.usage
+        return transport.protocol is not None and usage.is_heavy(client_key(transport.protocol.peer))
 
     def _on_unknown_id(self, datagram: bytes, path: bytes) -> QuicTransport | None:
         """Start a connection, or send a reply that needs no state and is smaller than the datagram."""
@@ -159,7 +178,7 @@ class QuicListener(QuicServer):
             not (self.is_accepting and listener.http3)
             # A wildcard also gets the datagrams for a more specific address that has no UDP socket.
             or server.worker.own_sockets.belongs_to_another(listener.name, *local)
-            or not server.can_admit_without_queue(self._address)
+            or not server.can_admit_without_queue(self._address, peer[0])
             or len(self._handshakes) >= HANDSHAKES_MAX
             or not server.worker.budget.can_reserve
             or (is_validated and self._handshakes_by_network[network] >= HANDSHAKES_PER_NETWORK_MAX)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Mapping
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -23,6 +24,7 @@ from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener, Respond, Route
 from lb.net.ip import UNIX, client_network, subscriber_network
+from lb.net.request_queue import anonymous_key, client_key, is_anonymous
 from lb.plugin import Table
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer_store import BufferBudget
@@ -62,6 +64,7 @@ TRIM_AFTER_CLIENTS = 500
 _NO_CLIENT_CERT: Final = Reply(403, DENIED, "a client certificate is required")
 _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
+HELD_HANDSHAKE_BYTES_MAX: Final = 8 * 1024  # More than this does not wait for a turn.
 WORKER_FDS: Final = 32  # About as many descriptors are open in a worker without listeners.
 
 
@@ -94,6 +97,7 @@ class ProxyServer(AdmissionServer):
         self.proxy_detector = UntrustedProxyDetector(meters, self.config.trusted_proxies_of)
         self.fd_budget = FdBudget()
         self.shedder = LoadShedder(self.worker)
+        self.gate = self.shedder.gate
         self.on_limit_reached: Callable[[str], None] = lambda listener: None  # Set by `Listeners`.
         self.on_client_closed: Callable[[], None] = lambda: None  # Set by `Listeners`.
         self._workers = workers
@@ -199,14 +203,14 @@ class ProxyServer(AdmissionServer):
         self.clients.add(client)
         return free > 0
 
-    def can_admit_without_queue(self, address: str) -> bool:
+    def can_admit_without_queue(self, address: str, peer: str) -> bool:
         """
-        Whether the worker has a connection slot, descriptors and CPU time for a new client of `address`.
+        Whether the worker has a connection slot, descriptors and CPU time for the client `peer` of `address`.
 
         QUIC has no accept queue. Its clients are refused otherwise, so that they use TCP, where they wait
         their turn and can take the slot of an unused connection.
         """
-        return self.shedder.gate.state.budget <= 0 and self.free_connection_slots(address) > 0
+        return not self.shedder.refuses_quic_client(peer) and self.free_connection_slots(address) > 0
 
     def admit_quic_client(self, address: str, peer: str) -> ClientConnection | None:
         """
@@ -217,6 +221,7 @@ class ProxyServer(AdmissionServer):
         client = ClientConnection(self, self.listener_of(address), address)
         client.info = direct_client(peer, b"https", None, "TLSv1.3")  # RFC 9001, section 4.2
         self._count_new_client(client)
+        self.shedder.count_new_client(peer)
         trust = self.config.trusted_proxies_of(client.listener.name)
         is_proxy = trust is not None and peer in trust
         if self._apply_client_limits(client, peer, is_proxy=is_proxy) and not self.should_drop_blocked(
@@ -259,8 +264,34 @@ class ProxyServer(AdmissionServer):
         if tls is None or isinstance(client, TcpConnection):  # That one first reads the ClientHello.
             return client
         wrapped = tls.wrap(client)
+        wrapped.hold_handshake = partial(self._hold_handshake, client)
         client.set_transport(wrapped)
         return wrapped
+
+    def _hold_handshake(self, client: ClientConnection, transport: TlsTransport, data: bytes) -> bool:
+        """Make a TLS handshake take turns like a request, which costs less. Return whether it must wait."""
+        gate = self.gate
+        if not gate.must_wait(monotonic()):
+            return False
+        key = self.queue_key(client.listener, direct_client(client.peer), b"", id(client))
+        if len(data) <= HELD_HANDSHAKE_BYTES_MAX:
+            transport.pause_reading()
+            gate.enqueue(key, partial(self._resume_handshake, transport, data))
+        elif gate.state.is_shedding and gate.usage.is_heavy(key):
+            self.shedder.reject_handshake(transport)
+        else:
+            gate.usage.add(key, 1)
+            return False
+        return True
+
+    def _resume_handshake(self, transport: TlsTransport, data: bytes) -> None:
+        if transport.is_closing():
+            return
+        if self.gate.is_rejecting:
+            self.shedder.reject_handshake(transport)
+        else:
+            transport.resume_reading()
+            transport.data_received(data)
 
     def should_drop_blocked(self, client: ClientConnection) -> bool:
         blocked = self.config.blocks.clients
@@ -365,12 +396,7 @@ class ProxyServer(AdmissionServer):
         target, fields = head.target, head.fields
         if self.config.blocks.clients is not None and self._reject_if_blocked(client, head, started):
             return
-        gate = self.shedder.gate
-        is_exempt = gate.state.budget > 0 and _is_readiness_probe(client, head)
-        if not is_exempt and not gate.admit(started):
-            # An HTTP/1.1 client must reconnect, and the accept queue is the cheapest place to reject it.
-            client.close_after_response()
-            self.respond(client, head, started, OVERLOADED)
+        if self.gate.turn is not None and self._reject_if_shed(client, head, started):
             return
         if fields.via and is_forwarding_loop(fields, self.worker.via):
             raise ClientError(
@@ -393,6 +419,16 @@ class ProxyServer(AdmissionServer):
             _start_exchange(exchange, context.chain, key, None, now)
         elif head.normalised or not self._serve_acme_challenge(client, head, started):
             self._route_and_open_exchange(client, head, started, route_key)
+
+    def queue_key(self, listener: Listener, peer: ClientInfo, head: bytes, connection: int) -> str:
+        ready = listener.ready_path
+        if ready is not None and head.partition(b" ")[2].startswith(ready.encode() + b" "):
+            return anonymous_key(client_key(peer.address))  # The address's other requests do not delay it.
+        trust = self.config.trusted_proxies.get(listener.name)
+        if trust is None or peer.address not in trust:
+            return client_key(peer.address)
+        address = forwarded_client(head, peer, trust).address
+        return anonymous_key(str(connection)) if address == peer.address else client_key(address)
 
     def _route_and_open_exchange(
         self, client: Client, head: RequestHead, started: float, route_key: RouteKey
@@ -515,6 +551,23 @@ class ProxyServer(AdmissionServer):
             return False
         self.respond(client, head, started, Reply(403, BLOCKED, BLOCKED_MESSAGE), info)
         return True
+
+    def _reject_if_shed(self, client: Client, head: RequestHead, started: float) -> bool:
+        """Return 503 in a turn that rejects requests, except for readiness probes. True if rejected."""
+        gate = self.gate
+        if _is_readiness_probe(client, head):
+            return False
+        if gate.is_rejecting:
+            gate.rejected += 1
+            if self.shedder.should_disconnect(self._client_info(client, head.fields).address):
+                client.close_after_response()
+            self.respond(client, head, started, OVERLOADED)
+            return True
+        if gate.turn is not None and is_anonymous(gate.turn.client):  # A proxy's connection has many clients.
+            address = self._client_info(client, head.fields).address
+            if address != client.info.address:
+                gate.usage.add(client_key(address), 1)
+        return False
 
     def _reject_if_passed_through(
         self, client: Client, head: RequestHead, started: float, host: str, info: ClientInfo

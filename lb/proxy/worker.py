@@ -321,9 +321,10 @@ class Worker:
         self._report_serving_and_snapshot()
         if self._server is not None:
             self._server.config.ejections.attach(self._stream.send)
-            self._server.worker.host_certificates.report = self._report_unusable_certificate
+            self._server.worker.host_certificates.report = self._report
+            self._server.shedder.report = self._report
 
-    def _report_unusable_certificate(self, message: link.UnusableCertificate) -> None:
+    def _report(self, message: link.UnusableCertificate | link.HeavyClients) -> None:
         """Clients can cause these reports, so drop them while the controller is not reading. They recur."""
         if self._stream is not None and not self._stream.buffered_bytes:
             self._stream.send(message)

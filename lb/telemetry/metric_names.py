@@ -265,6 +265,11 @@ FAMILIES: dict[str, MetricFamily] = {
         "Requests and connection attempts that the worker rejected because it was overloaded. `kind` is "
         "`request` or `connection`.",
     ),
+    "lb_worker_heavy_clients": _gauge(
+        "worker",
+        "Clients that the worker serves last, because they cause most of a lasting overload. `lb status` "
+        "names the heaviest.",
+    ),
     "lb_worker_accept_paused": _gauge(
         "worker", "Number of listening sockets on which the worker has paused accepting connections."
     ),

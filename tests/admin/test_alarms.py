@@ -32,6 +32,10 @@ def shed_load(admin_api: AdminHarness) -> None:
     meters.view[meters.counter("lb_worker_shed_total", worker="1", kind="connection")] += 9
 
 
+def one_client_overloads(admin_api: AdminHarness) -> None:
+    admin_api.instance.heavy = ["192.0.2.7", "2001:db8::/64"]
+
+
 def the_disk_is_slow(admin_api: AdminHarness) -> None:
     admin_api.instance.cluster.more = {"sync_times": (0.9, 2.1, 1.2)}
 
@@ -78,6 +82,7 @@ def remove_a_route(admin_api: AdminHarness) -> None:
         ("accept-paused", clients_wait, "NEW CONNECTIONS ARE WAITING"),
         ("accept-paused", reject_clients, "WAITING (12 recently rejected)"),
         ("overloaded", shed_load, "OVERLOADED: 5 requests and 9 connection attempts"),
+        ("overloaded", one_client_overloads, "served last: 192.0.2.7, 2001:db8::/64; block them"),
         ("disk-slow", the_disk_is_slow, "takes over 0.9 s on this instance"),
         ("plugin-disabled", a_plugin_is_off, "plugin tea is disabled"),
         ("log-dropped", lines_are_lost, "7 access log lines were recently dropped"),

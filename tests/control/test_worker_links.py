@@ -13,7 +13,7 @@ from lb.control import worker_links
 from lb.control.publisher import SnapshotPublisher
 from lb.control.worker_links import WorkerConnections
 from lb.ipc import channel
-from lb.ipc.worker_messages import FromController, WorkerHello
+from lb.ipc.worker_messages import FromController, HeavyClients, WorkerHello
 
 
 class NoPublisher:
@@ -27,6 +27,17 @@ class NoPublisher:
 
     def detach(self, _: int) -> None:
         self.attached.clear()
+
+
+def test_heavy_clients_are_summed_over_the_workers_until_they_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    unused = cast("Any", None)
+    links = WorkerConnections(unused, unused, unused, unused)
+    monkeypatch.setattr(worker_links, "monotonic", lambda: 0.0)
+    links._on_frame(0, unused, HeavyClients({"192.0.2.1": 500.0, "192.0.2.2": 300.0}), b"")
+    links._on_frame(1, unused, HeavyClients({"192.0.2.2": 300.0}), b"")
+    assert links.heavy_clients() == ["192.0.2.2", "192.0.2.1"]
+    monkeypatch.setattr(worker_links, "monotonic", lambda: worker_links.HEAVY_CLIENTS_TTL_S)
+    assert links.heavy_clients() == []
 
 
 @pytest.mark.parametrize("closed_by", ["worker", "controller", "worker that is restarted"])

@@ -322,6 +322,7 @@ class FakeInstance:
         self.pid = 1
         self.remembered: list[dict[str, Any]] = []
         self.clients: list[dict[str, Any]] = []
+        self.heavy: list[str] = []
         self._built: tuple[object, SnapshotInputs, ConfigSnapshot] | None = None
         self.purged_here: list[tuple[str, ...]] = []
 
@@ -345,6 +346,9 @@ class FakeInstance:
     async def purge_locally(self, scopes: list[tuple[str, str, str, str]], seconds: float) -> bool:
         self.purged_here += scopes
         return True
+
+    def heavy_clients(self) -> list[str]:
+        return self.heavy
 
     async def query_workers(self, query: WorkerQuery[Any]) -> list[Any]:
         if isinstance(query, DeploysQuery):

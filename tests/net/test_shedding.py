@@ -9,16 +9,16 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from lb.net.request_queue import ClientUsage, RequestQueue, Ticket
 from lb.net.shedding import (
     BACKLOG_MAX,
     BACKLOG_MIN,
-    BUDGET_MAX,
-    BUDGET_MIN,
+    FLOOD_LENGTH,
+    REJECT_AFTER_S,
     LoopSample,
     LoopState,
     QueueSample,
     QueueState,
-    RequestGate,
     next_loop_state,
     next_queue_state,
 )
@@ -36,6 +36,7 @@ PATIENCE_S = 2.0
         pytest.param([BACKLOG_MAX] * 9, True, id="full"),
         pytest.param([4000 - 100 * tick for tick in range(30)], False, id="draining a burst"),
         pytest.param([4000 - 20 * tick for tick in range(30)], False, id="draining slowly"),
+        pytest.param([800, 780, 800, 785] * 5, True, id="the same clients return"),
         pytest.param([300] * 30, False, id="steady with a short wait"),
         pytest.param([500, 600, 700, 50] * 8, False, id="repeated bursts"),
     ],
@@ -65,52 +66,77 @@ def test_overloaded_queue(accepted: int, length: int, discard: int, backlog: int
 
 
 @pytest.mark.parametrize(
-    ("ticks", "requests", "is_overloaded"),
+    ("is_mostly_heavy", "has_light_clients", "length", "is_short"),
     [
-        pytest.param([0.25] * 20, 9000, False, id="busy"),
-        pytest.param([0.7] * 20, 1000, False, id="slow but steady"),
-        pytest.param([0.25, 30.0, 0.25], 1000, False, id="suspended"),
-        pytest.param([3.0, 2.4, 1.9, 1.5, 1.2], 1000, False, id="catching up with a pause"),
-        pytest.param([1.5, 0.25] * 10, 1000, False, id="noisy neighbour"),
-        pytest.param([2.0] * 10, BUDGET_MIN, False, id="starved with few requests"),
-        pytest.param([0.6, 1.2], 1000, False, id="growing briefly"),
-        pytest.param([0.7, 1.4], 1000, True, id="growing"),
-        pytest.param([0.8] * 3, 1000, True, id="persistently slow"),
+        pytest.param(False, True, 800, True, id="many clients"),
+        pytest.param(True, False, 800, False, id="a heavy client"),
+        pytest.param(True, True, FLOOD_LENGTH, False, id="a flood beside light clients"),
+        pytest.param(True, False, FLOOD_LENGTH, True, id="a flood alone"),
     ],
 )
-def test_only_long_iterations_that_persist_overload_the_loop(
-    ticks: list[float], requests: int, is_overloaded: bool
+def test_queue_keeps_its_size_if_that_spares_light_clients(
+    is_mostly_heavy: bool, has_light_clients: bool, length: int, is_short: bool
 ) -> None:
-    states = [LoopState()]
-    for elapsed in ticks:
-        states.append(next_loop_state(states[-1], LoopSample(elapsed, requests)))
-    assert any(state.budget for state in states) == is_overloaded
+    sample = QueueSample(TICK_S, 100, length, False, is_mostly_heavy, has_light_clients)
+    after = next_queue_state(QueueState(is_shedding=True, length=length), sample)
+    assert (after.backlog < BACKLOG_MAX) == is_short
 
 
-def test_short_iterations_are_not_limited_because_a_queue_is_overloaded() -> None:
+@pytest.mark.parametrize(("length", "is_shedding"), [(800, True), (200, False)])
+def test_long_wait_beside_a_heavy_client_is_no_burst(length: int, is_shedding: bool) -> None:
+    sample = QueueSample(TICK_S, 100, length, is_urgent=True)
+    assert next_queue_state(QueueState(length=length + 100), sample).is_shedding == is_shedding
+
+
+def loop_states(lengths: list[int], wait_s: float, state: LoopState) -> list[LoopState]:
+    """Return the states after ticks that each give 100 turns."""
+    states = [state]
+    for length in lengths:
+        states.append(
+            next_loop_state(states[-1], LoopSample(TICK_S, states[-1].is_queueing, 100, length, wait_s))
+        )
+    return states[1:]
+
+
+@pytest.mark.parametrize(
+    ("lengths", "wait_s", "is_shedding"),
+    [
+        pytest.param([100 * tick for tick in range(1, 8)], 1.2, False, id="growing briefly"),
+        pytest.param([100 * tick for tick in range(1, 10)], 1.2, True, id="growing"),
+        pytest.param([390, 370] * 5, 1.2, True, id="all connections wait"),
+        pytest.param([1] * 10, 1.2, True, id="one connection is starved"),
+        pytest.param([300] * 40, 0.75, False, id="steady with a short wait"),
+        pytest.param([1200 - 60 * tick for tick in range(20)], 3.0, False, id="draining a burst"),
+    ],
+)
+def test_only_a_long_wait_that_persists_rejects_requests(
+    lengths: list[int], wait_s: float, is_shedding: bool
+) -> None:
+    states = loop_states(lengths, wait_s, LoopState(is_queueing=True))
+    assert all(state.is_queueing for state in states)
+    assert any(state.is_shedding for state in states) == is_shedding
+
+
+@pytest.mark.parametrize(
+    ("is_shedding", "length", "is_newest_first"), [(True, 400, True), (True, 100, False), (False, 400, False)]
+)
+def test_newest_go_first_only_if_not_all_can_be_served(
+    is_shedding: bool, length: int, is_newest_first: bool
+) -> None:
+    assert loop_states([length], 1.2, LoopState(True, is_shedding))[0].is_newest_first == is_newest_first
+
+
+def test_rejections_end_first_and_then_the_turns() -> None:
+    states = loop_states([0] * 20, 0.01, LoopState(is_queueing=True, is_shedding=True, busy_s=3.0))
+    assert [each.is_shedding + each.is_queueing for each in states[:9]] == [2, 2, 2, 1, 1, 1, 1, 0, 0]
+    assert states[-1] == LoopState()
+
+
+def test_worker_that_falls_behind_again_and_again_is_saturated() -> None:
     state = LoopState()
-    for _ in range(10):
-        state = next_loop_state(state, LoopSample(TICK_S, 10, 0, 50, 1, is_queue_shedding=True))
-    assert state.budget == BUDGET_MAX
-
-
-@pytest.mark.parametrize(("pause_s", "gap_s", "rejects"), [(0.0, 0.001, True), (60.0, 0.0001, False)])
-def test_endless_iteration_is_limited_but_a_pause_is_not(pause_s: float, gap_s: float, rejects: bool) -> None:
-    gate = RequestGate()
-    gate.end_tick(TICK_S, is_queue_shedding=False)
-    admitted = [gate.admit(number * gap_s + (pause_s if number > 1000 else 0)) for number in range(3000)]
-    assert all(admitted[:2000])
-    assert all(admitted) != rejects
-
-
-def test_rejections_are_spread_over_the_iteration() -> None:
-    gate = RequestGate()
-    gate.state = LoopState(budget=100)
-    for _ in range(400):
-        gate.admit(0.0)
-    gate.end_iteration()
-    admitted = [gate.admit(0.0) for _ in range(400)]
-    assert [sum(admitted[start : start + 100]) for start in range(0, 400, 100)] == [25] * 4
+    for _ in range(12):
+        state = next_loop_state(state, LoopSample(TICK_S, is_queueing=True, turns=100, wait_s=0.01))
+    assert state.is_saturated
 
 
 @dataclass
@@ -160,24 +186,31 @@ def simulate_queue(load: Load, capacity: int, seconds: float, pause_s: float = 0
 
 def simulate_loop(load: Load, capacity: int, seconds: float, pause_s: float = 0.0) -> Outcome:
     """Simulate requests on open connections, with the same costs and pause as `simulate_queue`."""
-    future, outcome, gate = arrivals(load, capacity, seconds), Outcome(), RequestGate()
-    now = ticked_at = 0.0
-    while future:
-        polled_at = now
-        started: list[float] = []
-        while future and future[0] <= polled_at:
-            is_admitted = gate.admit(now)
-            (started if is_admitted else outcome.rejected).append(future.popleft())
-            now += (1 if is_admitted else 0.03) / capacity
-        now = max(now, polled_at + 0.005)
-        outcome.served += [arrived for arrived in started if now - arrived < PATIENCE_S]
+    future, outcome, queue = arrivals(load, capacity, seconds), Outcome(), RequestQueue(ClientUsage())
+    arrived_at: dict[Ticket, float] = {}
+    state, now, ticked_at, turns, wait_s = LoopState(), 0.0, 0.0, 0, 0.0
+    while future or len(queue):
+        while future and future[0] <= now:
+            added = Ticket("office", now, lambda: None)
+            arrived_at[added] = future.popleft()
+            queue.add(added)
+        while (oldest := queue.oldest()) is not None:
+            wait_s = max(wait_s, now - oldest.since)
+            if not state.is_shedding or now - oldest.since < REJECT_AFTER_S:
+                break
+            queue.remove(oldest)
+            outcome.rejected.append(arrived_at[oldest])
+            now += 0.03 / capacity
+        now += 1 / capacity
+        if (ticket := queue.pop(newest_first=state.is_newest_first)) is not None:
+            turns += 1
+            if now - arrived_at[ticket] < PATIENCE_S:
+                outcome.served.append(arrived_at[ticket])
         if now > 3:
             now, pause_s = now + pause_s, 0.0
-        if gate.state.budget:
-            gate.end_iteration()
         if now - ticked_at >= TICK_S:
-            gate.end_tick(now - ticked_at, is_queue_shedding=False)
-            ticked_at = now
+            state = next_loop_state(state, LoopSample(now - ticked_at, True, turns, len(queue), wait_s))
+            ticked_at, turns, wait_s = now, 0, 0.0
     return outcome
 
 

@@ -51,6 +51,7 @@ ERRORS_MIN: Final = 10
 ERRORS_FRACTION: Final = 0.1  # The 4xx responses must be at least this fraction of all responses.
 ERRORS_FACTOR: Final = 3  # Their fraction must also be at least this multiple of the usual one.
 OWNERS_LISTED_MAX: Final = 5  # The owners that are named for each limiter.
+NAMED_CLIENTS_MAX: Final = 3  # The heavy clients that the overloaded alarm names.
 
 
 class Alarm(NamedTuple):
@@ -151,14 +152,10 @@ class AlarmMonitor:
                 "with `lb client list` and block them with `lb client block`",
                 "clients",
             )
-        if problems.requests_shed or problems.connections_shed:
-            yield Alarm(
-                "overloaded",
-                f"OVERLOADED: {problems.requests_shed} requests and {problems.connections_shed} "
-                "connection attempts were recently rejected, because a worker could not keep up; add "
-                "workers (node.workers) or instances, or find the busiest clients with `lb client list`",
-                "clients",
-            )
+        heavy = self._instance.heavy_clients()
+        if problems.requests_shed or problems.connections_shed or heavy:
+            text = _describe_overload(problems.requests_shed, problems.connections_shed, heavy)
+            yield Alarm("overloaded", text, "clients")
         for name in problems.plugins_disabled:
             text = f"plugin {name} is disabled because it failed too often; see the daemon log"
             yield Alarm("plugin-disabled", text, "requests")
@@ -212,6 +209,23 @@ class AlarmMonitor:
                     or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
                 )
                 yield Alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
+
+
+def _describe_overload(requests: int, connections: int, heavy: list[str]) -> str:
+    """Return the text of the overloaded alarm, given the recent rejections and the heavy clients."""
+    effect = "requests have to wait"
+    if requests or connections:
+        effect = f"{requests} requests and {connections} connection attempts were recently rejected"
+    text = f"OVERLOADED: {effect}, because a worker could not keep up; "
+    if not heavy:
+        return (
+            text
+            + "add workers (node.workers) or instances, or find the busiest clients with `lb client list`"
+        )
+    return text + (
+        f"the heaviest clients are served last: {', '.join(heavy[:NAMED_CLIENTS_MAX])}; block them with "
+        "`lb client block`, or add workers (node.workers) or instances"
+    )
 
 
 def _primary_problems(

@@ -26,7 +26,7 @@ from typing import Final
 
 from lb.errors import ClientError
 from lb.http.alt_svc import head_with_alt_svc, reply_with_alt_svc
-from lb.http.client_info import direct_client
+from lb.http.client_info import ClientInfo, direct_client
 from lb.http.message import RequestHead, ResponseHead
 from lb.http.reply import Reply
 from lb.http1.fast_parser import fast_parse_request_if_compiled, parse_request
@@ -52,10 +52,12 @@ from lb.http1.framing import (
 )
 from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX
 from lb.http1.start_lines import validate_partial_request
+from lb.http2.memory_budget import UNCOUNTED_BYTES_MAX
 from lb.http2.sender import PREFACE
 from lb.model import NO_RESPONSE, Listener
 from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses
+from lb.net.request_queue import Ticket
 from lb.net.tls import HTTP2
 from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_pending_bytes
 from lb.proxy.bodies.tunnel import set_tcp_keepalive
@@ -64,6 +66,7 @@ from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.client import Client, Server
 from lb.proxy.clients.connection_limits import EVICTED, ConnectionCounters
 from lb.proxy.exchange_interface import ClientExchange
+from lb.proxy.shedder import RequestGate
 from lb.proxy.sockets.deadlines import NEVER, HasDeadline
 from lb.proxy.sockets.send_progress import (
     FIRST_CHECK_S,
@@ -98,7 +101,7 @@ class RequestPhase(Enum):
     IDLE = "idle"  # the start of a request
     HEAD = "head"  # more of the request headers
     BODY = "body"
-    PIPELINED = "ahead"  # pipelined requests, which must wait
+    PIPELINED = "ahead"  # pipelined requests, which must wait, or a request that waits for its turn
     LINGER = "linger"  # discarded during a lingering close
     CLOSED = "closed"
 
@@ -114,6 +117,17 @@ _CLOSED: Final = RequestPhase.CLOSED
 
 class Http1Server(Server):
     """The worker's server, as seen by a `ClientConnection`, which every connection starts as."""
+
+    gate: RequestGate
+
+    @abstractmethod
+    def queue_key(self, listener: Listener, peer: ClientInfo, head: bytes, connection: int) -> str:
+        """
+        Return the key of the client whose turn a connection waits for.
+
+        `head` has the next request's HTTP/1.1 headers, or is empty. If it does not say for which client a
+        trusted proxy asks, each of the proxy's connections counts as a client, by its number `connection`.
+        """
 
     @abstractmethod
     def should_drop_blocked(self, client: ClientConnection) -> bool:
@@ -153,6 +167,7 @@ class ClientConnection(Client):
         "_line_max",
         "_linger_until",
         "_phase",
+        "_queued_bytes",
         "_read_paused",
         "_request_count",
         "_response_body",
@@ -160,6 +175,7 @@ class ClientConnection(Client):
         "_server",
         "_splice_enabled",
         "_started",
+        "_ticket",
         "_transport",
         "_unacked",
         "_worker",
@@ -190,6 +206,8 @@ class ClientConnection(Client):
         self._body: BodyReader | None = None
         self._early_body: BytesLike = b""  # body bytes that arrived with the headers
         self._half_closed = False
+        self._ticket: Ticket | None = None  # This is set while the request in the buffer waits for its turn.
+        self._queued_bytes = 0  # The part of that buffer that counts towards the worker's budget.
         # True once the client has sent a large body. `SmallFirstReadProtocol` then reads from it.
         self._splice_enabled = False
         self._read_paused = False  # The exchange paused reading because the backend is slow.
@@ -242,7 +260,8 @@ class ClientConnection(Client):
     def activity(self) -> Activity:
         """What the connection is doing, for eviction. Incomplete headers do not count as a request."""
         transport = self._transport
-        if self.exchange is not None or (self._request_count and transport.get_write_buffer_size()):
+        has_request = self.exchange is not None or self._ticket is not None
+        if has_request or (self._request_count and transport.get_write_buffer_size()):
             return Activity.BUSY
         if self._phase is _LINGER:  # Input that arrives after a close would destroy the response.
             return Activity.BUSY if unacked_bytes(transport) else Activity.UNUSED
@@ -293,6 +312,7 @@ class ClientConnection(Client):
             self._buffer = self._buffer + data if self._buffer else data
             if phase is _PIPELINED or self.write_paused:
                 self._pause_and_poll_disconnect()
+                self._charge_queued_bytes()
             else:
                 self._process_head()
 
@@ -321,6 +341,8 @@ class ClientConnection(Client):
         self.deadline = NEVER
         self._worker.deadlines.unwatch(self)
         self._server.on_connection_closed(self)
+        if self._ticket is not None:
+            self._leave_queue(self._ticket)
         self._abort_exchange()
         if self.pinned is not None:
             self.pinned.close()
@@ -629,14 +651,17 @@ class ClientConnection(Client):
         size = self._find_head_end() if head is None else len(head.raw)
         if not size:
             return
-        buffer = self._buffer
+        buffer, now = self._buffer, monotonic()
+        # The HTTP/2 preface is not a request.
+        if self._server.gate.must_wait(now) and not buffer.startswith(PREFACE[:size]):
+            self._wait_for_turn(buffer[:size])
+            return
         raw_head, rest = buffer, _EMPTY
         if size < len(buffer):
             large = len(buffer) - size > JOIN_BYTES_MAX
             raw_head, rest = buffer[:size], memoryview(buffer)[size:] if large else buffer[size:]
         self._buffer = b""
         self._scanned = 0
-        now = monotonic()
         started = self._head_started if self._phase is _HEAD else now
         try:
             if head is None:
@@ -650,6 +675,42 @@ class ClientConnection(Client):
         if started != now and self.exchange is not None and self.exchange.started == started:
             delays = delays_of(self.exchange)
             delays.client_s = max(delays.client_s, now - started)
+
+    def _wait_for_turn(self, raw_head: bytes) -> None:
+        """Keep the request in the buffer. Like a pipelined request, any further input pauses reading."""
+        self._phase, self.deadline = _PIPELINED, NEVER
+        if len(self._buffer) > len(raw_head):
+            self._pause_and_poll_disconnect()
+        client = self._server.queue_key(self.listener, self.info, raw_head, id(self))
+        self._ticket = self._server.gate.enqueue(client, self._take_turn)
+        self._charge_queued_bytes()
+
+    def _charge_queued_bytes(self) -> None:
+        """Count a large request that waits for its turn, and end its wait if there is no room for it."""
+        size = len(self._buffer)
+        if self._ticket is not None and size > UNCOUNTED_BYTES_MAX:
+            self._worker.buffer_budget -= size - self._queued_bytes
+            self._queued_bytes = size
+            if self._worker.buffer_budget < 0:
+                self._last_request = True  # Otherwise, large requests would be a way to skip the queue.
+                self._server.gate.hurry(self._ticket)
+
+    def _leave_queue(self, ticket: Ticket) -> None:
+        self._server.gate.cancel(ticket)
+        self._worker.buffer_budget += self._queued_bytes
+        self._ticket, self._queued_bytes = None, 0
+
+    def _take_turn(self) -> None:
+        if self._ticket is not None:
+            self._leave_queue(self._ticket)
+        if self._phase is not _PIPELINED or self._transport.is_closing():
+            return
+        self._phase = _IDLE
+        if not self._half_closed:
+            self._transport.resume_reading()
+        self._process_head()
+        if self._half_closed and self.exchange is not None and not self.eof_received():
+            self._transport.close()  # The EOF arrived during the wait, and is reported only once.
 
     def _fast_parse_head(self, buffer: bytes) -> RequestHead | None:
         """

@@ -55,8 +55,14 @@ from lb.proxy.clients.connection_limits import (
     DescriptorShares,
 )
 from lb.proxy.clients.http1 import ClientConnection, Http1Server
-from lb.proxy.clients.http2_rejections import UnwrittenRejections
 from lb.proxy.clients.http2_stream import Http2Stream
+from lb.proxy.clients.http2_turns import (
+    Http2Turns,
+    is_bare_rejection_enough,
+    is_readiness_probe,
+    pseudo_header,
+    read_once,
+)
 from lb.proxy.shedder import LoadShedder
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
 from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket
@@ -72,6 +78,7 @@ PARSE_BATCH_BYTES: Final = 64 * 1024  # Bytes parsed per batch.
 # Cancelled requests that are parsed before other connections get a turn. The rate limit is not enough,
 # because a client that reconnects gets a new burst each time.
 RESETS_PER_TURN_MAX: Final = 16
+RESETS_PER_REJECTION_MAX: Final = 256  # The same after so long a wait that the client has given up.
 PING_AFTER_S: Final = 60.0  # Seconds of silence with open streams before a PING is sent.
 GOAWAY_DELAY_S: Final = 1.0  # Seconds to wait for a moment without open streams before each GOAWAY.
 FINAL_GOAWAY_S: Final = 10.0  # Seconds from the shutdown notice until new streams are refused.
@@ -161,10 +168,10 @@ class Http2Connection(Http2Socket):
         "_partial_frame",
         "_ping_pending",
         "_read_paused",
-        "_rejections",
         "_reset_refill_at",
         "_reset_tokens",
         "_started",
+        "_turns",
         "_unacked",
         "_unsent",
         "_waiting",
@@ -239,7 +246,7 @@ class Http2Connection(Http2Socket):
         self._reset_tokens = float(h2_settings.RESET_RATE_LIMIT[0])
         self._flood_refill_at = self._reset_refill_at = now
         self._calm_goaway_sent = False  # The client has been sent a GOAWAY for too many resets.
-        self._rejections: UnwrittenRejections | None = None
+        self._turns = Http2Turns(server.gate)
         self._host: bytes | None = None  # the last host that was accepted on this connection
 
     @property
@@ -255,6 +262,8 @@ class Http2Connection(Http2Socket):
     @property
     def activity(self) -> Activity:
         """What the connection is doing, for eviction."""
+        if self._turns.ticket is not None:
+            return Activity.BUSY
         if self._host is None:  # No request has been valid.
             return Activity.UNUSED
         if self.streams or self._transport.get_write_buffer_size():
@@ -288,53 +297,71 @@ class Http2Connection(Http2Socket):
             self._process_input(data)
         if self.end_reason:
             return
-        if self._can_delay_write():
-            self._write_scheduled = False  # Any other frame must schedule a write again.
-            self._handle_events(self.engine.events(), monotonic())
+        if self.engine.deferred_bytes and not self.streams and not self.engine.unsent_bytes:
+            self._write_scheduled = False  # All of the input waits, so there is nothing to write.
         else:
             self.write()
-
-    def _can_delay_write(self) -> bool:
-        """Whether a write would only send a few bare 503s, and would not let any stream continue."""
-        return (
-            self._rejections is not None
-            and self._rejections.can_wait(self.engine.unsent_bytes)
-            and not (self.lagging or self._waiting or self.throttled or self.write_paused)
-        )
-
-    def _cancel_delayed_write(self) -> None:
-        if self._rejections is not None:
-            self._rejections.cancel()
-            self._rejections = None
 
     def _process_input(self, data: bytes) -> None:
         if self.end_reason:
             return
+        engine, gate, now = self.engine, self.server.gate, monotonic()
         # TLS can deliver more data after reading is paused. That data waits for the scheduled turn.
-        was_deferred = self.engine.deferred_bytes > 0 and len(data) > 0
-        count = self.engine.receive_data(data, 0 if was_deferred else RESETS_PER_TURN_MAX)
-        events = self.engine.events()
-        now = monotonic()
-        if self.engine.deferred_bytes and not was_deferred:
-            self._pause_reading_if_backlogged()
-            self._loop.call_soon(self._process_deferred_frames)
+        was_deferred = engine.deferred_bytes > 0 and len(data) > 0
+        # Requests that have to wait stay undecoded, unless a stream needs the frames behind them.
+        parks = gate.is_queueing and not self.streams and self._turns.may_park(now - self._started, len(data))
+        resets_max = RESETS_PER_REJECTION_MAX if gate.is_rejecting else RESETS_PER_TURN_MAX
+        count = engine.receive_data(data, 0 if was_deferred or parks else resets_max)
+        events = engine.events()
+        if engine.deferred_bytes:
+            if parks:
+                self._wait_for_turn()
+            elif not was_deferred:
+                self._loop.call_soon(self._process_deferred_frames)
+            # Most parked connections get their turn before more arrives, so they need no pause.
+            if was_deferred or not parks or engine.deferred_bytes > UNCOUNTED_BYTES_MAX:
+                self._turns.has_unread = parks
+                self._pause_reading_if_backlogged()
         if events or (count and not self.engine.awaits_continuation):
             self._last_frame_at = now
             self._partial_frame = self._ping_pending = False
             if events:
                 self._handle_events(self._drop_cancelled_requests(events, now), now)
-                if self.header_bytes or self.body_bytes or self.engine.deferred_bytes:
-                    self._enforce_memory_budget()
-        elif not self._partial_frame:
+        elif not self._partial_frame and not engine.deferred_bytes:
             self._partial_frame = True
             self._last_frame_at = now
             self.deadline = min(self.deadline, now + self.listener.timeouts.header)
+        if self.header_bytes or self.body_bytes or engine.deferred_bytes:
+            self._enforce_memory_budget()
 
     def _process_deferred_frames(self) -> None:
         self.data_received(b"")
         if self.end_reason:
             self.engine.deferred_bytes = 0  # The client's EOF must still be read.
         self._pause_reading_if_backlogged()
+
+    def _wait_for_turn(self) -> None:
+        turns = self._turns
+        if turns.ticket is None:
+            client = self.server.queue_key(self.listener, self.info, b"", id(self))
+            turns.ticket = self.server.gate.enqueue(client, self._take_turn)
+
+    def _take_turn(self) -> None:
+        """Start or reject the requests that have waited, and then those that are still undecoded."""
+        turns = self._turns
+        if turns.has_unread:  # One batch is cheaper, and it may cancel some of the parked requests.
+            read_once(self._transport, self.data_received, PARSE_BATCH_BYTES)
+        turns.start(monotonic())
+        if self.end_reason or self._transport.is_closing():
+            return
+        self._expect_write()
+        self._start_waiting_requests()
+        if self.engine.deferred_bytes:
+            self._process_deferred_frames()
+        else:
+            self.write()
+        if turns.has_eof and turns.ticket is None:
+            self._transport.close()
 
     def _enforce_memory_budget(self) -> None:
         """Enforce the budget, and end shed requests before another connection is read."""
@@ -343,13 +370,15 @@ class Http2Connection(Http2Socket):
                 account.connection.write()
 
     def eof_received(self) -> bool:
-        return False  # The transport closes itself, connection_lost follows.
+        # Requests that wait get their turn first. Otherwise, the transport closes itself.
+        self._turns.has_eof = self._turns.ticket is not None and not self.end_reason
+        return self._turns.has_eof
 
     def connection_lost(self, error: Exception | None) -> None:
         self.end_reason = self.end_reason or "client"
         self.deadline = NEVER
         self.worker.deadlines.unwatch(self)
-        self._cancel_delayed_write()
+        self._turns.cancel()
         self.server.on_connection_closed(self)
         self._abort_exchanges("client_closed")
         self.engine.close_and_release_resources()
@@ -384,7 +413,7 @@ class Http2Connection(Http2Socket):
                 self.deadline = self._last_frame_at + wait
             elif self._partial_frame:
                 self.deadline = min(self.deadline, self._last_frame_at + wait)
-            if now >= self.deadline:
+            if now >= self.deadline and self._turns.ticket is None:
                 self.terminate("idle" if self._got_settings else "preface")
         elif self._ping_pending:
             self.terminate("silent")
@@ -461,13 +490,14 @@ class Http2Connection(Http2Socket):
     def _open_stream(self, stream_id: int, fields: Headers | None, now: float, *, end_stream: bool) -> None:
         if self.end_reason:
             return
-        if self.server.shedder.gate.has_rejected and end_stream and self._shed_bare(stream_id, fields, now):
+        gate = self.server.gate
+        self.worker.view[self.streams_slot] += 1
+        if gate.is_rejecting and end_stream and self._shed_bare(stream_id, fields, now):
             return
         is_extra = len(self.streams) > 0  # The connection's own share covers one backend connection.
         if is_extra:
             self.connection_limits.extra_streams += 1
         stream = self.streams[stream_id] = self._new_stream(stream_id, end_stream=end_stream)
-        self.worker.view[self.streams_slot] += 1
         if fields is None:
             self._charge_flood_tokens(LONG_HEAD_COST, now)  # Reading it was work, too.
             error = ClientError(431, "the request headers are too large", "limits.header_size")
@@ -481,8 +511,9 @@ class Http2Connection(Http2Socket):
             self._waiting
             or self._holding_requests
             or ((self.lagging or self.write_paused) and not self._can_start_request())
+            or (gate.must_wait(now) and (is_extra or not is_readiness_probe(fields, self.listener)))
         ):
-            self._waiting[stream] = fields, []
+            self._waiting[stream] = fields, []  # The next write starts it, or asks for a turn.
             stream.set_memory_charge(memory_size(fields) + STREAM_BYTES, 0)
         else:
             stream.start_request(fields, now)
@@ -492,37 +523,23 @@ class Http2Connection(Http2Socket):
 
     def _shed_bare(self, stream_id: int, fields: Headers | None, now: float) -> bool:
         """
-        Reject a request without a body if the worker is overloaded. Return whether it was rejected.
+        Reject a request without a body in a rejected turn, if it needs no details. Return whether it was.
 
         An exchange and its log line cost about as much as proxying, so only the first rejection of each
-        event loop iteration has them, along with the requests that need more than a bare 503.
+        tick has them, along with the requests that need more than a bare 503.
         """
-        gate, listener = self.server.shedder.gate, self.listener
-        if fields is None or gate.would_admit or self.rejection is not None or self.draining:
+        gate, listener = self.server.gate, self.listener
+        if fields is None or not gate.rejected or self.rejection is not None or self.draining:
             return False
-        if (listener.name, 503) in self.worker.error_pages:
+        if (listener.name, 503) in self.worker.error_pages or not is_bare_rejection_enough(fields, listener):
             return False
-        method = b""
-        for field in fields:
-            name = field.name.text
-            if name == b":method":
-                method = field.value
-            elif name == b":path":
-                if listener.ready_path is not None and field.value == listener.ready_path.encode():
-                    return False
-            elif field.value == b"text/event-stream":  # See `would_stop_event_source`.
-                return False
-        gate.admit(now)  # This counts the rejection.
-        self.worker.view[self.streams_slot] += 1
-        self.server.count_unlogged_request(listener.name, method, 503)
-        unsent = self.engine.unsent_bytes
+        gate.must_wait(now)  # This counts the request.
+        gate.rejected += 1
+        self.server.count_unlogged_request(listener.name, pseudo_header(fields, b":method"), 503)
         try:
             self.engine.send_response(stream_id, _OVERLOADED_STATUS, _OVERLOADED_LINES, end_stream=True)
         except H2ClosedError:
             return True  # The client has already reset the stream.
-        if self._rejections is None:
-            self._rejections = UnwrittenRejections(self.worker.deadlines, self.write, now)
-        self._rejections.add(self.engine.unsent_bytes - unsent)
         self.flush_frames_soon()
         return True
 
@@ -568,6 +585,8 @@ class Http2Connection(Http2Socket):
 
     def _limit_client_resets(self, cost: float, now: float) -> None:
         """Accept no more streams from a client that cancels too many; running ones may finish."""
+        if now < self._turns.excused_until:
+            return
         burst, rate = h2_settings.RESET_RATE_LIMIT
         self._reset_tokens = min(self._reset_tokens + (now - self._reset_refill_at) * rate, burst) - cost
         self._reset_refill_at = now
@@ -775,7 +794,6 @@ class Http2Connection(Http2Socket):
     # Writing.
 
     def _after_write(self) -> None:
-        self._cancel_delayed_write()
         self._throttle_responses()
         if (unsent := self.engine.queued) != self._unsent and not self.end_reason:
             self.worker.buffer_budget -= unsent - self._unsent
@@ -799,9 +817,17 @@ class Http2Connection(Http2Socket):
             self._waiting and not self._holding_requests and self._can_start_request() and not self.end_reason
         ):
             now, stream = monotonic(), next(iter(self._waiting))
-            fields, deferred = self._waiting.pop(stream)
+            fields, deferred = self._waiting[stream]
+            gate = self.server.gate
+            is_over = stream.is_shed or (
+                gate.is_rejecting and stream.is_complete and self._shed_bare(stream.id, fields, now)
+            )
+            if not is_over and gate.must_wait(now):
+                self._wait_for_turn()
+                return
+            del self._waiting[stream]
             stream.set_memory_charge(0, 0)
-            if not stream.is_shed:
+            if not is_over:
                 stream.start_request(fields, now)
             self._process_deferred_events(deferred, now)
 
@@ -846,7 +872,8 @@ class Http2Connection(Http2Socket):
     @property
     def idle(self) -> bool:
         """Whether the connection has no streams and has not begun to shut down."""
-        return not self.streams and self._notice_sent_at == NEVER and not self.end_reason
+        has_requests = len(self.streams) > 0 or self._turns.ticket is not None
+        return not has_requests and self._notice_sent_at == NEVER and not self.end_reason
 
     def drain(self) -> None:
         """Start a graceful shutdown now if streams are open, or else after the next request."""
@@ -892,6 +919,8 @@ class Http2Connection(Http2Socket):
         retry them.
         """
         self.deadline = now + TICK_S
+        if self._turns.ticket is not None and self.engine.deferred_bytes:
+            return  # A GOAWAY would refuse the parked requests.
         elapsed = now - self._draining_since
         holding = self._goaway_fragile and elapsed < FRAGILE_DRAIN_S
         self._holding_requests = holding and (not self.streams or elapsed % HOLD_EVERY_S < HOLD_S)

@@ -97,6 +97,11 @@ class Http2Stream(Client):
         return self._trailers
 
     @property
+    def is_complete(self) -> bool:
+        """Whether the whole request has been processed."""
+        return self._request_done
+
+    @property
     def is_forwarding_request_body(self) -> bool:
         """Whether a backend is consuming the request body as it arrives."""
         exchange = self.exchange

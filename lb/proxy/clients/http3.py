@@ -154,9 +154,6 @@ class Http3Connection(Http2Connection):
             self._quic.flush()
         super().write()
 
-    def _can_delay_write(self) -> bool:
-        return False  # Acknowledgements are due in any case.
-
     def _new_stream(self, stream_id: int, *, end_stream: bool) -> Http2Stream:
         return Http3Stream(self, stream_id, end_stream=end_stream)
 

@@ -137,6 +137,7 @@ class TlsTransport(asyncio.Transport):
         "_tls",
         "client_certificate",
         "deadline",
+        "hold_handshake",
     )
 
     def __init__(
@@ -177,6 +178,8 @@ class TlsTransport(asyncio.Transport):
         self._no_progress_bytes = 0  # The bytes that have arrived since the last plaintext.
         self._error: Exception | None = None
         self.deadline = NEVER  # The deadline for the handshake.
+        # If this returns true for a handshake's data, its owner passes the data again later, or aborts.
+        self.hold_handshake: Callable[[TlsTransport, bytes], bool] | None = None
         self.client_certificate: ClientCertificate | None = None  # set if the client presented one
 
     # Called by the event loop.
@@ -190,6 +193,8 @@ class TlsTransport(asyncio.Transport):
 
     def data_received(self, data: bytes) -> None:
         if self._phase is _HANDSHAKING:
+            if self.hold_handshake is not None and self.hold_handshake(self, data):
+                return
             data = self._advance_handshake(data)
         if data and self._phase is _OPEN:
             self._deliver_plaintext(data)
@@ -212,6 +217,7 @@ class TlsTransport(asyncio.Transport):
         self._fail_handshake(error)
         self._phase = _CLOSED
         app = self._app
+        self.hold_handshake = None
         del self._app, self._observer  # Break the cycles, so no garbage collection is needed.
         # An alert explains the reset that follows it.
         app.connection_lost(self.alert_error or error or self._error)
@@ -381,7 +387,7 @@ class TlsTransport(asyncio.Transport):
             return b""
         rest = self._incoming.read()
         self._flush()
-        self._first_context = None
+        self._first_context = self.hold_handshake = None
         self._phase = _OPEN
         self.deadline = NEVER
         self._observer.on_handshake_done(self)

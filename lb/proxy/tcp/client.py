@@ -347,7 +347,7 @@ class TcpConnection:
         server = self._server
         if not self._admit(route):
             return
-        if not server.shedder.gate.admit(monotonic()):
+        if not server.shedder.admit_relay(self._peer):
             self._reject(route, OVERLOADED)
             return
         key = b"" if self._peer == UNIX else self._peer.encode()

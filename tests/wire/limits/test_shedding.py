@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import select
 import socket
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from itertools import cycle
 from typing import Any
 
 import pytest
 
-from harness.wire.peers import ProtocolPair, ReceivedRequest
+from harness.wire.overload import Backlog
+from harness.wire.peers import CLIENTS, AnyClient, ProtocolPair, ReceivedRequest
 from harness.wire.proxy import (
     DEADLINE_S,
     GET,
@@ -31,29 +31,32 @@ from harness.wire.proxy import (
 from harness.wire.tcp import greeting, logged, read_to_end, tcp_proxy
 from harness.wire.tls import TLS, ask, connected, serving
 from http2.harness import Client, connect
+from lb.http2.settings import RESET_RATE_LIMIT
+from lb.ipc.worker_messages import HeavyClients
 from lb.model import Listener, Upstream
-from lb.net.shedding import BACKLOG_MAX, BACKLOG_MIN, BUDGET_MIN, LoopState
+from lb.net.shedding import BACKLOG_MAX, BACKLOG_MIN, BEHIND_S, LoopState
 from lb.proxy import listener as listening
-from lb.proxy.clients import http2_rejections
 from lb.proxy.clients.eviction import QUEUE_LENGTH_ESTIMATE, accept_queue_length, estimate_accept_queue_length
-from lb.proxy.clients.http2_rejections import DELAYED_REJECTIONS_MAX, UnwrittenRejections
-from lb.proxy.shedder import PROBES_PER_ADDRESS_MAX, QueueShedder
+from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.shedder import CHECK_EVERY, PROBES_PER_ADDRESS_MAX, STARTS_PER_ITERATION_MAX, QueueShedder
+from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 
+HEAVY, LIGHT = "127.0.0.2", "127.0.0.3"
 READY = replace(LISTENER, ready_path="/-/ready")
 PROBE = GET_CLOSE.replace(b"/ H", b"/-/ready H")
 
 
-def use_up_budget(proxy: Proxy) -> None:
-    """Make the worker reject every request. Without its tick, the gate stays in the same iteration."""
+def connect_from(proxy: Proxy, source: str) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", proxy.port), DEADLINE_S, (source, 0))
 
-    def overload() -> None:
-        gate = proxy.server.shedder.gate
-        gate.state = LoopState(BUDGET_MIN)
-        while gate.would_admit:
-            gate.admit(0.0)
 
-    proxy.call(lambda: proxy.server.worker.deadlines._tasks.remove(proxy.server.shedder.on_tick))
-    proxy.call(overload)  # A tick that was already scheduled has run by now.
+def send_together(client: Client, count: int, *fields: tuple[bytes, bytes]) -> list[int]:
+    """Send requests in one write, which is too large for a readiness check."""
+    client.corked = True
+    streams = [client.send(b"/", (b"x-padding", b"%0500d" % count), *fields) for _ in range(count)]
+    client.corked = False
+    client.flush()
+    return streams
 
 
 def shed(proxy: Proxy, kind: str) -> float:
@@ -65,112 +68,245 @@ def backlog(sock: socket.socket) -> int:
     return memoryview(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 32)).cast("I")[7]
 
 
+@pytest.mark.parametrize(("gap_s", "is_queueing"), [(BEHIND_S / CHECK_EVERY, True), (0.0001, False)])
+def test_long_iteration_starts_the_turns(gap_s: float, is_queueing: bool) -> None:
+    with Proxy([]) as proxy:
+        proxy.await_ticks(2)
+        gate = proxy.server.gate
+
+        def iterate() -> bool:
+            now = time.monotonic()
+            return any(gate.must_wait(now + number * gap_s) for number in range(5 * CHECK_EVERY))
+
+        assert proxy.call(iterate) == is_queueing
+
+
 @pytest.mark.parametrize("protocol", ["h1", "h2"])
 def test_requests_are_shed_and_counted_until_the_overload_ends(protocol: str) -> None:
     with ProtocolPair(protocol, "h1").run_proxy(listener=READY) as setup:
         proxy = setup.proxy
-        use_up_budget(proxy)
+        waiting = Backlog(proxy)
         for method, body in (b"GET", None), (b"GET", None), (b"HEAD", None), (b"POST", b"data"):
             with setup.client() as client:
-                reply = client.ask(method=method, body=body)
+                stream = client.send(method=method, body=body)
+                waiting.reject()
+                reply = client.wait(stream)
             assert (reply.status, reply.fields[b"retry-after"], reply.ended) == (503, b"1", True)
         with setup.client() as client:
-            assert client.ask(b"/-/ready").status == 200
+            stream = client.send(b"/-/ready", (b"x-padding", b"1" * 500))
+            waiting.reject()
+            assert client.wait(stream).status == 200
         assert not setup.asked
 
-        proxy.call(lambda: proxy.server.worker.deadlines.every_tick(proxy.server.shedder.on_tick))
-        until(lambda: shed(proxy, "request") == 4, "the rejections to be counted")
-        until(lambda: not proxy.server.shedder.gate.state.budget, "the end of the overload")
+        waiting.end()
+        assert shed(proxy, "request") == 4
         assert proxy.reading.refresh().total("lb_requests_total", code="503") == 4
         with setup.client() as client:
             assert client.ask().status == 200
 
 
-def test_http1_connection_is_closed_after_a_rejection() -> None:
-    with Proxy([]) as proxy:
-        use_up_budget(proxy)
-        reply = proxy.talk(GET * 2)
-    assert reply.count(b"HTTP/1.1 503 ") == 1
-    assert b"this worker is overloaded" in reply
+@pytest.mark.parametrize("protocol", ["h1", "h2"])
+@pytest.mark.parametrize("is_proxied", [False, True])
+def test_light_client_overtakes_a_heavy_one(protocol: str, is_proxied: bool) -> None:
+    """Over HTTP/2, each connection of a trusted proxy is a client, and all that it asks for is counted."""
+    listener = replace(LISTENER, trusted_proxies=("127.0.0.1",) * is_proxied)
+    with ProtocolPair(protocol, "h1").run_proxy(listener=listener) as setup, ExitStack() as stack:
+        proxy, usage = setup.proxy, setup.proxy.server.gate.usage
+        waiting = Backlog(proxy)
+        waiting.make_heavy(HEAVY)
+        sent: list[tuple[AnyClient, int]] = []
+        for source in HEAVY, HEAVY, LIGHT:
+            sock = connect_from(proxy, "127.0.0.1" if is_proxied else source)
+            client = CLIENTS[protocol](stack.enter_context(sock))
+            sent.append((client, client.send(b"/", (b"x-forwarded-for", source.encode()))))
+            waiting.wait_for(len(sent))
+        first = proxy.call(lambda: proxy.server.gate._queue.pop(newest_first=False))
+        assert (first.client == LIGHT) != (is_proxied and protocol == "h2")
+        proxy.call(lambda: proxy.server.gate.hurry(first))
+        waiting.release(is_late=True)  # Without an overload, even a long wait loses nothing.
+        assert [client.wait(stream).status for client, stream in sent] == [200] * 3
+        assert (usage.of(LIGHT), usage.of("127.0.0.1")) == (1, 0)
 
 
-def test_only_the_first_http2_rejection_of_an_iteration_has_details() -> None:
-    with ProtocolPair("h2", "h1").run_proxy() as setup, setup.client() as client:
-        use_up_budget(setup.proxy)
-        assert [b"proxy-status" in client.ask().fields for _ in range(3)] == [True, False, False]
-        # A 503 would stop an EventSource permanently.
-        assert client.ask(b"/", (b"accept", b"text/event-stream")).status != 503
+@pytest.mark.parametrize(("source", "is_closed"), [(LIGHT, True), (HEAVY, False)])
+def test_only_a_heavy_http1_client_stays_connected_after_a_rejection(source: str, is_closed: bool) -> None:
+    with Proxy([]) as proxy, connect_from(proxy, source) as sock:
+        waiting = Backlog(proxy)
+        waiting.make_heavy(HEAVY)
+        sock.sendall(GET)
+        waiting.reject()
+        head, body = read_response(sock)
+    assert head.startswith(b"HTTP/1.1 503 ")
+    assert (b"connection: close" in head.lower()) == is_closed
+    assert b"this worker is overloaded" in head + body
 
 
-def delay_rejection(proxy: Proxy, client: Client, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Overload the worker, and return a stream whose bare 503 waits until something else is written."""
-    monkeypatch.setattr(http2_rejections, "REJECTION_DELAY_S", 1e6)
-    use_up_budget(proxy)
-    assert client.ask().status == 503  # The first rejection has details, and is not delayed.
-    stream = client.send()
-    until(lambda: delayed_connections(proxy), "the rejection")
-    assert not select.select([client.sock], [], [], 0)[0]
-    return stream
-
-
-def delayed_connections(proxy: Proxy) -> int:
-    watched = proxy.server.worker.deadlines.watched
-    return int(proxy.call(lambda: sum(isinstance(each, UnwrittenRejections) for each in watched)))
-
-
-@pytest.mark.parametrize("trigger", ["ping", "more rejections", "recovery", "shutdown"])
-def test_bare_rejection_is_sent_with_the_next_write(trigger: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_first_http2_rejection_of_a_tick_has_details() -> None:
     with ProtocolPair("h2", "h1").run_proxy() as setup, connect(setup.proxy) as client:
-        proxy = setup.proxy
-        stream = delay_rejection(proxy, client, monkeypatch)
-        if trigger == "ping":
-            client.h2.ping(bytes(8))
-            client.flush()
-        elif trigger == "more rejections":
-            for _ in range(DELAYED_REJECTIONS_MAX - 1):
-                client.send()
-        elif trigger == "recovery":
-            proxy.call(lambda: setattr(proxy.server.shedder.gate, "state", LoopState()))
-            proxy.call(proxy.server.shedder.gate.end_iteration)
-            assert client.ask().status == 200
-        else:
-            proxy.call(lambda: next(iter(proxy.server.clients)).kill("shutdown"))
-        assert client.wait(stream).status == 503
-        client.sock.close()
-        until(lambda: not delayed_connections(proxy), "the timer to be released")
+        waiting = Backlog(setup.proxy)
+        streams = send_together(client, 3)
+        waiting.reject()
+        assert [b"proxy-status" in client.wait(each).fields for each in streams] == [True, False, False]
+        [events] = send_together(client, 1, (b"accept", b"text/event-stream"))
+        waiting.reject()
+        assert client.wait(events).status != 503  # A 503 would stop an EventSource permanently.
 
 
-def test_delayed_rejection_is_released_if_the_client_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    with Proxy([]) as proxy:
-        with connect(proxy) as client:
-            delay_rejection(proxy, client, monkeypatch)
-        until(lambda: not delayed_connections(proxy), "the timer to be released")
+def test_iteration_gives_no_more_turns_once_it_has_started_enough_requests() -> None:
+    with Proxy([]) as proxy, connect(proxy) as first, connect(proxy) as second:
+        waiting, gate = Backlog(proxy), proxy.server.gate
+        streams = {client: send_together(client, STARTS_PER_ITERATION_MAX) for client in (first, second)}
+        waiting.wait_for(2)
+        assert not any(each.idle for each in proxy.http_clients)
+
+        def iterate() -> int:
+            before = gate.requests
+            gate._run_turns()
+            return gate.requests - before
+
+        assert 0 < proxy.call(iterate) <= STARTS_PER_ITERATION_MAX
+        assert all(client.wait(each).ended for client in streams for each in streams[client])
 
 
-def test_delayed_rejection_does_not_delay_an_open_stream(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_overloaded, body = threading.Event(), bytes(300_000)  # The body needs several window updates.
-
-    def respond_later(request: ReceivedRequest) -> None:
-        is_overloaded.wait(DEADLINE_S)
-        request.respond(body)
-
-    with ProtocolPair("h2", "h1").run_proxy(respond_later) as setup, connect(setup.proxy) as client:
-        download = client.send()
-        until(lambda: setup.asked, "the request to be forwarded")
-        delay_rejection(setup.proxy, client, monkeypatch)
-        is_overloaded.set()
-        while not client.answers[download].ended:
-            client.read()
-            client.send()
-        assert client.answers[download].body == body
-
-
-def test_tcp_connection_is_shed() -> None:
-    with greeting(b"hello") as origin, tcp_proxy(origin) as proxy:
-        use_up_budget(proxy)
+def test_tls_handshake_waits_for_its_turn_or_is_rejected() -> None:
+    with serving() as (proxy, _):
+        waiting = Backlog(proxy)
         with proxy.connect() as sock:
+            sock.sendall(b"\x16\x03\x01")
+            waiting.reject()
+            assert (read_to_end(sock)[0], shed(proxy, "connection")) == (b"", 1)
+        waiting.release()
+        with connected(proxy) as secure:
+            ask(secure, GET_CLOSE)
+        assert proxy.server.gate.usage.of("127.0.0.1") >= 2
+
+
+@pytest.mark.parametrize("protocol", ["h1", "h2"])
+def test_running_transfers_need_no_turn(protocol: str) -> None:
+    body = bytes(300_000)  # Each direction needs several window updates.
+
+    def echo(request: ReceivedRequest) -> None:
+        request.respond(request.body)
+
+    with ProtocolPair(protocol, "h1").run_proxy(echo) as setup, setup.client() as client:
+        stream = client.send(method=b"POST", body=b"1", end=False)
+        until(lambda: setup.proxy.running, "the request to start")
+        waiting = Backlog(setup.proxy)
+        later = client.send() if protocol == "h2" else 0
+        client.send_body(stream, body)
+        assert client.wait(stream).body == b"1" + body
+        if later:
+            waiting.reject()
+            assert client.wait(later).status == 503
+
+
+def test_http1_readiness_check_overtakes_the_other_requests_of_its_address() -> None:
+    with Proxy([], listener=READY) as proxy, proxy.connect() as other, proxy.connect() as probe:
+        waiting, gate = Backlog(proxy), proxy.server.gate
+        waiting.make_heavy("127.0.0.1")
+        other.sendall(GET)
+        waiting.wait_for(1)
+        probe.sendall(PROBE)
+        waiting.wait_for(2)
+        proxy.call(lambda: gate.hurry(gate._queue.pop(newest_first=False) or pytest.fail("no ticket")))
+        assert read_all(probe).startswith(b"HTTP/1.1 200 ")
+
+
+def test_readiness_check_on_a_new_http2_connection_needs_no_turn() -> None:
+    with Proxy([], listener=READY) as proxy, connect(proxy) as client:
+        Backlog(proxy)
+        client.read()
+        proxy.http_clients[0]._started = time.monotonic() + DEADLINE_S  # However slow this test is.
+        assert client.ask(b"/-/ready").status == 200
+
+
+@pytest.mark.parametrize("protocol", ["h1", "h2"])
+@pytest.mark.parametrize(("event", "status"), [("eof", 200), ("drain", 200), ("shutdown", 503)])
+def test_waiting_request_is_answered_before_the_end(protocol: str, event: str, status: int) -> None:
+    with ProtocolPair(protocol, "h1").run_proxy(listener=READY) as setup, setup.client() as client:
+        proxy = setup.proxy
+        waiting = Backlog(proxy)
+        stream = client.send(b"/-/ready" if event == "eof" else b"/", (b"x-padding", b"1" * 500))
+        waiting.wait_for(1)
+        if event == "shutdown":
+            proxy.call(lambda: proxy.listeners.abort_all_clients("stopping"))
+        elif event == "eof":
+            if isinstance(client, Client):
+                client.corked = True
+            client.sock.shutdown(socket.SHUT_WR)
+        else:
+            proxy.call(proxy.http_clients[0].close_when_idle)
+        proxy.await_ticks(2)
+        waiting.release()
+        assert client.wait(stream).status == status
+
+
+@pytest.mark.parametrize("protocol", ["h1", "h2"])
+def test_waiting_bytes_are_counted_until_the_client_leaves(protocol: str) -> None:
+    with ProtocolPair(protocol, "h1").run_proxy() as setup:
+        worker, waiting = setup.proxy.server.worker, Backlog(setup.proxy)
+
+        def held() -> int:
+            return worker.budget.held + BUFFERED_BYTES_MAX - worker.buffer_budget
+
+        with setup.client() as client:
+            client.send(b"/", (b"x-a", b"1" * 7000), (b"x-b", b"1" * 7000))
+            until(lambda: held() > 8000, "the bytes to be counted")
+            setup.proxy.call(lambda: setup.proxy.http_clients[0].kill("shutdown"))
+        waiting.wait_for(0)
+        until(lambda: not held(), "the bytes to be released")
+
+
+def test_large_http1_request_does_not_wait_without_memory() -> None:
+    with ProtocolPair("h1", "h1").run_proxy() as setup, setup.client() as client:
+        Backlog(setup.proxy)
+        setup.proxy.server.worker.buffer_budget = 0
+        reply = client.ask(b"/", (b"x-a", b"1" * 7000), (b"x-b", b"1" * 7000))
+        assert (reply.status, reply.fields[b"connection"]) == (200, b"close")
+
+
+def test_cancelling_parked_requests_is_no_rapid_reset() -> None:
+    with Proxy([]) as proxy, connect(proxy) as client:
+        waiting = Backlog(proxy)
+        streams = send_together(client, 10)
+        waiting.wait_for(1)
+        for stream in streams[:-1]:
+            client.h2.reset_stream(stream)
+        client.flush()
+        connection = proxy.http_clients[0]
+        assert isinstance(connection, Http2Connection)
+        until(lambda: connection._turns.has_unread, "reading to be paused")
+        waiting.release(is_late=True)
+        assert client.wait(streams[-1]).ended
+        assert connection._reset_tokens == RESET_RATE_LIMIT[0]
+
+
+def test_heavy_clients_are_reported_during_an_overload() -> None:
+    with Proxy([]) as proxy:
+        shedder, reports = proxy.server.shedder, list[HeavyClients]()
+        shedder.report = reports.append
+        waiting = Backlog(proxy)
+        waiting.make_heavy(HEAVY)
+
+        def tick(busy_s: float) -> float:
+            shedder.gate.state, shedder._ticked_at = LoopState(is_queueing=True, busy_s=busy_s), None
+            shedder.on_tick(time.monotonic())
+            return proxy.reading.refresh().total("lb_worker_heavy_clients")
+
+        assert (proxy.call(lambda: tick(0.0)), reports) == (0, [])
+        assert (proxy.call(lambda: tick(3.0)), reports) == (1, [HeavyClients({HEAVY: 10_000})])
+
+
+def test_tcp_connection_of_a_heavy_client_is_shed() -> None:
+    with greeting(b"hello") as origin, tcp_proxy(origin) as proxy:
+        waiting = Backlog(proxy)
+        waiting.make_heavy(HEAVY)
+        waiting.release(is_overloaded=True)
+        with connect_from(proxy, HEAVY) as sock:
             assert read_to_end(sock)[0] == b""
         assert logged(proxy)[0]["outcome"] == "overloaded"
+        with connect_from(proxy, LIGHT) as sock:
+            assert sock.recv(5) == b"hello"
 
 
 @pytest.mark.parametrize(("is_behind", "idle"), [(False, 1), (True, 3)])
@@ -200,7 +336,7 @@ def test_worker_that_is_behind_keeps_surplus_backend_connections(is_behind: bool
 @contextmanager
 def flooded(proxy: Proxy) -> Iterator[None]:
     """Slow the worker down, and add connections faster than it accepts them, until it sheds some."""
-    is_flooding = True
+    is_flooding, sources = True, cycle(range(1, 250))
 
     def iterate() -> None:
         if is_flooding:
@@ -209,6 +345,7 @@ def flooded(proxy: Proxy) -> Iterator[None]:
                 pass
             for _ in range(20):
                 with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
+                    sock.bind((f"127.0.1.{next(sources)}", 0))
                     sock.connect_ex(("127.0.0.1", proxy.port))
             asyncio.get_running_loop().call_soon(iterate)
 
@@ -229,15 +366,23 @@ def test_flooded_queue_is_shortened_and_then_restored(caplog: pytest.LogCaptureF
             until(lambda: "overloaded: this worker cannot keep up" in caplog.text, "the warning")
             established.sendall(GET_CLOSE)
             assert read_all(established).startswith(b"HTTP/1.1 200 ")
-        until(lambda: not proxy.server.shedder.gate.state.budget, "the end of the overload")
+        until(lambda: not proxy.server.shedder.is_overloaded, "the end of the overload")
         assert backlog(proxy._sock) == size
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200 ")
 
 
-def test_successor_gets_a_queue_of_the_full_size() -> None:
+def test_new_connections_are_rationed_and_a_successor_gets_a_queue_of_the_full_size() -> None:
     with Proxy([]) as proxy, proxy._sock.dup() as shared:
         size = backlog(shared)
         with flooded(proxy):
+            until(lambda: backlog(shared) < 200, "a short queue")
+            Backlog(proxy)
+            proxy.server.shedder.ration = 3
+            until(lambda: proxy.listeners._throttled_since, "manual accepts")
+            proxy.await_ticks(2)
+            [shedder] = proxy.listeners._shedders.values()
+            until(lambda: proxy.call(lambda: shedder.accepted) == 3, "the ration to be used up")
+            assert not proxy.reading.refresh().total("lb_worker_accept_paused")
             address = proxy.listener.addresses[0]
             proxy.call(lambda: proxy.listeners.close(address, 0, permanent=False, has_successor=True))
         assert backlog(shared) == size
@@ -255,7 +400,10 @@ def discard_all(proxy: Proxy, listener: Listener, requests: list[bytes]) -> tupl
         shedder = QueueShedder(sock, proxy.server.shedder, spared.append)
         while accept_queue_length(sock):
             shedder.accepted = 1
-            shedder.update(1.0, len(requests) + 1, listener)
+            shedder.update(1.0, len(requests) + 1, listener, None)
+        for _ in range(2):  # The queue is shortened once the first resets have found no heavy client.
+            shedder.accepted = 1
+            shedder.update(0.25, len(requests) + 1, listener, None)
         clients[-1].settimeout(DEADLINE_S)
         with pytest.raises(ConnectionResetError):
             clients[-1].recv(1)
@@ -275,6 +423,22 @@ def test_tls_readiness_check_is_spared_by_the_address_of_an_earlier_one() -> Non
         with connected(proxy) as sock:
             ask(sock, PROBE)
         assert discard_all(proxy, listener, hellos)[0] == hellos[:PROBES_PER_ADDRESS_MAX]
+
+
+def test_light_connections_are_spared_beside_heavy_ones() -> None:
+    with Proxy([]) as proxy, socket.create_server(("127.0.0.1", 0)) as sock, ExitStack() as stack:
+        Backlog(proxy).make_heavy(HEAVY)
+        sock.setblocking(False)
+        sources, spared = [HEAVY, LIGHT, HEAVY, HEAVY], list[socket.socket]()
+        for source in sources:
+            stack.enter_context(socket.create_connection(sock.getsockname(), DEADLINE_S, (source, 0)))
+        until(lambda: accept_queue_length(sock) == len(sources), "the clients to be queued")
+        shedder = QueueShedder(sock, proxy.server.shedder, spared.append)
+        for _ in range(20):
+            shedder.accepted = 1
+            shedder.update(1.0, len(sources) + 1, LISTENER, None)
+        assert [stack.enter_context(each).getpeername()[0] for each in spared] == [LIGHT]
+        assert backlog(sock) > 1000
 
 
 def test_address_is_removed_even_if_the_kernel_forbids_socket_filters() -> None:

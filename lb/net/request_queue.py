@@ -1,0 +1,190 @@
+"""
+The order in which a worker that has fallen behind serves its clients.
+
+Clients that have recently been served the least go first. A heavy client therefore gets all the capacity
+that nobody else wants, and no more, however many connections it has (docs/decisions/0115).
+Times are monotonic time in seconds.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from heapq import nlargest
+from ipaddress import IPv6Network
+from socket import AF_INET6, inet_pton
+from typing import Final
+
+from lb.net.ip import UNIX
+
+HALF_LIFE_S: Final = 1.5  # A request counts half as much after this time.
+USAGE_MIN: Final = 0.001  # A client with less usage is forgotten, 15 seconds after a single request.
+CLIENTS_MAX: Final = 4096  # The clients whose usage is remembered beyond a tick. The lightest are not.
+LEVEL_USAGE: Final = 32  # Clients below this usage are equal. Each doubling beyond it is another level.
+LEVELS: Final = 16
+HEAVY_USAGE_MIN: Final = 64.0
+HEAVY_FRACTION: Final = 0.125  # A heavy client has at least this fraction of the heaviest one's usage.
+SITE_FRACTION: Final = 0.0625  # The usage of an IPv6 /64 is at least this fraction of that of its /48.
+_NETWORK_CHARS: Final = len("2001:0db8:0000:0001")
+_SITE_CHARS: Final = len("2001:0db8:0000")
+_ANONYMOUS: Final = "#"
+
+
+def client_key(address: str) -> str:
+    """Return the key under which a canonical address is counted. An IPv6 address counts by its /64."""
+    if ":" not in address or address == UNIX:
+        return address
+    return inet_pton(AF_INET6, address)[:8].hex(":", 2)
+
+
+def anonymous_key(name: str) -> str:
+    """Return a key for something that takes turns like a client, but is never reported or called heavy."""
+    return _ANONYMOUS + name
+
+
+def is_anonymous(client: str) -> bool:
+    """Return whether a key is from `anonymous_key`."""
+    return client.startswith(_ANONYMOUS)
+
+
+def _site_of(client: str) -> str:
+    """Return the /48 of an IPv6 client, all of which may belong to one subscriber, or else ""."""
+    is_ipv6 = len(client) == _NETWORK_CHARS and not is_anonymous(client)
+    return client[:_SITE_CHARS] if is_ipv6 else ""
+
+
+def _decay(usage: dict[str, float], factor: float) -> dict[str, float]:
+    kept = list(usage) if len(usage) <= CLIENTS_MAX else nlargest(CLIENTS_MAX, usage, key=usage.__getitem__)
+    return {key: usage[key] * factor for key in kept if usage[key] * factor >= USAGE_MIN}
+
+
+class ClientUsage:
+    """
+    How many requests each client has recently had served.
+
+    Attributes:
+        heavy: The heavy clients at the last tick, heaviest first.
+        has_light: A client that is not heavy had recently been seen at the last tick.
+    """
+
+    def __init__(self) -> None:
+        self.heavy: list[str] = []
+        self.has_light = False
+        self._clients: dict[str, float] = {}
+        self._sites: dict[str, float] = {}
+        self._heavy_from = HEAVY_USAGE_MIN
+
+    def add(self, client: str, requests: int) -> None:
+        """Count work for the key `client`."""
+        self._clients[client] = self._clients.get(client, 0.0) + requests
+        if site := _site_of(client):
+            self._sites[site] = self._sites.get(site, 0.0) + requests
+
+    def of(self, client: str) -> float:
+        """Return a client's usage."""
+        own, site = self._clients.get(client, 0.0), _site_of(client)
+        return max(own, SITE_FRACTION * self._sites.get(site, 0.0)) if site else own
+
+    def level(self, client: str) -> int:
+        """Return a client's place in the order, from 0 to `LEVELS` - 1."""
+        return min((int(self.of(client)) // LEVEL_USAGE).bit_length(), LEVELS - 1)
+
+    def is_heavy(self, client: str) -> bool:
+        """Return whether a client is among the causes of the load."""
+        return self.of(client) >= self._heavy_from and not is_anonymous(client)
+
+    def on_tick(self, elapsed: float) -> None:
+        """Let `elapsed` seconds pass, and find the heavy clients."""
+        factor: float = 0.5 ** (elapsed / HALF_LIFE_S)
+        self._clients, self._sites = _decay(self._clients, factor), _decay(self._sites, factor)
+        named = {each: self.of(each) for each in self._clients if not is_anonymous(each)}
+        self._heavy_from = max(HEAVY_USAGE_MIN, HEAVY_FRACTION * max(named.values(), default=0.0))
+        heavy = [each for each, usage in named.items() if usage >= self._heavy_from]
+        self.heavy = sorted(heavy, key=named.__getitem__, reverse=True)
+        self.has_light = len(heavy) < len(named)
+
+    def heaviest(self, count: int) -> dict[str, float]:
+        """Return the usage of up to `count` heavy clients, by the address or network to block."""
+        found: dict[str, float] = {}
+        for client in self.heavy[:count]:
+            name, site, usage = client, _site_of(client), self.of(client)
+            if site and usage > self._clients[client]:
+                name, usage = str(IPv6Network(f"{site}::/48")), self._sites[site]
+            elif site:
+                name = str(IPv6Network(f"{client}::/64"))
+            found[name] = usage
+        return found
+
+
+class Ticket:
+    """A connection's place in the queue, since the time `since`. Its turn calls `resume`."""
+
+    __slots__ = ("client", "resume", "since")
+
+    def __init__(self, client: str, since: float, resume: Callable[[], None]) -> None:
+        self.client = client
+        self.since = since
+        self.resume = resume
+
+
+class RequestQueue:
+    """The connections that have requests to start. Each has one ticket, so the connection limits apply."""
+
+    def __init__(self, usage: ClientUsage) -> None:
+        self._usage = usage
+        self._tickets: OrderedDict[Ticket, None] = OrderedDict()  # The oldest is first.
+        self._by_client: dict[str, OrderedDict[Ticket, None]] = {}
+        self._levels: list[OrderedDict[str, None]] = [OrderedDict() for _ in range(LEVELS)]
+        self._level_of: dict[str, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._tickets)
+
+    def oldest(self) -> Ticket | None:
+        """Return the ticket that has waited longest, without removing it."""
+        return next(iter(self._tickets), None)
+
+    def add(self, ticket: Ticket) -> None:
+        """Add a ticket that is no older than the others."""
+        client = ticket.client
+        if client not in self._by_client:
+            self._by_client[client] = OrderedDict()
+        self._tickets[ticket] = self._by_client[client][ticket] = None
+        self._place(client, self._usage.level(client))
+
+    def remove(self, ticket: Ticket) -> None:
+        """Remove a ticket, if it is in the queue."""
+        if ticket in self._tickets:
+            client = ticket.client
+            del self._tickets[ticket]
+            del self._by_client[client][ticket]
+            if not self._by_client[client]:
+                del self._by_client[client]
+                del self._levels[self._level_of.pop(client)][client]
+
+    def pop(self, *, newest_first: bool) -> Ticket | None:
+        """
+        Remove and return a ticket of the lowest level, or None if the queue is empty.
+
+        The clients of one level take turns, each with its oldest ticket. With `newest_first`, the client
+        that arrived last is served instead, with its newest ticket.
+        """
+        for level, clients in enumerate(self._levels):
+            while clients:
+                client = next(reversed(clients)) if newest_first else next(iter(clients))
+                current = self._usage.level(client)  # It rises as the client's other tickets are served.
+                if current > level or not newest_first:
+                    self._place(client, current)
+                if current <= level:
+                    tickets = self._by_client[client]
+                    ticket = next(reversed(tickets)) if newest_first else next(iter(tickets))
+                    self.remove(ticket)
+                    return ticket
+        return None
+
+    def _place(self, client: str, level: int) -> None:
+        """Move a client to the end of a level."""
+        if client in self._level_of:
+            del self._levels[self._level_of[client]][client]
+        self._levels[level][client] = None
+        self._level_of[client] = level
