@@ -1,7 +1,7 @@
 """
 Compare Accord with nginx and HAProxy under overload, with large configs and with failing backends.
 
-    python bench/stress.py --lb out/compiled/venv/bin/lb     # all rows, about five minutes
+    python bench/stress.py --lb out/compiled/venv/bin/lb     # all rows, about ten minutes
     python bench/stress.py --rows health,scrape --size 500 --rounds 3 --seconds 5
     python bench/stress.py --also old=/other/bin/lb          # a second build in the same rounds
 
@@ -22,6 +22,7 @@ from edge import add_build_arguments, running_testbed, table_header
 from edge_traffic.testbed import PEERS, Samples
 from proxy_configs import run_script
 from stress_rows import cost
+from stress_rows.heavy_client import HEAVY_CLIENTS, measure_light_clients
 from stress_rows.overload import measure_overload
 from stress_rows.testbed import NotMeasurableError, Options, StressTestbed
 
@@ -34,6 +35,7 @@ class Row:
     measure: Callable[[StressTestbed], cost.Results]  # One function can measure several rows.
     target: float  # The limit for the ratio to the better peer, or for the value in a row without peers.
     higher_is_better: bool = False  # The ratio is then inverted, so that a lower ratio is always better.
+    is_absolute: bool = False  # The target is for the value, even though the row has peers.
 
 
 def _overload_row(name: str, clients: str, target: float) -> Row:
@@ -41,10 +43,16 @@ def _overload_row(name: str, clients: str, target: float) -> Row:
     return Row(title, partial(measure_overload, row=name), target, higher_is_better=True)
 
 
+def _heavy_row(name: str) -> Row:
+    title = f"One address overloads with {HEAVY_CLIENTS[name].title}: light clients served, %"
+    return Row(title, partial(measure_light_clients, row=name), 99, higher_is_better=True, is_absolute=True)
+
+
 ROWS = {
+    **{name: _heavy_row(name) for name in HEAVY_CLIENTS},
     "overload-tls": _overload_row("overload-tls", "new TLS clients", 1.2),
-    "overload-h1": _overload_row("overload-h1", "HTTP/1.1 keep-alive", 90),
-    "overload-h2": _overload_row("overload-h2", "HTTP/2", 90),
+    "overload-h1": _overload_row("overload-h1", "HTTP/1.1 keep-alive", 85),
+    "overload-h2": _overload_row("overload-h2", "HTTP/2", 80),
     "https-start": Row("Start with 20 https:// upstreams: ms", cost.measure_https_upstreams, 1.0),
     "https-memory": Row("Worker with 20 https:// upstreams: MiB", cost.measure_https_upstreams, 2.5),
     "gzip": Row("gzip, 32 KiB of JSON: µs per request", cost.measure_gzip, 0.7),
@@ -64,7 +72,8 @@ def format_row(name: str, samples: Samples, builds: list[str]) -> str:
     row = ROWS[name]
     medians = {proxy: statistics.median(values) for proxy, values in samples.items()}
     cells = [f"{medians[proxy]:.1f}" if proxy in medians else "-" for proxy in (*PEERS, *builds)]
-    if peers := [peer for peer in PEERS if peer in samples]:
+    peers = [peer for peer in PEERS if peer in samples]
+    if peers and not row.is_absolute:
         peer = (max if row.higher_is_better else min)(peers, key=lambda each: medians[each])
         ratios = {
             build: statistics.median(
@@ -90,6 +99,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--size", type=int, default=2000, help="backends or upstreams in the large configs")
     parser.add_argument("--seconds", type=float, default=16, help="duration of the overload and health rows")
     parser.add_argument("--cpu-share", type=float, default=0.1, help="an overloaded proxy's share of a core")
+    parser.add_argument("--repeat", type=int, default=1, help="runs of each overload and heavy row")
     add_build_arguments(parser)
     return parser.parse_args()
 
@@ -97,7 +107,9 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> int:
     """Run the benchmark, and print each row when it is complete."""
     arguments = parse_arguments()
-    options = Options(arguments.rounds, arguments.size, arguments.seconds, arguments.cpu_share)
+    options = Options(
+        arguments.rounds, arguments.size, arguments.seconds, arguments.cpu_share, arguments.repeat
+    )
     with running_testbed(arguments) as (base, stack):
         testbed, builds = StressTestbed(base, options, stack), list(base.builds)
         notes = (

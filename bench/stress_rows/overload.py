@@ -17,7 +17,7 @@ import statistics
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -77,17 +77,19 @@ class Users(Protocol):
 class Http1Users:
     """With TLS, each user opens a connection. Otherwise, a user takes an idle connection if there is one."""
 
-    def __init__(self, poll: select.epoll, port: int, *, tls: bool) -> None:
+    def __init__(self, poll: select.epoll, port: int, *, tls: bool, sources: Sequence[str] = ()) -> None:
+        """If there are `sources`, each user opens a connection from the next of these addresses."""
         self.served: list[int] = []
         self._poll = poll
         self._port = port
         self._tls = tls
+        self._sources = sources
         self._idle: list[socket.socket] = []
         self._visits: dict[int, _Visit] = {}
         self._waiting: dict[int, int] = {}  # The request that waits for each file descriptor.
 
     def send(self, number: int) -> None:
-        self._visits[number] = self._visit()
+        self._visits[number] = self._visit(number)
         self._advance(number)
 
     def give_up(self, number: int) -> None:
@@ -115,13 +117,15 @@ class Http1Users:
         except FileNotFoundError:
             self._poll.register(sock, event | select.EPOLLONESHOT)
 
-    def _visit(self) -> _Visit:
+    def _visit(self, number: int) -> _Visit:
         """Make one request, and yield each socket event to wait for. Return whether the status was 200."""
         is_new, reusable = not self._idle, False
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) if is_new else self._idle.pop()
         try:
             if is_new:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if self._sources:
+                    sock.bind((self._sources[number % len(self._sources)], 0))
                 sock.connect_ex(("127.0.0.1", self._port))
                 yield sock, select.EPOLLOUT
             if self._tls:
@@ -139,7 +143,7 @@ class Http1Users:
                         return False
                     data += piece
             status, stays_open = response
-            reusable = stays_open and not self._tls
+            reusable = stays_open and not (self._tls or self._sources)
             return status == 200
         except OSError:
             return False
@@ -158,7 +162,7 @@ def _handshake(sock: ssl.SSLSocket) -> bool:
     return True
 
 
-def _offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> None:
+def offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> None:
     """Send `total` requests at `rate` per second, and wait until the last user has given up."""
     start, sent = time.monotonic(), 0
     deadlines: deque[tuple[float, int]] = deque()
@@ -196,7 +200,7 @@ def _measure_capacity(poll: select.epoll, users: Users, seconds: float) -> float
 
 
 @contextlib.contextmanager
-def _cpu_limit(server: Server, share: float) -> Iterator[None]:
+def cpu_limit(server: Server, share: float) -> Iterator[None]:
     """Limit all processes of a proxy to a share of one core, with cgroups of either version."""
     quota = max(_CPU_QUOTA_US_MIN, int(_CPU_PERIOD_US * share))
     period = int(quota / share)
@@ -290,7 +294,7 @@ def _goodput_percent(server: Server, traffic: _Traffic, share: float, seconds: f
     total = int(rate * seconds)
     with _limited_users(server, traffic, share) as (poll, users):
         before = process_cpu_seconds(worker)
-        _offer_load(poll, users, rate, total)
+        offer_load(poll, users, rate, total)
         used = (process_cpu_seconds(worker) - before) / seconds
     goodput = 100 * sum(number >= total / 2 for number in users.served) / (seconds / 2) / capacity
     details = f"capacity {capacity:.0f}/s, goodput {goodput:.0f} %, {used:.1%} of a core"
@@ -306,7 +310,7 @@ def _limited_users(server: Server, traffic: _Traffic, share: float) -> Iterator[
     with (
         select.epoll() as poll,
         contextlib.closing(traffic.users(poll, server)) as users,
-        _cpu_limit(server, share),
+        cpu_limit(server, share),
     ):
         yield poll, users
 
@@ -318,6 +322,7 @@ def measure_overload(testbed: StressTestbed, row: str) -> Results:
     backlog = max(8, int(_NGINX_DEFAULT_BACKLOG * options.cpu_share))
     samples: Samples = {}
     with testbed.proxies(traffic.peers, Features(health_checks=True, nginx_backlog=backlog)) as servers:
-        for server in servers:
-            samples[server.name] = [_goodput_percent(server, traffic, options.cpu_share, options.seconds)]
+        for server in servers * options.repeat:
+            goodput = _goodput_percent(server, traffic, options.cpu_share, options.seconds)
+            samples.setdefault(server.name, []).append(goodput)
     return {row: samples}

@@ -47,6 +47,7 @@ class Options:
     size: int  # The number of backends or upstreams in the rows that have many.
     seconds: float  # The duration of the rows that run for a fixed time.
     cpu_share: float  # The share of a core that an overloaded proxy gets.
+    repeat: int  # The number of runs in the rows that overload a proxy.
 
 
 class StressTestbed:

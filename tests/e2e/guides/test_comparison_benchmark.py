@@ -105,7 +105,7 @@ def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> 
     [
         "scrape",
         pytest.param(
-            "overload-tls,overload-h1,overload-h2,https-start,https-memory",
+            "heavy-h2,overload-tls,overload-h1,overload-h2,https-start,https-memory",
             marks=pytest.mark.long("runs a benchmark"),
         ),
         pytest.param(
