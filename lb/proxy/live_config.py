@@ -8,7 +8,7 @@ applies the parts that changed. In-flight requests keep the route and plugins th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import astuple, replace
+from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Final
 
 from lb.balance import POLICIES
@@ -540,7 +540,8 @@ class LiveConfig:
         deploy = upstream.deploy
         if deploy is not None:
             row["step"] = [deploy.plan.id, deploy.plan.step]
-            columns = astuple(deploy.counts)
+            # `astuple` would copy each counter separately, which blocks the worker for milliseconds.
+            columns: list[list[int]] = [getattr(deploy.counts, each.name) for each in fields(deploy.counts)]
             row["counters"] = [count for column in columns[:-1] for count in column] + deploy.latencies
             row["earlier_successes"], row["stayed"] = columns[-1], deploy.stayed
             row["open_on_old"] = sum(live.active_requests for live in upstream.old_endpoints(deploy))
