@@ -511,7 +511,11 @@ class Deploy(DeploySummary, Confirmation):
     changed: ChangeStamp
     results: list[DeployStep]
     current: DeployStep | None
-    problems: Annotated[list[str], "Unhealthy new backends, and members that did not report."]
+    problems: Annotated[
+        list[str],
+        "Unhealthy new backends, and members that did not report. With `succeeded`, the uses of the old"
+        " version that keep it from being stopped.",
+    ]
     in_flight: Annotated[int, "Open requests to the draining backends: the new ones if the deploy failed."]
     old_workers_on: Annotated[
         list[str], "The members whose workers from before an upgrade must exit before the drain ends."

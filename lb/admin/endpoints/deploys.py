@@ -67,10 +67,9 @@ class DeployHandlers:
         if deploy is None:
             hint = f"start one with `lb deploy {name} ADDRESS...`"
             raise ApiProblem("not-found", f"upstream {name} has no deploy", hint)
-        is_settled = deploy.stage is DeployStage.SUCCEEDED
         # A deploy succeeds without the members that are cut off, so they are asked even afterwards.
-        members = (await view_deploys(instance, {name: deploy}))[name]
-        view = None if is_settled else members
+        # One that has returned may still use the old version, in old workers or in another upstream.
+        view = (await view_deploys(instance, {name: deploy}))[name]
         splits = instance.store.registry.splits
         return respond(
             {
@@ -80,13 +79,13 @@ class DeployHandlers:
                 "reason": deploy.reason,
                 "changed": to_full_dict(deploy.changed),
                 "results": [to_full_dict(each) for each in deploy.results],
-                "current": to_full_dict(view.step_result()) if view and deploy.is_undecided else None,
-                "problems": view.problems if view else [],
-                "in_flight": sum(each.in_flight for each in members.reports.values()),
-                "behind": list(members.unconfirmed.behind),
-                "unreachable": list(members.unconfirmed.unreachable),
-                "old_workers_on": view.members_with_old_workers if view else [],
-                "still_used": (view.shared if view else [])
+                "current": to_full_dict(view.step_result()) if deploy.is_undecided else None,
+                "problems": view.shared if deploy.stage is DeployStage.SUCCEEDED else view.problems,
+                "in_flight": sum(each.in_flight for each in view.reports.values()),
+                "behind": list(view.unconfirmed.behind),
+                "unreachable": list(view.unconfirmed.unreachable),
+                "old_workers_on": view.members_with_old_workers,
+                "still_used": view.shared
                 or [str(each) for each in find_address_uses(instance, name, deploy)],
                 "cached_routes": [
                     key

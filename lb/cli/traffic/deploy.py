@@ -147,7 +147,7 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool
         data = _follow(path, deploy_id or data["id"])
     print_result(data, lambda: _print_outcome(data))
     require_confirmation(data, "do not stop either version yet")
-    has_problem = data["stage"] == "succeeded" and data.get("reason")
+    has_problem = data["stage"] == "succeeded" and (data.get("reason") or data["problems"])
     click.get_current_context().exit(ExitCode.FAILURE if has_problem else EXIT_CODES[data["stage"]])
 
 
