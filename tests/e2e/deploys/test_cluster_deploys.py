@@ -38,9 +38,9 @@ def wait_for_end(instance: Instance) -> None:
     ("stage", "percentage", "is_good"),
     [
         pytest.param("waiting", 0, True, marks=OTHER_STAGE),
-        ("shifting", 50, True),
+        pytest.param("shifting", 50, True, marks=OTHER_STAGE),
         pytest.param("shifting", 100, True, marks=OTHER_STAGE),
-        ("draining", 100, True),
+        pytest.param("draining", 100, True, marks=OTHER_STAGE),
         pytest.param("waiting", 0, False, marks=OTHER_STAGE),
         ("shifting", 50, False),
         pytest.param("shifting", 100, False, marks=OTHER_STAGE),  # A bad release never reaches the drain.
