@@ -12,7 +12,8 @@ The budget acts in three steps:
 
 HTTP/3 clients share this budget. The QUIC libraries hold memory even for an idle connection, which is no
 sign of a stalled client. That memory is *reserved*: it counts only in step 3, and takes at most half of
-the budget. When that half is nearly used up, new HTTP/3 clients are refused and use TCP.
+the budget. When that half is nearly used up, new HTTP/3 clients are refused and use TCP. The same
+applies to each network's part of it, so that one client cannot take HTTP/3 away from the others.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ STALLED_BYTES_MAX: Final = 32 * 1024 * 1024
 # Each connection may hold this many bytes uncounted, so that ordinary requests skip the budget.
 UNCOUNTED_BYTES_MAX: Final = 8 * 1024
 RESERVED_BYTES_MAX: Final = 192 * 1024  # Per connection. Any more is counted like a buffer.
+NETWORK_DIVISOR: Final = 4  # One network may take the reservable memory divided by this number.
 # Maximum response bytes that wait for one client while the budget is tight.
 SHARE_BYTES_MAX: Final = 1024 * 1024
 SHARE_BYTES_MIN: Final = 16 * 1024
@@ -101,12 +103,21 @@ class ConnectionMemoryAccount(ABC):
 class MemoryBudget:
     """Adds up the accounts of one worker and keeps their sum within the limits, in bytes."""
 
-    __slots__ = ("_accounts", "_review_at", "held", "limit", "reserved", "stalled_limit")
+    __slots__ = (
+        "_accounts",
+        "_reserved_by_network",
+        "_review_at",
+        "held",
+        "limit",
+        "reserved",
+        "stalled_limit",
+    )
 
     def __init__(self, limit: int = BUDGET_BYTES_MAX, stalled_limit: int = STALLED_BYTES_MAX) -> None:
         self.limit = limit
         self.stalled_limit = stalled_limit
         self.held = self.reserved = 0
+        self._reserved_by_network: dict[str, int] = {}
         # The accounts that hold any memory, oldest first.
         self._accounts: dict[ConnectionMemoryAccount, None] = {}
         self._review_at = stalled_limit  # Up to this sum neither limit can be exceeded.
@@ -122,16 +133,20 @@ class MemoryBudget:
         share = self.stalled_limit // 4 // max(1, len(self._accounts))
         return max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
 
-    @property
-    def can_reserve(self) -> bool:
-        """Whether there is room for another HTTP/3 connection. The margin lets the open ones grow."""
-        return self.reserved < self.limit * 3 // 8
+    def can_reserve(self, network: str) -> bool:
+        """Whether `network` has room for another HTTP/3 connection. The margin lets the open ones grow."""
+        own = self._reserved_by_network.get(network, 0)
+        return max(self.reserved, own * NETWORK_DIVISOR) < self.limit * 3 // 8
 
-    def reserve(self, account: ConnectionMemoryAccount, size: int) -> None:
+    def reserve(self, account: ConnectionMemoryAccount, network: str, size: int) -> None:
         """Set an account's reservation to `size` bytes, or to as many of them as there is room for."""
         others = self.reserved - account.reserved
-        account.reserved = max(0, min(size, RESERVED_BYTES_MAX, self.limit // 2 - others))
+        neighbours = self._reserved_by_network.pop(network, 0) - account.reserved
+        room = min(self.limit // 2 - others, self.limit // 2 // NETWORK_DIVISOR - neighbours)
+        account.reserved = max(0, min(size, RESERVED_BYTES_MAX, room))
         self.reserved = others + account.reserved
+        if own := neighbours + account.reserved:
+            self._reserved_by_network[network] = own
 
     def report_usage_and_enforce(
         self, account: ConnectionMemoryAccount, size: int, now: float

@@ -203,13 +203,27 @@ def test_credit_does_not_lift_the_total_limit() -> None:
 def test_reservations_count_towards_the_total_and_take_at_most_half() -> None:
     budget = MemoryBudget(10 * READER_BYTES, READER_BYTES)
     holders = [Holder(READER_BYTES, 10**9) for _ in range(30)]
-    for each in holders:
-        budget.reserve(each, READER_BYTES)
-    assert (budget.reserved, budget.can_reserve, budget.under_pressure) == (budget.limit // 2, False, False)
+    for number, each in enumerate(holders):
+        budget.reserve(each, f"192.0.2.{number}", READER_BYTES)
+    assert (budget.reserved, budget.under_pressure) == (budget.limit // 2, False)
+    assert not budget.can_reserve("198.51.100.1")
 
     for each in holders:
         budget.report_usage_and_enforce(each, each.size, 0.0)
     assert 0 < sum(each.size for each in holders) <= budget.limit // 2
+
+
+def test_growing_connections_of_one_network_leave_room_for_others() -> None:
+    budget = MemoryBudget(10 * READER_BYTES, READER_BYTES)
+    holders = [Holder(READER_BYTES, 0) for _ in range(30)]
+    for size in (1024, READER_BYTES):
+        for each in holders:
+            budget.reserve(each, "192.0.2.1", size)
+    assert (budget.can_reserve("192.0.2.1"), budget.can_reserve("192.0.2.2")) == (False, True)
+
+    for each in holders:
+        budget.reserve(each, "192.0.2.1", 0)
+    assert (budget.reserved, budget._reserved_by_network) == (0, {})
 
 
 def test_unread_acknowledgements_end_the_connection() -> None:

@@ -291,15 +291,16 @@ def test_request_of_a_vanished_client_is_aborted() -> None:
 
 def test_idle_connections_count_towards_the_budget_but_are_not_stalled() -> None:
     with serving() as server:
-        budget = server.proxy.server.worker.budget = MemoryBudget(MIB, 16 * KIB)
+        budget = server.proxy.server.worker.budget = MemoryBudget(4 * MIB, 16 * KIB)
         clients = []
-        while budget.can_reserve:
+        while budget.can_reserve("127.0.0.1"):
             clients.append(server.connect())
             assert clients[-1].ask().body == b"ok"
             assert len(clients) < 20
         assert server.client().wait_for_close() == QuicErrorCode.CONNECTION_REFUSED
         server.proxy.await_ticks(1)
         assert server.memory - 16 * KIB < budget.reserved <= MIB // 2
+        clients.append(server.connect(source="127.0.0.2"))  # Only the first address has used up its part.
 
         for client in clients:
             assert client.ask().body == b"ok"
