@@ -169,7 +169,7 @@ def test_rejected_upload_is_not_reset_while_data_arrives(
     stream = connection.streams[number]
     client.send_body(number, b"x", end=False)
     until(lambda: stream.still_sending, "more of it")
-    part = partial(connection._reset_unfinished_stream, stream, 1e6, monotonic() + 1e6)
+    part = partial(connection._reset_unfinished_stream, stream, monotonic() - 1e5, (1e6, 1e6))
 
     proxy.call(part)
     assert number in connection.streams

@@ -264,8 +264,7 @@ def test_unacknowledged_response_times_out_while_others_progress() -> None:
 
 def test_rejected_upload_is_discarded_beyond_the_stall_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Chromium shows an early response only if it can finish its upload."""
-    monkeypatch.setattr(http2, "RESET_DELAY_S", 0.0)
-    monkeypatch.setattr(http3, "DISCARD_PAUSE_S", DEADLINE_S)
+    monkeypatch.setattr(http2, "RESET_DELAY_S", DEADLINE_S)
     # The response to HEAD has no body, which could stall on a slow machine.
     too_large = (b"x", b"x" * 33_000), (b"content-length", b"%d" % (200 * KIB))
     with serving(listener=with_timeouts(stall=0.3)) as server:
@@ -276,6 +275,22 @@ def test_rejected_upload_is_discarded_beyond_the_stall_timeout(monkeypatch: pyte
         client.quic.send_stream_data(stream, frame(DATA, bytes(200 * KIB)), end_stream=True)
         client.run_until(lambda: stream not in client.quic._streams)
         assert (reply.status, reply.stopped) == (431, None)
+
+
+@pytest.mark.parametrize("rest", [b"", b"x"])
+def test_abandoned_upload_is_stopped_before_the_longest_pause(
+    rest: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After an early response, curl sends only what it has buffered, and waits for the end of the stream."""
+    monkeypatch.setattr(http2, "RESET_DELAY_S", 0.1)
+    monkeypatch.setattr(http3, "DISCARD_PAUSE_S", 1e6)
+    with serving() as server:
+        client = server.connect()
+        stream = client.open(head(request(b"/", (b"x", b"x" * 33_000), method=b"POST")), end=False)
+        client.quic.send_stream_data(stream, frame(DATA, rest))
+        reply = client.wait(stream)
+        client.run_until(lambda: reply.stopped is not None)
+        assert reply.status == 431
 
 
 def test_request_of_a_vanished_client_is_aborted() -> None:

@@ -681,18 +681,22 @@ class Http2Connection(Http2Socket):
         whole request, and would wait forever for window on a reset stream. Clients that understand
         an early response stop sending on their own.
 
-        `waits` replaces `RESET_DELAY_S` and `RESET_DELAY_MAX_S`.
+        `waits` is the longest pause and the total wait, in seconds. The allowed pause starts at
+        `RESET_DELAY_S` and grows with the time that the client has continued to send.
         """
         self.lagging.discard(stream)
-        pause, total = waits or (RESET_DELAY_S, RESET_DELAY_MAX_S)
-        self._loop.call_later(pause, self._reset_unfinished_stream, stream, pause, monotonic() + total)
+        waits = waits or (RESET_DELAY_S, RESET_DELAY_MAX_S)
+        self._loop.call_later(RESET_DELAY_S, self._reset_unfinished_stream, stream, monotonic(), waits)
 
-    def _reset_unfinished_stream(self, stream: Http2Stream, pause: float, latest: float) -> None:
+    def _reset_unfinished_stream(self, stream: Http2Stream, began: float, waits: tuple[float, float]) -> None:
         if self.streams.get(stream.id) is not stream:
             return
-        if stream.still_sending and monotonic() < latest:
+        pause_max, total = waits
+        elapsed = monotonic() - began
+        if stream.still_sending and elapsed < total:
             stream.still_sending = False
-            self._loop.call_later(pause, self._reset_unfinished_stream, stream, pause, latest)
+            pause = min(elapsed, pause_max)
+            self._loop.call_later(pause, self._reset_unfinished_stream, stream, began, waits)
         else:
             self.reset_stream(stream.id, ErrorCode.NO_ERROR)
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 END_WAIT_S = 0.5  # How long a request that probably has no body waits for the end of its stream.
 # After an early response, such as 413, the rest of the upload is discarded until it pauses or exceeds the
 # total. These are longer than for HTTP/2, because Chromium shows the response only if it finishes the upload.
+# The first pauses are shorter, because curl stops sending at once, and then waits for the end of the stream.
 DISCARD_PAUSE_S = 5.0
 DISCARD_MAX_S = 30.0
 _METHODS_WITHOUT_BODY: Final = frozenset({b"GET", b"HEAD", b"DELETE", b"OPTIONS"})
