@@ -9,12 +9,12 @@ worker checks the connection itself (see `lb.proxy.own_sockets`).
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import is_not
 from typing import TYPE_CHECKING
 
 from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
+from lb.discovery.endpoint_aliases import real_socket_path
 from lb.ipc.dial_policy import Ip, endpoint_ip
 from lb.model import HTTPS, TCP
 from lb.net.ip import parse_client_ip
@@ -60,7 +60,7 @@ class AdminEndpoints:
         for text in listening:
             address = parse_listen_address(text)
             if address.path:
-                self._socket_paths.add(os.path.realpath(address.path))
+                self._socket_paths.add(real_socket_path(address.path))
             else:
                 host = "" if address.is_wildcard else address.host
                 self._hosts_by_port.setdefault(address.port, set()).add(host)
@@ -68,7 +68,7 @@ class AdminEndpoints:
     def __contains__(self, endpoint: object) -> bool:
         assert isinstance(endpoint, str)
         if endpoint.startswith(UNIX_PREFIX):
-            return os.path.realpath(endpoint.removeprefix(UNIX_PREFIX)) in self._socket_paths
+            return real_socket_path(endpoint.removeprefix(UNIX_PREFIX)) in self._socket_paths
         if endpoint.removeprefix(HTTPS) in self._relays:
             return True
         hosts = self._hosts_by_port.get(int(split_host_port(endpoint.removeprefix(HTTPS))[1]))

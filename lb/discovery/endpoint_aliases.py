@@ -41,9 +41,17 @@ def host_and_port(endpoint: str) -> tuple[str, str]:
     return host, port.lstrip("0")
 
 
+def real_socket_path(path: str) -> str:
+    """Return a path without symbolic links, or unchanged if one is unreadable. A token may have chosen it."""
+    try:
+        return os.path.realpath(path)
+    except OSError:
+        return path
+
+
 def socket_aliases(path: str) -> Aliases:
     """Return a Unix socket's real path and, for hard links and bind mounts, its inode if it exists."""
-    real = UNIX_PREFIX + os.path.realpath(path)
+    real = UNIX_PREFIX + real_socket_path(path)
     try:
         status = os.stat(path)
     except OSError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
@@ -10,11 +11,13 @@ import pytest
 
 from lb.admin.controller_api import ControllerApi
 from lb.admin.peers.shared_addresses import AddressUse, find_address_uses
+from lb.discovery.admin_address_guard import AdminEndpoints
+from lb.discovery.endpoint_aliases import socket_aliases
 from lb.model import State
 from lb.registry.commands import BackendFields, Command
 from lb.registry.deploys import DeployStage
 from lb.registry.state import Registry
-from lb.registry.values import DEPLOY_GUARDS_LEVEL, Actor
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, Actor, FileBackend
 from registry.harness import A, B, C, apply_accepted, first_file, patch, put
 from registry.test_deploys import advance, start
 
@@ -64,6 +67,29 @@ def test_another_token_cannot_block_a_deploy_from_inside_the_upstream() -> None:
 
     for registry in (running, advance(running, DeployStage.DRAINING)):
         assert uses(registry) == [AddressUse("other", C, is_blocking=False)]
+
+
+def test_another_token_cannot_block_a_deploy_through_a_name_that_the_file_lists() -> None:
+    registry = deploying(put("web", BackendFields(address=A, ttl=15.0), upstream="other", **OTHER_TOKEN))
+    other = registry.upstreams["other"]
+    assert other.last_applied is not None
+    listed = replace(other.last_applied, declared={"web": FileBackend(address=C, name="web")})
+    upstreams = {**registry.upstreams, "other": replace(other, last_applied=listed)}
+
+    assert uses(replace(registry, upstreams=upstreams)) == [AddressUse("other", A, is_blocking=False)]
+
+
+def test_a_socket_path_with_an_unreadable_link_is_compared_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(path: str) -> str:
+        raise PermissionError(path)
+
+    registry = deploying(put("unix:/missing/app.sock", LEASE, upstream="other", **OTHER_TOKEN))
+    admins = AdminEndpoints(["unix:/run/admin.sock"], ())
+    with monkeypatch.context() as patched:
+        patched.setattr(os.path, "realpath", refuse)
+        found = uses(registry), socket_aliases("/missing/app.sock"), "unix:/missing/app.sock" in admins
+
+    assert found == ([], ("unix:/missing/app.sock",), False)
 
 
 def test_an_old_backend_that_is_enabled_again_blocks_the_end_of_the_drain() -> None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from typing import NamedTuple
 
 from lb.admin.controller_api import ControllerApi
 from lb.admin.views import upstream_entry
+from lb.discovery.endpoint_aliases import real_socket_path
 from lb.health.overrides import UP
 from lb.ipc.backend_endpoints import endpoints_of
 from lb.model import HTTPS
@@ -63,7 +63,9 @@ def find_address_uses(instance: ControllerApi, upstream: str, deploy: Deploy) ->
                 continue
             for endpoint in endpoints_of(backend.address, resolved, False):
                 if (server := _server(endpoint)) in servers:
-                    is_trusted = key in listed or not _is_foreign(backend, tokens)
+                    # A token that holds the lease of a listed name can change its address.
+                    is_listed = key in listed and listed[key].address == backend.address
+                    is_trusted = is_listed or not _is_foreign(backend, tokens)
                     is_allowed = name != upstream and (deploy.allow_shared or server in foreign_servers)
                     uses.add(AddressUse(name, endpoint, is_trusted and not is_allowed))
     return sorted(uses, key=lambda each: (not each.is_blocking, each))[:USES_MAX]
@@ -80,5 +82,5 @@ def _is_foreign(backend: BackendEntry, tokens: set[str]) -> bool:
 def _server(endpoint: str) -> str:
     """Return the same text for the different spellings of an endpoint."""
     if endpoint.startswith(UNIX_PREFIX):
-        return os.path.realpath(endpoint.removeprefix(UNIX_PREFIX))
+        return real_socket_path(endpoint.removeprefix(UNIX_PREFIX))
     return endpoint.removeprefix(HTTPS)
