@@ -108,6 +108,16 @@ class StepCounts:
             self.earlier_requests[group], self.earlier_failures[group], self.earlier_successes[group]
         )
 
+    def lacks_existing_traffic(self, stayed: int) -> bool:
+        """
+        Whether most of the traffic has not reached the new version in the 100% step.
+
+        `stayed` is the number of requests that the old version has served in that step. Groups count as
+        well as requests, so that one busy client cannot stand in for the others.
+        """
+        known = list(compress(self.requests, self.earlier_successes))
+        return stayed > sum(self.requests) or (stayed > 0 and 2 * known.count(0) >= len(known) > 0)
+
     def for_next_step(self, new_groups: int) -> StepCounts:
         """Return the initial counters of the next step. `new_groups` is that of the step that ends."""
         after = StepCounts(
@@ -158,7 +168,8 @@ def analyze(
         for group in range(0 if by_request else GROUPS)
         if counts.requests[group] and 2 * counts.earlier_failures[group] < counts.earlier_requests[group]
     ]
-    if _is_broken(counts, proven, new_groups):
+    clients = _Clients(counts, old, by_request=by_request)
+    if _is_broken(counts, proven, new_groups) or (new_groups == GROUPS and clients.have_mostly_got_worse()):
         return Analysis.BROKEN
     sampled = proven
     if new_groups < GROUPS:
@@ -169,7 +180,6 @@ def analyze(
         if is_step_over and _is_worse(counts.slow, counts.timed, new_groups, SLOW_MARGIN):
             return Analysis.SLOW
         sampled = [group for group in range(new_groups) if counts.requests[group]]
-    clients = _Clients(counts, old, by_request=by_request)
     if not any(map(clients.succeeds, compress(range(new_groups), counts.requests))):
         is_broken = clients.show_fault(new_groups, is_step_over=is_step_over, is_final=is_final)
         return Analysis.BROKEN if is_broken else Analysis.UNVERIFIED
@@ -191,6 +201,22 @@ class _Clients:
         """Whether a group has successful requests in this step, and nothing suggests a fault."""
         requests, failures, successes = self._counts.current(group)
         return successes > 0 and 2 * failures <= requests and not self._got_worse(group)
+
+    def have_mostly_got_worse(self) -> bool:
+        """
+        Whether at least three quarters of the active groups that succeeded earlier no longer do.
+
+        The last step has no old version to compare 4xx responses with, and a client that uses only a
+        working path, such as a monitor, must not hide that the others are rejected.
+        """
+        requests = self._counts.requests
+        known = [group for group in compress(range(GROUPS), requests) if self._earlier(group).successes]
+        worse = list(filter(self._got_worse, known))
+        return (
+            len(worse) >= BROKEN_GROUPS_MIN
+            and 4 * len(worse) >= 3 * len(known)
+            and sum(requests[group] for group in worse) >= FEW_CLIENTS_REQUESTS_MIN
+        )
 
     def show_fault(self, new_groups: int, *, is_step_over: bool, is_final: bool) -> bool:
         """

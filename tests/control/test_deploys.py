@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import astuple, replace
 from typing import Any
 
 import pytest
 
 from lb.admin.peers.deploy_reports import COUNTERS, DeployReport, DeployView
-from lb.balance.canary_analysis import GROUPS
+from lb.balance.canary_analysis import GROUPS, StepCounts, Tally
 from lb.control.deploys import decide_stage_change
 from lb.registry.deploys import Deploy, DeploySettings, DeployStage, StepResult, VersionFigures
 from lb.registry.values import Actor, ChangeStamp
@@ -43,7 +43,25 @@ def view(deploy: Deploy, requests: int = 0, failures: int = 0, **fields: Any) ->
     return DeployView(deploy, {"a": replace(report, **fields)}, [])
 
 
+def crowd(first: Tally, others: Tally, stayed: int = 0) -> DeployView:
+    """Return a deploy with the results of one client, and of each of three others. All succeeded earlier."""
+    counts = StepCounts()
+    for group, (requests, failures, successes) in enumerate((first, others, others, others)):
+        counts.requests[group], counts.failures[group] = requests, failures
+        counts.rejected[group] = requests - failures - successes
+        counts.earlier_requests[group] = counts.earlier_successes[group] = 10
+    *columns, successes_before = astuple(counts)
+    counters = [count for column in columns for count in column]
+    counters += [0] * (COUNTERS - len(counters))
+    return view(BUSY, counters=counters, earlier_successes=successes_before, stayed=stayed)
+
+
+WORKS, REJECTED = Tally(500, 0, 500), Tally(20, 0, 0)
 CASES = {
+    "one busy client hides the sticky ones": (crowd(WORKS, Tally(), stayed=30), None, "draining"),
+    "one client fails before the sticky ones move": (crowd(REJECTED, Tally(), 30), None, "rolled-back"),
+    "one client fails after the sticky ones move": (crowd(REJECTED, WORKS, 30), "draining", "draining"),
+    "all but one client are rejected": (crowd(WORKS, REJECTED), "rolled-back", "rolled-back"),
     "an idle site": (view(IDLE), "draining", "draining"),
     "a client succeeds": (view(BUSY, 1), "draining", "draining"),
     "the traffic has not arrived": (view(BUSY), None, "draining"),

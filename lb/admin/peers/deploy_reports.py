@@ -117,20 +117,30 @@ class DeployView:
         """The uses of replaced addresses on any member that keep the deploy from succeeding."""
         return sorted({use for report in self.reports.values() for use in report.shared})
 
-    def step_result(self, *, is_step_over: bool = False, is_final: bool = False) -> StepResult:
-        """Sum the members' counters, and analyse the current step."""
+    @property
+    def _stayed(self) -> int:
+        return sum(each.stayed for each in self.reports.values())
+
+    def _sum_counts(self) -> tuple[StepCounts, list[int]]:
+        """Return the sums of the members' counters and of their latency histograms."""
         totals = _sum_counters([each.counters for each in self.reports.values()])
         counts = StepCounts(*(totals[at * GROUPS : (at + 1) * GROUPS] for at in range(COLUMNS)))
         successes = [each.earlier_successes for each in self.reports.values()]
         counts.earlier_successes = _sum_counters(successes, GROUPS)
-        latencies, percentage = totals[COLUMNS * GROUPS :], self.deploy.percentage
+        return counts, totals[COLUMNS * GROUPS :]
+
+    def step_result(self, *, is_step_over: bool = False, is_final: bool = False) -> StepResult:
+        """Sum the members' counters, and analyse the current step."""
+        counts, latencies = self._sum_counts()
+        percentage = self.deploy.percentage
         new_groups, by_request = groups_for_percentage(percentage), self.deploy.settings.split_by == "request"
         analysis = Analysis.INCONCLUSIVE
         if new_groups:
             analysis = analyze(
                 counts,
                 new_groups,
-                is_step_over=is_step_over,
+                # Clients that have stayed on the old version get the extension to succeed on the new one.
+                is_step_over=is_step_over and (is_final or not self._stayed),
                 is_final=is_final,
                 by_request=by_request,
                 old=_total([each.old for each in self.deploy.results]),
@@ -141,12 +151,13 @@ class DeployView:
 
     def awaits_traffic(self, result: StepResult) -> bool:
         """Whether the upstream has traffic that the new version has not served in the last step, `result`."""
-        reports = self.reports.values()
-        stayed = sum(each.stayed for each in reports)
-        has_traffic = any(each.open_on_old for each in reports) or any(
+        counts, _ = self._sum_counts()
+        if counts.lacks_existing_traffic(self._stayed):
+            return True
+        has_traffic = any(each.open_on_old for each in self.reports.values()) or any(
             each.old.requests or each.new.requests for each in (*self.deploy.results, result)
         )
-        return stayed > result.new.requests or (has_traffic and result.analysis == Analysis.UNVERIFIED)
+        return has_traffic and result.analysis == Analysis.UNVERIFIED
 
     @property
     def problems(self) -> list[str]:

@@ -61,9 +61,8 @@ class LiveDeploy:
         if self.plan.new_groups < GROUPS or now < self._move_at:
             return False
         self._move_at = now + MOVE_INTERVAL_S
-        requests = sum(self.counts.requests)
-        successes = requests - sum(self.counts.failures) - sum(self.counts.rejected)
-        is_due = not successes or self.stayed > requests
+        successes = sum(self.counts.requests) - sum(self.counts.failures) - sum(self.counts.rejected)
+        is_due = not successes or self.counts.lacks_existing_traffic(self.stayed)
         self.moves_clients = self.moves_clients or is_due
         return is_due
 
