@@ -155,4 +155,4 @@ class DeployCounters(TypedDict):
     in_flight: int
     earlier_successes: NotRequired[list[int]]  # The last field of `StepCounts`.
     stayed: NotRequired[int]  # The requests that the old version has served in the 100% step.
-    open_on_old: NotRequired[int]  # The requests and tunnels that are open on the old version.
+    open_on_old: NotRequired[int]  # The old version's open requests and tunnels, and those a move closed.

@@ -544,7 +544,7 @@ class LiveConfig:
             columns: list[list[int]] = [getattr(deploy.counts, each.name) for each in fields(deploy.counts)]
             row["counters"] = [count for column in columns[:-1] for count in column] + deploy.latencies
             row["earlier_successes"], row["stayed"] = columns[-1], deploy.stayed
-            row["open_on_old"] = sum(live.active_requests for live in upstream.old_endpoints(deploy))
+            row["open_on_old"] = deploy.count_open(upstream.old_endpoints(deploy))
         return row
 
     def set_blocklist(self, until: Mapping[str, float]) -> None:

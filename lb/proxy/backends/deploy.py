@@ -33,6 +33,7 @@ class LiveDeploy:
         self.latencies: list[int] = [0] * (2 * LATENCY_BUCKETS)  # The old version's histogram comes first.
         self.stayed: int = 0  # First attempts that the old version served in the 100% step.
         self.moves_clients: bool = False  # Sticky and pinned clients must leave the old version.
+        self.open_at_move: int = 0  # The most requests and streams that a move found on the old version.
         self._second_half_at: float = now + plan.step_time_s / 2
         self._move_at: float = now + plan.step_time_s + MOVE_INTERVAL_S
         self._salt = b"%d" % plan.id
@@ -42,7 +43,7 @@ class LiveDeploy:
             self.counts, self.latencies = before.counts, before.latencies
             self._second_half_at = before._second_half_at
             self.stayed, self.moves_clients = before.stayed, before.moves_clients
-            self._move_at = before._move_at
+            self.open_at_move, self._move_at = before.open_at_move, before._move_at
         else:
             self.counts = before.counts.for_next_step(before.plan.new_groups)
 
@@ -65,6 +66,14 @@ class LiveDeploy:
         is_due = not successes or self.counts.lacks_existing_traffic(self.stayed)
         self.moves_clients = self.moves_clients or is_due
         return is_due
+
+    def count_open(self, old: Sequence[LiveEndpoint]) -> int:
+        """
+        Return the requests and streams on the `old` endpoints, including those that a move has closed.
+
+        Their clients need a moment to reconnect, in which the upstream must not look idle to the leader.
+        """
+        return max(self.open_at_move, sum(live.active_requests for live in old))
 
     def may_keep_clients(self, endpoint: LiveEndpoint) -> bool:
         """Whether sticky and pinned clients may stay on an endpoint."""

@@ -14,6 +14,7 @@ from harness.wire.proxy import Connection, Origin, Proxy, response, until
 from lb.balance.canary_analysis import GROUPS
 from lb.balance.outlier import Ejection
 from lb.ipc.deploy_plans import DeployPlan
+from lb.ipc.worker_messages import DrainingBackends
 from lb.model import Drain, Endpoint, State, Upstream
 from lb.proxy.sockets.deadlines import NEVER
 
@@ -119,6 +120,21 @@ def test_a_stream_ends_when_its_session_moves(path: str, affinity: str, remainin
             publish(proxy, replace(old, state=State.DRAINING), new, version=DEPLOY)
 
             assert [*counts, active(proxy)] == remaining
+
+
+@pytest.mark.parametrize("path", ["/socket", "/events"])
+def test_a_stream_that_the_last_step_has_closed_still_counts_as_traffic(path: str) -> None:
+    """Otherwise the upstream looks idle until the client reconnects, and the step ends unverified."""
+    with versions() as (proxy, old, new), open_stream(proxy, path):
+        publish(proxy, old, new, new_groups=GROUPS)
+        config = proxy.server.config
+        proxy.call(lambda: setattr(config.upstreams["app"].deploy, "_move_at", 0.0))
+        until(lambda: not active(proxy), "the move")
+        publish(proxy, old, replace(new, weight=2), new_groups=GROUPS)
+
+        row = proxy.call(lambda: proxy.server.config.deploy_counters("app", DrainingBackends([], [], [])))
+
+        assert row["open_on_old"] == 1
 
 
 @pytest.mark.parametrize(("method", "remaining"), [("GET", 0), ("POST", 1)])
