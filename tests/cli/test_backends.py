@@ -33,6 +33,12 @@ def test_unknown_resource_is_exit_status_1(admin_api: AdminHarness) -> None:
         assert result.stdout == ""
 
 
+def test_empty_name_is_a_usage_error(admin_api: AdminHarness) -> None:
+    for words in (["backend", "remove", "app", ""], ["maintenance", "on", ""], ["deploy", "", "10.0.0.1:1"]):
+        result = run(*words, admin_api=admin_api)
+        assert (result.exit_code, "is empty" in result.stderr) == (2, True)
+
+
 def test_export_is_valid_config(admin_api: AdminHarness) -> None:
     run("backend", "add", "images", "127.0.0.1:9004", "--weight", "3", "--backup", admin_api=admin_api)
     run("backend", "drain", "images", "one", admin_api=admin_api)

@@ -156,7 +156,10 @@ class AdminClient:
             UnreachableError: The connection failed, a GET got no response, or the server is not
                 Accord.
             UnknownOutcomeError: A write was sent but got no response.
+            UsageError: A segment of `path` is empty.
         """
+        if "//" in path or path.endswith("/"):
+            raise UsageError("a name or address is empty", "check the shell variables in the command")
         target = _path_with_query(path, query or {})
         status, parsed = self._send_request(method, target, body, headers or {}, timeout_s)
         if status >= 400:
