@@ -136,3 +136,4 @@ def test_no_outcome_of_a_deploy_holds_until_all_members_confirm_it(
 
     assert (late.exit_code, never.exit_code) == (code, ExitCode.UNCONFIRMED)
     assert "cedar" in never.stderr
+    assert "`lb deploy app --follow --id 7`" in never.stderr

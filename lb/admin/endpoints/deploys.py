@@ -193,7 +193,7 @@ class DeployHandlers:
             raise ApiProblem(
                 "conflict",
                 f"upstream {name} has no health check, so a deploy cannot tell when a backend is ready",
-                'add health.path = "/healthz" to the upstream',
+                "set health.path on the site or upstream to a path that returns 200, and run `lb reload`",
             )
         if command.settings.steps and name in instance.config.upstreams_by_use()[0]:
             raise ApiProblem(

@@ -146,7 +146,8 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool
             return
         data = _follow(path, deploy_id or data["id"])
     print_result(data, lambda: _print_outcome(data))
-    require_confirmation(data, "do not stop either version yet")
+    recheck = f"lb deploy {upstream} --follow --id {data['id']}"
+    require_confirmation(data, f"do not stop either version until `{recheck}` exits with 0, 9 or 10")
     has_problem = data["stage"] == "succeeded" and (data.get("reason") or data["problems"])
     click.get_current_context().exit(ExitCode.FAILURE if has_problem else EXIT_CODES[data["stage"]])
 
