@@ -87,9 +87,9 @@ if TYPE_CHECKING:
     import asyncio
 
     from lb.model import Upstream
-    from lb.proxy.backends.endpoint import LiveEndpoint
+    from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
     from lb.proxy.backends.pool import ConnectionWaiter
-    from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
+    from lb.proxy.backends.upstream import LiveUpstream
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
 # disconnects after waiting this long counts as "abandoned" for the backend; a backend that closes

@@ -24,7 +24,7 @@ PURGES = "/v1/cache/purges"
         ("POST", PURGES, {"If-Match": '"1"'}),
         ("POST", f"{PURGES}?force=true", {}),
         ("POST", f"{PURGES}?local=true&wait=all", {}),
-        ("PUT", "/v1/upstreams/app/backends/10.0.0.9:80?dry_run=true", {}),
+        ("DELETE", "/v1/upstreams/app/backends/10.0.0.9:80?dry_run=true", {}),
         ("PUT", "/v1/upstreams/app/backends/10.0.0.9:80?for=1m", {}),
     ],
 )

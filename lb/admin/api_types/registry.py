@@ -520,8 +520,8 @@ class Deploy(DeploySummary, Confirmation):
     old_workers_on: Annotated[
         list[str], "The members whose workers from before an upgrade must exit before the drain ends."
     ]
-    still_used: Annotated[
-        list[str], "Other uses of the replaced addresses: the new ones if the deploy failed."
+    still_used: NotRequired[
+        Annotated[list[str], "Other uses of the replaced addresses: the new ones if the deploy failed."]
     ]
     cached_routes: Annotated[
         list[str], "The routes to purge after a failed deploy, during a cluster's upgrade."

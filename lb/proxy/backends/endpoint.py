@@ -266,3 +266,18 @@ class QueuedExchange(BackendExchange):
     @abstractmethod
     def on_queue_timeout(self) -> None:
         """Return 503 because no endpoint became free within `limits.queue_timeout`."""
+
+
+class QueuedRequest:
+    """A request that is queued because no endpoint can take it yet."""
+
+    __slots__ = ("deadline", "exchange", "key")
+
+    def __init__(self, exchange: EndpointWaiter, key: bytes, deadline: float) -> None:
+        self.exchange = exchange
+        self.key = key
+        self.deadline = deadline
+
+    def on_deadline(self, now: float) -> None:
+        """Fail the request, because `limits.queue_timeout` has expired."""
+        self.exchange.on_queue_timeout()

@@ -44,7 +44,7 @@ from lb.net.backend_tls import backend_context
 from lb.net.tls import HTTP2
 from lb.proxy.backends.deploy import LiveDeploy, Versions, make_upstream_balancer
 from lb.proxy.backends.ejections import EjectionReporter
-from lb.proxy.backends.endpoint import EndpointWaiter, LiveEndpoint
+from lb.proxy.backends.endpoint import EndpointWaiter, LiveEndpoint, QueuedRequest
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
@@ -58,21 +58,6 @@ SLOW_START_STEP_S: Final = 1.0  # interval between weight updates during slow st
 REPORT_EVERY_S: Final = 0.5  # minimum interval between outlier reports for an endpoint
 LATENCY_WINDOW: Final = 16  # approximate number of responses in the moving average of latency
 METRICS_INIT_BATCH: Final = 25  # new endpoints whose metric series are allocated per batch
-
-
-class QueuedRequest:
-    """A request that is queued because no endpoint can take it yet."""
-
-    __slots__ = ("deadline", "exchange", "key")
-
-    def __init__(self, exchange: EndpointWaiter, key: bytes, deadline: float) -> None:
-        self.exchange = exchange
-        self.key = key
-        self.deadline = deadline
-
-    def on_deadline(self, now: float) -> None:
-        """Fail the request, because `limits.queue_timeout` has expired."""
-        self.exchange.on_queue_timeout()
 
 
 class LiveUpstream:

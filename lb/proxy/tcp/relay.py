@@ -37,8 +37,8 @@ from lb.net import postgres
 from lb.net.half_close import TransferProgress, timeout_after_backend_close
 from lb.net.listen_table import UNIX_PREFIX, ForbiddenBackendError
 from lb.proxy.backends.connection import DEFAULT_KEY, PoolKey
-from lb.proxy.backends.endpoint import LiveEndpoint
-from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
+from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
+from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.tunnel import set_tcp_keepalive
 from lb.proxy.own_sockets import CONTROL, Hop
 from lb.proxy.recent_requests import FAILED_STATUS

@@ -129,6 +129,28 @@ def kill_tree(process: subprocess.Popen[bytes], *more: int) -> None:
     process.wait(WAIT_TIMEOUT_S)
 
 
+def check_crashes(
+    make_writers: Callable[[], Writers],
+    crash: Callable[[str], None],
+    restart: Callable[[str], None],
+    wait_for_replicas: Callable[[str], None],
+) -> None:
+    """Crash and restart the primary, first alone, and then together with the former primary."""
+    former: list[str] = []
+    for _ in range(2):
+        with make_writers().running() as writers:
+            primary = writers.wait_for_server()
+            for host in (*former, primary):
+                crash(host)
+            successor = writers.wait_for_server(other_than=primary)
+            for host in (*former, primary):
+                restart(host)
+            wait_for_replicas(successor)
+            assert writers.wait_for_server() == successor
+            writers.assert_one_writer(primary, successor)
+        former = [primary]
+
+
 def test_patroni_switchover_and_crash(group: MakeGroup) -> None:
     sql_port, api_port, etcd_port, peer_port = free_ports(4)
     with server_directory("postgres") as (directory, user), contextlib.ExitStack() as stack:
@@ -170,32 +192,17 @@ def test_patroni_switchover_and_crash(group: MakeGroup) -> None:
             first = writers.wait_for_server()
             wait_for_replicas()
             until(lambda: "2 replicas" in lb(three["b"], "status").out, "the status names the replicas")
-            second, third = [host for host in HOSTS if host != first]
+            second = next(host for host in HOSTS if host != first)
 
             patronictl("switchover", "--candidate", second, "--force")
             assert writers.wait_for_server(other_than=first) == second
             wait_for_replicas()
             writers.assert_one_writer(first, second)
 
-        with Writers(three, write).running() as writers:
-            writers.wait_for_server()
-            crash(second)
-            successor = writers.wait_for_server(other_than=second)
-            servers[second] = start(second)
-            wait_for_replicas()
-            assert writers.wait_for_server() == successor in (first, third)
-            writers.assert_one_writer(second, successor)
+        def restart(host: str) -> None:
+            servers[host] = start(host)
 
-        with Writers(three, write).running() as writers:  # The primary restarts together with a replica.
-            writers.wait_for_server()
-            for host in (second, successor):
-                crash(host)
-            survivor = writers.wait_for_server(other_than=successor)
-            for host in (second, successor):
-                start(host)
-            wait_for_replicas()
-            assert writers.wait_for_server() == survivor
-            writers.assert_one_writer(successor, survivor)
+        check_crashes(lambda: Writers(three, write), crash, restart, lambda _: wait_for_replicas())
 
 
 def etcd_command(directory: Path, port: int, peer_port: int) -> list[str]:
@@ -279,25 +286,12 @@ def test_redis_sentinel_failover_and_crash(group: MakeGroup, tmp_path: Path) -> 
             wait_for_replicas(second)
             writers.assert_one_writer(first, second)
 
-        with Writers(three, write).running() as writers:
-            writers.wait_for_server()
-            kill_tree(servers[second])
-            successor = writers.wait_for_server(other_than=second)
-            servers[second] = start(second)  # It starts as a master, until Sentinel demotes it.
-            wait_for_replicas(successor)
-            assert writers.wait_for_server() == successor
-            writers.assert_one_writer(second, successor)
+        def restart(host: str) -> None:
+            servers[host] = start(host)  # A former master starts as one, until Sentinel demotes it.
 
-        with Writers(three, write).running() as writers:  # The master restarts together with a replica.
-            writers.wait_for_server()
-            for host in (second, successor):
-                kill_tree(servers[host])
-            survivor = writers.wait_for_server(other_than=successor)
-            for host in (second, successor):
-                start(host)
-            wait_for_replicas(survivor)
-            assert writers.wait_for_server() == survivor
-            writers.assert_one_writer(successor, survivor)
+        check_crashes(
+            lambda: Writers(three, write), lambda host: kill_tree(servers[host]), restart, wait_for_replicas
+        )
 
 
 def write_row(port: int) -> str:
