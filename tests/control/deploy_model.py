@@ -175,6 +175,7 @@ class Member:
         self.store = self.cluster = self.member = self.replica = self
         self.api = cast(ControllerApi, self)
         self.resolved = self.ejected = self.forced = self.primaries = dict[str, Any]
+        self.endpoint_budget = SimpleNamespace(is_excluded=lambda upstream, key: False)
         self.old_workers: list[Worker] = []
         self._world = world
         self._builder = SnapshotBuilder(name, "lb-00000000")
