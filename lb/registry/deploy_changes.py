@@ -95,6 +95,14 @@ def replaced_addresses(upstream: UpstreamEntry, deploy: Deploy) -> set[str]:
     )
 
 
+def is_foreign(backend: BackendEntry, tokens: Container[str]) -> bool:
+    """Whether a backend was registered by a token that is not among `tokens`."""
+    writer = backend.changed.by.token_name
+    if backend.networks is not None:  # A scoped token has a name, even if the last writer has none.
+        return not writer or writer not in tokens
+    return bool(backend.ttl and writer) and writer not in tokens
+
+
 def is_replaced(deploy: Deploy | None, backend: BackendEntry) -> bool:
     """Whether a backend is drained because its version is no longer in use, so that it is not a problem."""
     if deploy is None or backend.state is not State.DRAINING or backend.is_enabled:
@@ -156,7 +164,8 @@ def _start(registry: Registry, command: StartDeploy, edit: UpstreamEdit, stamp: 
         )
     if len(running) >= RUNNING_MAX:
         raise RefusalError(RefusalCode.TOO_MANY, f"at most {RUNNING_MAX} deploys can run concurrently")
-    reused = new_backends(edit.before, deploy)
+    foreign = _foreign_leases(registry, edit, deploy)
+    reused = [each for each in new_backends(edit.before, deploy) if each.key not in foreign]
     for backend in reused:
         if backend.state is not State.DRAINING or backend.backup or "state" in backend.revert_to:
             raise _conflict(
@@ -177,10 +186,27 @@ def _start(registry: Registry, command: StartDeploy, edit: UpstreamEdit, stamp: 
     present = {each.address for each in reused}
     for address in (each for each in settings.addresses if each not in present):
         check_address(address)
-        if edit.get(address) is not None:
+        if edit.get(address) is not None and address not in foreign:
             raise InvalidCommandError(f"{address} is already the key of another backend")
         edit.put(address, BackendEntry(address, stamp, networks=command.networks))
     return replace(deploy, reused=tuple(each.key for each in reused))
+
+
+def _foreign_leases(registry: Registry, edit: UpstreamEdit, deploy: Deploy) -> set[str]:
+    """
+    Return the keys under which other tokens have registered the addresses of a deploy that starts.
+
+    The deploy adds its own backends regardless, or those tokens could block it. It does not do so if
+    there is nothing to replace, because an abort would then leave the upstream without a backend.
+    """
+    if registry.feature_level < DEPLOY_GUARDS_LEVEL or deploy.settings.label:
+        return set()
+    previous = registry.deploys.get(edit.name)
+    return {
+        each.key
+        for each in (new_backends(edit.before, deploy) if old_backends(edit.before, deploy) else ())
+        if each.ttl and is_foreign(each, {deploy.token}) and not is_replaced(previous, each)
+    }
 
 
 def _enter(deploy: Deploy, stage: DeployStage, edit: UpstreamEdit) -> Deploy:

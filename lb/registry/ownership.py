@@ -92,6 +92,10 @@ def _keep_deployed_versions(registry: Registry, edit: UpstreamEdit) -> None:
     owned = new_backends(edit.before, deploy)
     if deploy.is_undecided:
         owned += old_backends(edit.before, deploy)
+    for backend in owned:
+        # An agent renews its lease by name, so a leased backend cannot give up its name as the others do.
+        if backend.ttl and (current := edit.get(backend.key)) and current.address != backend.address:
+            edit.put(backend.key, backend)
     draining = replaced_addresses(edit.before, deploy) - {each.address for each in owned}
     serving = set()
     for key in dict.fromkeys((*edit.before.backends, *(each.key for each in edit.changes()))):
@@ -104,9 +108,7 @@ def _keep_deployed_versions(registry: Registry, edit: UpstreamEdit) -> None:
         if _can_serve(backend) and backend.address not in serving:
             current = edit.get(backend.key)
             is_name_reused = current is not None and current.address != backend.address
-            kept = (
-                replace(backend, name=None, ttl=None, suspect=False, lease=0) if is_name_reused else backend
-            )
+            kept = replace(backend, name=None) if is_name_reused else backend
             edit.put(kept.key, kept)
 
 

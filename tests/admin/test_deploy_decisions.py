@@ -1,4 +1,4 @@
-"""An operator's decision that names its deploy, with and without members of the previous version."""
+"""When the admin API accepts a deploy, and an operator's decision that names its deploy."""
 
 from __future__ import annotations
 
@@ -9,8 +9,26 @@ import pytest
 from cli.harness import run
 from harness.admin_api import AdminHarness
 from lb.errors import ExitCode
-from lb.registry.commands import required_feature_level
+from lb.registry.commands import BackendFields, PutBackend, required_feature_level
 from lb.registry.values import DEPLOY_GUARDS_LEVEL
+from registry.harness import apply_accepted, put
+from registry.test_ownership import AGENT
+
+
+@pytest.mark.parametrize(
+    ("backend", "exit_code"),
+    [
+        (put("app.example:80"), ExitCode.REFUSED),
+        (put("app.example:80", BackendFields(ttl=15.0), **AGENT), ExitCode.OK),
+    ],
+)
+def test_only_an_operators_host_name_prevents_a_deploy(
+    admin_api: AdminHarness, backend: PutBackend, exit_code: ExitCode
+) -> None:
+    store = admin_api.instance.memory_store
+    store.registry = apply_accepted(store.registry, backend)
+
+    assert run("deploy", "app", "10.9.0.1:80", "--detach", admin_api=admin_api).exit_code == exit_code
 
 
 @pytest.mark.parametrize("level", [1, DEPLOY_GUARDS_LEVEL])

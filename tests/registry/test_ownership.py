@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -14,11 +15,12 @@ from lb.registry.deploys import DeployStage, PromoteDeploy
 from lb.registry.ownership import level_for_running_deploys
 from lb.registry.rollouts import EndRollout, ProposeRollout, VoteOnRollout
 from lb.registry.state import Registry
-from lb.registry.values import DEPLOY_GUARDS_LEVEL, DeclaredBackends, FileBackend
+from lb.registry.values import DEPLOY_GUARDS_LEVEL, Actor, DeclaredBackends, FileBackend
 from registry.harness import BASE, BY, A, B, C, app, apply_accepted, patch, put, refusal_code, remove
 from registry.test_deploys import DRAINED, TO_SUCCESS, advance, start
 
 OLD, NEW, LAST = map(FileBackend, (A, B, C))
+AGENT: dict[str, Any] = {"by": Actor(token="agent"), "networks": ("10.0.0.0/8",)}
 
 
 def reload(registry: Registry, *backends: FileBackend) -> Registry:
@@ -120,6 +122,44 @@ def test_the_file_does_not_remove_a_backend_with_a_lease() -> None:
     leased = apply_accepted(listing(OLD, NEW), put(B, BackendFields(ttl=15.0)))
 
     assert serving(reload(leased, OLD)) == [A, B]
+
+
+@pytest.mark.parametrize("change", [reload, sync, roll_out])
+def test_a_lease_keeps_its_name_and_can_still_expire_if_the_file_reuses_the_name(
+    change: Callable[..., Registry],
+) -> None:
+    running = apply_accepted(listing(LAST), put("web", BackendFields(address=A, ttl=15.0), **AGENT), start(B))
+
+    after = advance(change(running, LAST, named(NEW)), DeployStage.ROLLED_BACK)
+
+    assert serving(after) == [A, C]
+    assert [each for each in app(after).backends.values() if each.address == A] == [
+        app(running).backends["web"]
+    ]
+
+
+@pytest.mark.parametrize("key", [B, "web"])
+@pytest.mark.parametrize("fields", [{}, {"backup": True}, {"weight": 0}, {"state": State.DRAINING}])
+def test_a_deploy_owns_a_new_address_that_another_token_has_registered(
+    key: str, fields: dict[str, Any]
+) -> None:
+    lease = put(key, BackendFields(address=B, ttl=15.0, **fields), **AGENT)
+
+    running = apply_accepted(listing(OLD), lease, start(B))
+
+    own = app(running).backends[B]
+    assert (own.is_active, own.backup, own.ttl, own.networks) == (True, False, None, None)
+    assert set(serving(advance(running, *TO_SUCCESS))) == {B}
+    assert serving(advance(running, DeployStage.ROLLED_BACK)) == [A]
+
+
+def test_when_a_deploy_leaves_another_tokens_lease_alone() -> None:
+    lease = put(B, BackendFields(ttl=15.0), **AGENT)
+    only_version, at_level_1 = (apply_accepted(each, lease) for each in (listing(), listing(OLD, level=1)))
+    replaced = advance(apply_accepted(only_version, start(C)), *TO_SUCCESS)
+
+    assert [refusal_code(each, start(B)) for each in (only_version, at_level_1)] == [RefusalCode.CONFLICT] * 2
+    assert app(apply_accepted(replaced, start(B))).backends[B].ttl
 
 
 @pytest.mark.parametrize("command", [remove(A), patch(A, DRAINED), patch(A, BackendFields(weight=0))])

@@ -31,7 +31,7 @@ from lb.config.values.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import UNIX, is_endpoint_allowed
 from lb.ipc.worker_config import has_health_check
-from lb.registry.deploy_changes import check_deploy_id
+from lb.registry.deploy_changes import check_deploy_id, is_foreign
 from lb.registry.deploys import (
     STEPS_MAX,
     AbortDeploy,
@@ -202,7 +202,9 @@ class DeployHandlers:
                 "use --now",
             )
         present = [
-            each.address for each in upstream_entry(instance, name).backends.values() if not each.backup
+            each.address
+            for each in upstream_entry(instance, name).backends.values()
+            if not each.backup and not is_foreign(each, {command.token_name})
         ]
         if discovered := next(filter(needs_resolving, (*present, *addresses)), None):
             raise ApiProblem(

@@ -11,9 +11,8 @@ from lb.health.overrides import UP
 from lb.ipc.backend_endpoints import endpoints_of
 from lb.model import HTTPS
 from lb.net.listen_table import UNIX_PREFIX
-from lb.registry.deploy_changes import new_backends, old_backends, replaced_addresses
+from lb.registry.deploy_changes import is_foreign, new_backends, old_backends, replaced_addresses
 from lb.registry.deploys import Deploy
-from lb.registry.values import BackendEntry
 
 USES_MAX = 5  # The uses that are named.
 
@@ -48,9 +47,7 @@ def find_address_uses(instance: ControllerApi, upstream: str, deploy: Deploy) ->
     tokens = {deploy.token, *(each.changed.by.token_name for each in old if not each.ttl)}
     servers = set(map(_server, addresses))
     # The drain overwrites the record of who registered a backend.
-    foreign = {
-        each.key for each in old if each.ttl and (not deploy.is_undecided or _is_foreign(each, tokens))
-    }
+    foreign = {each.key for each in old if each.ttl and (not deploy.is_undecided or is_foreign(each, tokens))}
     foreign_servers = {_server(each.address) for each in old if each.key in foreign}
     foreign_servers -= {_server(each.address) for each in old if each.key not in foreign}
     uses, resolved, forced = set(), instance.resolved(), instance.forced()
@@ -65,18 +62,10 @@ def find_address_uses(instance: ControllerApi, upstream: str, deploy: Deploy) ->
                 if (server := _server(endpoint)) in servers:
                     # A token that holds the lease of a listed name can change its address.
                     is_listed = key in listed and listed[key].address == backend.address
-                    is_trusted = is_listed or not _is_foreign(backend, tokens)
+                    is_trusted = is_listed or not is_foreign(backend, tokens)
                     is_allowed = name != upstream and (deploy.allow_shared or server in foreign_servers)
                     uses.add(AddressUse(name, endpoint, is_trusted and not is_allowed))
     return sorted(uses, key=lambda each: (not each.is_blocking, each))[:USES_MAX]
-
-
-def _is_foreign(backend: BackendEntry, tokens: set[str]) -> bool:
-    """Whether a backend was registered by a token that is not among `tokens`."""
-    writer = backend.changed.by.token_name
-    if backend.networks is not None:  # A scoped token has a name, even if the last writer has none.
-        return not writer or writer not in tokens
-    return bool(backend.ttl and writer) and writer not in tokens
 
 
 def _server(endpoint: str) -> str:
