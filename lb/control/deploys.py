@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Final
@@ -35,6 +36,10 @@ REASONS: Final = {
     Analysis.SLOW: "the new version is slower than the old one",
 }
 NO_TRAFFIC: Final = "no client succeeded on the new version, and the deploy requires traffic"
+UNSEEN_TRAFFIC: Final = (
+    "it was not verified by client requests, and {} may have had traffic while out of contact; "
+    "test the new version before you stop the old one"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +51,12 @@ class StageChange:
     reason: str = ""
 
 
-def decide_stage_change(view: DeployView, elapsed_s: float) -> StageChange | None:
-    """Return what happens to a deploy that has been in its stage or step for `elapsed_s`, if anything."""
+def decide_stage_change(view: DeployView, elapsed_s: float, unseen: Sequence[str] = ()) -> StageChange | None:
+    """
+    Return what happens to a deploy that has been in its stage or step for `elapsed_s`, if anything.
+
+    `unseen` are the members that have not reported for long enough to show whether they have traffic.
+    """
     if len(view.reports) <= len(view.missing):
         return None
     if view.shared:  # During the drain, it is too late to abort, so the deploy waits.
@@ -62,7 +71,7 @@ def decide_stage_change(view: DeployView, elapsed_s: float) -> StageChange | Non
         return StageChange(DeployStage.ABORTED, reason=reason)
     if view.deploy.stage is DeployStage.WAITING:
         return _decide_while_waiting(view, elapsed_s)
-    return _decide_while_shifting(view, elapsed_s)
+    return _decide_while_shifting(view, elapsed_s, unseen)
 
 
 def _decide_while_waiting(view: DeployView, elapsed_s: float) -> StageChange | None:
@@ -79,7 +88,7 @@ def _decide_while_waiting(view: DeployView, elapsed_s: float) -> StageChange | N
     return StageChange(DeployStage.SHIFTING, view.step_result()) if has_baseline else None
 
 
-def _decide_while_shifting(view: DeployView, elapsed_s: float) -> StageChange | None:
+def _decide_while_shifting(view: DeployView, elapsed_s: float, unseen: Sequence[str]) -> StageChange | None:
     deploy, reports = view.deploy, [each for each in view.reports.values() if each.is_configured]
     is_step_over = elapsed_s >= deploy.settings.step_time_s
     is_final = elapsed_s >= (1 + EXTRA_STEPS_MAX) * deploy.settings.step_time_s + RECONNECT_S
@@ -95,20 +104,27 @@ def _decide_while_shifting(view: DeployView, elapsed_s: float) -> StageChange | 
         return None
     if deploy.step < len(deploy.settings.steps):
         return StageChange(DeployStage.SHIFTING, result)
-    if not is_final and view.awaits_traffic(result):
-        return None
-    return _end_last_step(deploy, result, can_return=can_return)
-
-
-def _end_last_step(deploy: Deploy, result: StepResult, *, can_return: bool) -> StageChange:
-    """Release the old version. If it is down, even a faulty new version takes over, with a reason."""
     deploy = replace(deploy, results=(*deploy.results, result))
+    if not is_final and (view.awaits_traffic(result) or (unseen and not deploy.is_verified)):
+        return None
+    return _end_last_step(deploy, unseen, can_return=can_return)
+
+
+def _end_last_step(deploy: Deploy, unseen: Sequence[str], *, can_return: bool) -> StageChange:
+    """
+    Release the old version. If it is down, even a faulty new version takes over, with a reason.
+
+    So does an unverified version if members are `unseen`: a quorum is enough for a change, but not to
+    show that the upstream has no traffic.
+    """
+    result = deploy.results[-1]
     analyses = (Analysis(each.analysis) for each in deploy.results)
     reason = next((REASONS[each] for each in analyses if each.requires_rollback), "")
     if not reason and deploy.require_traffic and not deploy.is_verified:
         reason = NO_TRAFFIC
     if not reason:
-        return StageChange(DeployStage.DRAINING, result)
+        doubt = UNSEEN_TRAFFIC.format(", ".join(unseen)) if unseen and not deploy.is_verified else ""
+        return StageChange(DeployStage.DRAINING, result, doubt)
     if can_return:
         return StageChange(
             DeployStage.ABORTED if reason == NO_TRAFFIC else DeployStage.ROLLED_BACK, result, reason
@@ -133,6 +149,7 @@ class DeployRunner:
         self._was_running = False
         # The start of the current stage and the time of the next check, by term and deploy revision.
         self._timers: dict[tuple[int, str, int], tuple[float, float]] = {}
+        self._missed_at: dict[str, dict[str, float]] = {}  # The last missing report, by upstream and member.
 
     async def run(self) -> None:
         """Check the running deploys until cancelled."""
@@ -158,6 +175,7 @@ class DeployRunner:
         running = {name: each for name, each in replica.registry.deploys.items() if each.is_running}
         keys = {name: (term, name, each.changed.revision) for name, each in running.items()}
         self._timers = {key: self._timers.get(key, (now, now)) for key in keys.values()}
+        self._missed_at = {name: self._missed_at.get(name, {}) for name in running}
         due = {name: each for name, each in running.items() if self._timers[keys[name]][1] <= now}
         if not due:
             return
@@ -166,7 +184,13 @@ class DeployRunner:
             if deploy.stage is DeployStage.SHIFTING:
                 interval = min(CHECK_INTERVAL_MAX_S, deploy.settings.step_time_s / CHECKS_PER_STEP)
                 self._timers[keys[name]] = since, max(due_at + interval, now)
-            if (change := decide_stage_change(view, now - since)) is not None:
+            missed_at = self._missed_at[name]
+            missed_at.update(dict.fromkeys((*view.unconfirmed.behind, *view.unconfirmed.unreachable), now))
+            # A member that returns needs one step time before it moves its sticky clients, and one after.
+            unseen = sorted(
+                each for each, at in missed_at.items() if now - at < 2 * deploy.settings.step_time_s
+            )
+            if (change := decide_stage_change(view, now - since, unseen)) is not None:
                 command = AdvanceDeploy(
                     upstream=name,
                     by=Actor(member=self._instance.name, source="deploy"),

@@ -81,6 +81,17 @@ def test_the_end_of_the_last_step(seen: DeployView, after_step: str | None, afte
     assert [each and each.to for each in changes] == [after_step, after_extension]
 
 
+def test_an_unseen_member_matters_only_if_no_client_has_succeeded() -> None:
+    def decide(seen: DeployView, elapsed_s: float) -> tuple[str, bool] | None:
+        change = decide_stage_change(seen, elapsed_s, unseen=["birch"])
+        return None if change is None else (change.to, "birch may have had traffic" in change.reason)
+
+    assert decide(view(BUSY, 1), STEP_S) == ("draining", False)
+    assert decide(view(IDLE), STEP_S) is None
+    assert decide(view(IDLE), EXTENDED_S) == ("draining", True)
+    assert decide(view(STRICT), EXTENDED_S) == ("aborted", False)
+
+
 @pytest.mark.parametrize(
     ("seen", "problem"),
     [

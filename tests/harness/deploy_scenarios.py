@@ -139,10 +139,13 @@ def check_exit(
         assert all(each == {"new"} for each in in_use.values()), f"the old version is in use: {context}"
         assert "abort" not in seen.done, f"an abort was ignored: {context}"
         if scenario.release != "good":
-            has_traffic = any(member in seen.witnesses for _, member in seen.responses)
             assert scenario.release != "dead", f"a dead release succeeded: {context}"
-            assert not has_traffic, f"a broken release succeeded: {context}"
+            assert not seen.responses, f"a broken release succeeded: {context}"
             assert "not verified" in output, f"a broken release was verified: {context}"
+    elif exit_code == ExitCode.FAILURE and "may have had traffic" in output:
+        assert seen.done.intersection(SILENT), f"no member was out of contact: {context}"
+        has_evidence = any(member in seen.witnesses for _, member in seen.responses)
+        assert not has_evidence, f"the leader ignored the other members' traffic: {context}"
     elif exit_code == ExitCode.FAILURE:
         sharing = {name for name, each in in_use.items() if "shared" in each}
         assert sharing, f"the command failed without a cause: {context}"
