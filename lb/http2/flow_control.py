@@ -18,23 +18,42 @@ GRANT_DIVISOR: Final = 8  # One grant takes at most the remaining budget divided
 # Window size in bytes for nearby peers, and until the round-trip time is known.
 NEAR_WINDOW: Final = 1024 * 1024
 TARGET_RATE: Final = 400 * 1024 * 1024  # target throughput of one stream, in bytes per second
+BACKENDS: Final = ""  # All backends together count as this network.
 
 
 class WindowBudget:
-    """A worker's remaining budget for window growth, in bytes."""
+    """
+    A worker's budget for window growth, in bytes.
 
-    __slots__ = ("remaining",)
+    Credit cannot be taken back from a peer that leaves it unused. A network therefore gets more only while
+    it holds less than remains free, as in `lb.support.fair_limiter`.
+    """
+
+    __slots__ = ("_held", "remaining")
 
     def __init__(self) -> None:
         self.remaining = WINDOW_BUDGET_BYTES
+        self._held: dict[str, int] = {}
 
-    def reserve(self, size: int) -> int:
-        """Reserve up to `size` bytes and return the amount granted, which may be 0."""
-        size = min(size, self.remaining // GRANT_DIVISOR)
+    def held_by(self, network: str) -> int:
+        """Return the bytes that `network` has reserved."""
+        return self._held.get(network, 0)
+
+    def reserve(self, network: str, size: int) -> int:
+        """Reserve up to `size` bytes for `network` and return the amount granted, which may be 0."""
+        held = self.held_by(network)
+        size = min(size, self.remaining // GRANT_DIVISOR, (self.remaining - held) // 2)
         if size < INITIAL_WINDOW:
             return 0
         self.remaining -= size
+        self._held[network] = held + size
         return size
+
+    def release(self, network: str, size: int) -> None:
+        """Return `size` bytes that `network` has reserved."""
+        self.remaining += size
+        if held := self._held.pop(network, 0) - size:
+            self._held[network] = held
 
 
 WORKER_BUDGET: Final = WindowBudget()  # Each worker is a separate process.

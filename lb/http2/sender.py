@@ -10,7 +10,7 @@ from typing import Final
 from lb.http2.codes import ErrorCode
 from lb.http2.events import ConnectionClosed, Event, StreamClosed
 from lb.http2.fields import Field
-from lb.http2.flow_control import INITIAL_WINDOW, NEAR_WINDOW, STREAM_WINDOW_MAX, WindowBudget
+from lb.http2.flow_control import BACKENDS, INITIAL_WINDOW, NEAR_WINDOW, STREAM_WINDOW_MAX, WindowBudget
 from lb.http2.hpack import Encoder
 from lb.http2.stream import Stream
 
@@ -85,6 +85,7 @@ class Sender:
         "_stream_windows",
         "bdp",
         "exempt_bytes",
+        "network",
         "queued",
         "recv_window",
         "send_window",
@@ -124,6 +125,7 @@ class Sender:
         # Receive windows: see `lb.http2.flow_control`.
         self._budget = budget
         self._charged = 0
+        self.network = BACKENDS  # Whose share of the budget is charged. Set it before any window grows.
         self.bdp = STREAM_WINDOW_MAX  # the estimated bandwidth-delay product, in bytes
         self.recv_window = DEFAULT_WINDOW_SIZE
         self.target_window = INITIAL_WINDOW if server else BACKEND_WINDOW  # the target receive window
@@ -392,7 +394,7 @@ class Sender:
         self.unread -= stream.unread
         self._stream_windows -= stream.recv_window
         if stream.charged:
-            self._budget.remaining += stream.charged
+            self._budget.release(self.network, stream.charged)
             self._charged -= stream.charged
         if aborted and not stream.remote_closed:
             self._discard_credit += max(0, stream.recv_window)
@@ -489,7 +491,7 @@ class Sender:
         increment = self.bdp - stream.target_window
         if increment > 0 and not 0 <= stream.expected <= stream.received + stream.recv_window:
             if not self._server:  # For clients, the connection window is charged instead.
-                increment = self._budget.reserve(increment)
+                increment = self._budget.reserve(self.network, increment)
                 stream.charged += increment
                 self._charged += increment
             stream.target_window += increment
@@ -498,7 +500,7 @@ class Sender:
         """Grow a client's connection window to the bandwidth-delay product."""
         increment = min(self.bdp, self._stream_windows) - self.target_window
         if self._server and increment > 0:
-            increment = self._budget.reserve(increment)
+            increment = self._budget.reserve(self.network, increment)
             self.target_window += increment
             self._charged += increment
 
@@ -541,12 +543,12 @@ class Sender:
         """Return to the worker's budget the window growth that the client can no longer use."""
         charged = max(0, max(self.target_window, self.recv_window) - INITIAL_WINDOW)
         if charged < self._charged:
-            self._budget.remaining += self._charged - charged
+            self._budget.release(self.network, self._charged - charged)
             self._charged = charged
 
     def close_and_release_resources(self) -> None:
         """Close, return all window growth to the worker's budget, and empty the encoder's table."""
         self._closed = True
         self._encoder.set_max_table_size(0)  # The links between its entries can form reference cycles.
-        self._budget.remaining += self._charged
+        self._budget.release(self.network, self._charged)
         self._charged = 0

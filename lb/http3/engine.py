@@ -182,7 +182,7 @@ class Http3Engine(Connection):
             if each is not stream and (each.unread or not each.remote_closed):
                 others += each.target_window - INITIAL_WINDOW
         wanted = min(self.bdp, (WINDOW_GROWTH_MAX - others) // 2)
-        granted = self._budget.reserve(others + wanted - self.target_window)
+        granted = self._budget.reserve(self.network, others + wanted - self.target_window)
         self.target_window += granted
         self._charged += granted
         stream.target_window = max(stream.target_window, min(wanted, self.target_window - others))

@@ -13,6 +13,7 @@ from lb.http2.flow_control import (
     STREAM_WINDOW_MAX,
     WINDOW_BUDGET_BYTES,
     WORKER_BUDGET,
+    WindowBudget,
     window_for_rtt,
 )
 from lb.http2.settings import new_downstream_connection, new_upstream_connection
@@ -76,13 +77,21 @@ def test_window_does_not_grow_while_the_receiver_is_blocked() -> None:
 
 
 def test_each_window_gets_a_limited_share_of_the_worker_budget() -> None:
-    before = WORKER_BUDGET.remaining
-    taken = [WORKER_BUDGET.reserve(STREAM_WINDOW_MAX) for _ in range(1000)]
-    left = WORKER_BUDGET.remaining
-    WORKER_BUDGET.remaining = before
+    budget = WindowBudget()
+    taken = [budget.reserve(str(network), STREAM_WINDOW_MAX) for network in range(1000)]
 
-    assert 0 < left < before // 8
+    assert 0 < budget.remaining < WINDOW_BUDGET_BYTES // 8
     assert taken[0] > taken[8] > taken[20] > taken[-1] == 0
+
+
+def test_one_network_leaves_half_of_the_worker_budget_to_the_others() -> None:
+    budget = WindowBudget()
+    taken = sum(budget.reserve("192.0.2.1", STREAM_WINDOW_MAX) for _ in range(1000))
+
+    assert taken == budget.held_by("192.0.2.1") == WINDOW_BUDGET_BYTES // 2
+    assert budget.reserve("192.0.2.2", STREAM_WINDOW_MAX) == STREAM_WINDOW_MAX // 2
+    budget.release("192.0.2.1", taken)
+    assert budget.reserve("192.0.2.1", NEAR_WINDOW) == NEAR_WINDOW
 
 
 def test_window_size_depends_on_the_round_trip_time() -> None:

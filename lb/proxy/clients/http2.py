@@ -34,7 +34,7 @@ from lb.http2.events import (
 )
 from lb.http2.fast_translate import translate_request
 from lb.http2.fields import Headers, memory_size
-from lb.http2.flow_control import INITIAL_WINDOW, WINDOW_BUDGET_BYTES, WORKER_BUDGET
+from lb.http2.flow_control import BACKENDS, INITIAL_WINDOW, WORKER_BUDGET
 from lb.http2.memory_budget import (
     PROGRESS_BYTES_MIN,
     SHARE_BYTES_MAX,
@@ -44,6 +44,7 @@ from lb.http2.memory_budget import (
 from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError
 from lb.http2.translate import HTTP2
 from lb.model import Listener
+from lb.net.ip import subscriber_network
 from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.proxy.clients.addresses import build_proxy_header
@@ -203,6 +204,7 @@ class Http2Connection(Http2Socket):
         limits = http1.listener.limits
         if engine is None:
             engine = h2_settings.new_downstream_connection(limits.header_size, limits.concurrent_streams)
+        engine.network = subscriber_network(http1.info.address)
         super().__init__(engine, server.worker.loop)
         self._read_paused = 0  # request body bytes that exchanges have not consumed
         # Maximum bytes of buffered uploads that do not count against the connection window. It covers all
@@ -709,7 +711,7 @@ class Http2Connection(Http2Socket):
     def can_read_ahead(self) -> bool:
         """Whether a backend may get a large window, whose bytes we could not refuse later."""
         budget = self.worker.budget
-        promised = WINDOW_BUDGET_BYTES - WORKER_BUDGET.remaining
+        promised = WORKER_BUDGET.held_by(BACKENDS)
         return self.engine.send_window > 0 and (budget.held + promised) * 2 < budget.stalled_limit
 
     def _memory_used(self) -> int:

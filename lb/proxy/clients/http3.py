@@ -17,7 +17,6 @@ from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.translate import HTTP3
 from lb.http3.engine import Http3Engine
 from lb.model import Listener
-from lb.net.ip import subscriber_network
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection, Http2Server
 from lb.proxy.clients.http2_stream import Http2Stream
@@ -109,7 +108,7 @@ class Http3Stream(Http2Stream):
 class Http3Connection(Http2Connection):
     """The protocol between a `QuicTransport` and the client's streams."""
 
-    __slots__ = ("_head_timer", "_http3", "_quic", "_subscriber")
+    __slots__ = ("_head_timer", "_http3", "_quic")
 
     def __init__(self, server: Http2Server, admitted: ClientConnection, transport: QuicTransport) -> None:
         """Take over the client's address and its place within the limits from `admitted`."""
@@ -117,7 +116,6 @@ class Http3Connection(Http2Connection):
         super().__init__(server, admitted, engine)
         self._http3 = engine
         self._quic = transport
-        self._subscriber = subscriber_network(transport.peer[0])
         self._head_timer: asyncio.TimerHandle | None = None
         self.version = HTTP3
         self.streams_slot = server.worker.meters.counter(
@@ -146,10 +144,10 @@ class Http3Connection(Http2Connection):
             self._head_timer.cancel()
             self._head_timer = None
         super().connection_lost(error)
-        self.worker.budget.reserve(self._account, self._subscriber, 0)
+        self.worker.budget.reserve(self._account, self.engine.network, 0)
 
     def _memory_used(self) -> int:
-        self.worker.budget.reserve(self._account, self._subscriber, self._quic.connection.library_bytes)
+        self.worker.budget.reserve(self._account, self.engine.network, self._quic.connection.library_bytes)
         return max(0, super()._memory_used() - self._account.reserved)
 
     def write(self) -> None:
