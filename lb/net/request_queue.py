@@ -25,8 +25,7 @@ LEVELS: Final = 16
 HEAVY_USAGE_MIN: Final = 64.0
 HEAVY_FRACTION: Final = 0.125  # A heavy client has at least this fraction of the heaviest one's usage.
 SITE_FRACTION: Final = 0.0625  # The usage of an IPv6 /64 is at least this fraction of that of its /48.
-_NETWORK_CHARS: Final = len("2001:0db8:0000:0001")
-_SITE_CHARS: Final = len("2001:0db8:0000")
+_NETWORK_COLONS: Final = 3  # In the key of an IPv6 client, such as "2001:0db8:0000:0001".
 _ANONYMOUS: Final = "#"
 
 
@@ -49,8 +48,8 @@ def is_anonymous(client: str) -> bool:
 
 def _site_of(client: str) -> str:
     """Return the /48 of an IPv6 client, all of which may belong to one subscriber, or else ""."""
-    is_ipv6 = len(client) == _NETWORK_CHARS and not is_anonymous(client)
-    return client[:_SITE_CHARS] if is_ipv6 else ""
+    # An anonymous key keeps its prefix, so a site's readiness checks count apart from its requests.
+    return client.rpartition(":")[0] if client.count(":") == _NETWORK_COLONS else ""
 
 
 def _decay(usage: dict[str, float], factor: float) -> dict[str, float]:

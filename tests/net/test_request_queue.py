@@ -96,6 +96,15 @@ def test_heavy_clients(requests: dict[str, int], named: list[str], light: str) -
     assert all(usage.level(each) > usage.level(client_key(light)) for each in usage.heavy)
 
 
+def test_readiness_checks_of_one_ipv6_site_count_together() -> None:
+    usage = ClientUsage()
+    keys = [anonymous_key(client_key(f"2001:db8:1:{n:x}::1")) for n in range(2000)]
+    for key in keys:
+        usage.add(key, 1)
+    assert usage.level(keys[0]) > 0
+    assert usage.level(client_key("2001:db8:1::1")) == 0
+
+
 def test_usage_fades_and_is_bounded() -> None:
     usage = usage_of({"192.0.2.1": 1000} | {f"10.0.{n // 256}.{n % 256}": 1 for n in range(2 * CLIENTS_MAX)})
     assert (len(usage._clients), usage.heavy, usage.has_light) == (CLIENTS_MAX, ["192.0.2.1"], True)
