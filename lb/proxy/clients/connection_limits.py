@@ -67,7 +67,7 @@ class ConnectionCounters:
     def __init__(self, meters: MetricsWriter, counts: SharedCounts, listener: str) -> None:
         self.open = 0
         self.rejected = 0  # connections over a limit that are still open
-        self.extra_streams = 0  # open HTTP/2 streams, except for one on each connection
+        self.extra_streams = 0  # started HTTP/2 streams, except for one on each connection
         self._newly_accepted = 0  # connections accepted since the last tick
         self._gauge = meters.gauge("lb_connections", listener=listener)
         self._accepted = meters.counter("lb_connections_total", listener=listener)

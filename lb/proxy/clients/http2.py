@@ -157,6 +157,7 @@ class Http2Connection(Http2Socket):
         "_calm_goaway_sent",
         "_draining_since",
         "_exempt_max",
+        "_extra_streams",
         "_flood_refill_at",
         "_flood_tokens",
         "_goaway_fragile",
@@ -231,6 +232,7 @@ class Http2Connection(Http2Socket):
         self.deadline = NEVER
         # Requests not yet started (at most one per stream), each with its headers and later events.
         self._waiting: dict[Http2Stream, tuple[Headers, list[Event]]] = {}
+        self._extra_streams = 0  # This connection's part of `ConnectionCounters.extra_streams`.
         self._got_settings = False  # The client's SETTINGS have arrived.
         self._goaway_fragile = False  # A GOAWAY makes this client fail its in-flight requests.
         # If true, new requests are held until none is in flight: see `_advance_shutdown`.
@@ -496,9 +498,7 @@ class Http2Connection(Http2Socket):
         self.worker.view[self.streams_slot] += 1
         if gate.is_rejecting and end_stream and self._shed_bare(stream_id, fields, now):
             return
-        is_extra = len(self.streams) > 0  # The connection's own share covers one backend connection.
-        if is_extra:
-            self.connection_limits.extra_streams += 1
+        is_extra = len(self.streams) > 0
         stream = self.streams[stream_id] = self._new_stream(stream_id, end_stream=end_stream)
         if fields is None:
             self._charge_flood_tokens(LONG_HEAD_COST, now)  # Reading it was work, too.
@@ -506,9 +506,6 @@ class Http2Connection(Http2Socket):
             stream.reject([], stream.error_reply(error), now)
         elif self.rejection is not None:
             stream.reject(fields, self.rejection, now)
-        elif is_extra and self.server.shares.available(self.connection_limits) < 0:
-            self.connection_limits.warn_share_used_up()
-            stream.reject(fields, OUT_OF_DESCRIPTORS, now)
         elif (
             self._waiting
             or self._holding_requests
@@ -518,7 +515,22 @@ class Http2Connection(Http2Socket):
             self._waiting[stream] = fields, []  # The next write starts it, or asks for a turn.
             stream.set_memory_charge(memory_size(fields) + STREAM_BYTES, 0)
         else:
+            self._start_request(stream, fields, now)
+
+    def _start_request(self, stream: Http2Stream, fields: Headers, now: float) -> None:
+        """Start a request that no longer waits, unless there is no descriptor for its backend connection."""
+        self._count_extra_streams()
+        if self._extra_streams and self.server.shares.available(self.connection_limits) < 0:
+            self.connection_limits.warn_share_used_up()
+            stream.reject(fields, OUT_OF_DESCRIPTORS, now)
+        else:
             stream.start_request(fields, now)
+
+    def _count_extra_streams(self) -> None:
+        """Count a descriptor for each started request, except one that the connection's own share covers."""
+        extra = max(0, len(self.streams) - len(self._waiting) - 1)
+        self.connection_limits.extra_streams += extra - self._extra_streams
+        self._extra_streams = extra
 
     def _new_stream(self, stream_id: int, *, end_stream: bool) -> Http2Stream:
         return Http2Stream(self, stream_id, end_stream=end_stream)
@@ -568,13 +580,12 @@ class Http2Connection(Http2Socket):
         stream = self.streams.pop(stream_id, None)
         if stream is None:
             return
-        if self.streams:
-            self.connection_limits.extra_streams -= 1
         self.lagging.discard(stream)
         if code:
             self.connection_limits.count_stream_reset(h2_settings.error_code_label(code))
         if stream in self._waiting:
             self._process_deferred_events(self._waiting.pop(stream)[1], now)
+        self._count_extra_streams()
         # However the client made the stream end, a backend may have worked for nothing.
         elapsed = (
             RAPID_RESET_S if stream.exchange is None or stream.is_shed else now - stream.exchange.started
@@ -834,7 +845,7 @@ class Http2Connection(Http2Socket):
             del self._waiting[stream]
             stream.set_memory_charge(0, 0)
             if not is_over:
-                stream.start_request(fields, now)
+                self._start_request(stream, fields, now)
             self._process_deferred_events(deferred, now)
 
     def _close_if_no_request_started(self) -> None:
@@ -981,9 +992,9 @@ class Http2Connection(Http2Socket):
     def _abort_exchanges(self, outcome: str) -> None:
         """Abort all exchanges with `outcome`, and free their buffers."""
         streams, self.streams = self.streams, {}
-        self.connection_limits.extra_streams -= max(0, len(streams) - 1)
         self.lagging.clear()
         self._waiting.clear()
+        self._count_extra_streams()
         self.engine.close_and_drop_buffers()
         for stream in streams.values():
             exchange, stream.exchange = stream.exchange, None

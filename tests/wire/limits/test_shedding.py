@@ -168,6 +168,20 @@ def test_iteration_gives_no_more_turns_once_it_has_started_enough_requests() -> 
         assert all(client.wait(each).ended for client in streams for each in streams[client])
 
 
+def test_request_that_waits_for_its_turn_takes_no_descriptor() -> None:
+    with ProtocolPair("h2", "h1").run_proxy() as setup, connect(setup.proxy) as client:
+        client.send(method=b"POST", body=b"1", end=False)
+        until(lambda: setup.proxy.running, "the request to start")
+        [connection] = [each for each in setup.proxy.http_clients if isinstance(each, Http2Connection)]
+        waiting = Backlog(setup.proxy)
+        streams = send_together(client, 5)
+        until(lambda: len(connection.streams) == 6, "the requests to wait")
+        assert connection.connection_limits.extra_streams == 0
+        waiting.release()
+        assert [client.wait(each).status for each in streams] == [200] * 5
+        until(lambda: not connection.connection_limits.extra_streams, "the descriptors to be free")
+
+
 def test_tls_handshake_waits_for_its_turn_or_is_rejected() -> None:
     with serving() as (proxy, _):
         waiting = Backlog(proxy)
