@@ -114,6 +114,10 @@ class FairLimiter:
             *(name for name, at in self._refused_at.copy().items() if now - at < REFUSAL_REPORTED_S),
         }
 
+    def count_waiters(self, owner: Owner) -> int:
+        """Return how many calls of `acquire` wait for an owner."""
+        return len(self._waiters.get(owner, ()))
+
     def has_room(self, owner: Owner, cost: int = 1) -> bool:
         """Return whether an owner's share has room for `cost` more units."""
         return self._room(owner) >= cost
@@ -169,7 +173,7 @@ class FairLimiter:
         if owner not in self._waiters and self.has_room(owner, cost):
             self.add(owner, cost)
             return
-        if 0 < self._waiting_max <= len(self._waiters.get(owner, ())):
+        if 0 < self._waiting_max <= self.count_waiters(owner):
             raise self.refuse(owner)
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if owner not in self._waiters:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from admin.conftest import admin_with_tokens, bearer
 from harness.admin_api import AdminHarness
+from harness.waiting import until
 from lb.admin.auth import request_slots
 from lb.ipc.backend_endpoints import token_owner
 from lb.net.admission import AdmissionQueue
@@ -45,6 +48,39 @@ def test_a_token_beyond_its_share_is_refused_and_named(
     assert [owner.name in each["text"] for each in alarms if each["alarm"] == "held-back"] == [True]
     metrics = str(admin_api.get("/metrics", **bearer("read")).body)
     assert f'lb_limiter_held_back{{limiter="{name}",owner="{owner.name}"}} 1' in metrics
+
+
+@pytest.mark.parametrize(("label_count", "status"), [(0, 201), (30, 503)])
+def test_only_a_small_request_waits_behind_hundreds_of_others(
+    admin_api: AdminHarness, label_count: int, status: int
+) -> None:
+    """Hosts that share a token may all register or renew at the same moment."""
+    owner = token_owner(admin_api.get("/v1/session", **bearer("register")).plain["name"])
+    [limiter] = [each for each in admin_api.admin.alarms.limiters() if each.name == "admin_requests"]
+    others = 500
+
+    async def ask() -> None:
+        async with limiter.slot(owner):
+            pass
+
+    async def fill() -> list[asyncio.Task[None]]:
+        limiter.add(owner, request_slots.TOKEN_REQUESTS_MAX)
+        return [asyncio.create_task(ask()) for _ in range(others)]
+
+    async def count_waiters() -> int:
+        return limiter.count_waiters(owner)
+
+    async def release() -> None:
+        limiter.release(owner, request_slots.TOKEN_REQUESTS_MAX)
+        await asyncio.gather(*tasks)
+
+    tasks = admin_api.run(fill())
+    body = {"ttl": "15s", "labels": {f"key{number}": "x" * 200 for number in range(label_count)}}
+    with ThreadPoolExecutor(1) as caller:
+        reply = caller.submit(admin_api.ask, "PUT", BACKEND, body, **bearer("register"))
+        until(lambda: reply.done() or admin_api.run(count_waiters()) > others, "the request")
+        admin_api.run(release())
+        assert reply.result().status == status
 
 
 def test_the_token_with_the_most_idle_connections_loses_one() -> None:

@@ -14,15 +14,19 @@ from typing import Final
 
 from aiohttp import web
 
-from lb.admin.framework.connections import AdminConnection
+from lb.admin.framework.connections import CONNECTIONS_MAX, AdminConnection
 from lb.admin.framework.middleware import BODY_BYTES_MAX
 from lb.admin.framework.operation_decorator import EVENTS, Operation
 from lb.support.fair_limiter import CURRENT_OWNER, FairLimiter, Owner, Rank
 
 REQUESTS_MAX: Final = 256  # For all such tokens together, measured in ordinary requests.
 TOKEN_REQUESTS_MAX: Final = 32  # For one token.
-WAITING_MAX: Final = 256  # The further requests of one token that may wait for their turn.
-WAIT_MAX_S: Final = 5.0  # Seconds until a waiting request is refused.
+# The further requests of one token that may wait for their turn. Hosts that share a token often ask at the
+# same moment, so each connection may have one.
+WAITING_MAX: Final = CONNECTIONS_MAX
+LARGE_WAITING_MAX: Final = 256  # A large body takes memory, so it does not wait behind this many requests.
+LARGE_BODY_BYTES: Final = 4 * 1024
+WAIT_MAX_S: Final = 10.0  # Seconds until a waiting request is refused. The CLI waits for longer.
 BODY_BYTES_PER_REQUEST: Final = 128 * 1024  # This much of a body counts as one more request.
 
 
@@ -41,6 +45,9 @@ class RequestSlots:
         assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
         with ExitStack() as stack:
             if owner.rank is Rank.TOKEN and (cost := _cost_of(request)):
+                is_large = _body_size(request) > LARGE_BODY_BYTES
+                if is_large and self.limiter.count_waiters(owner) >= LARGE_WAITING_MAX:
+                    raise self.limiter.refuse(owner)
                 with connection.protect_from_eviction(owner.name):
                     pass  # While it waits, the connection is evicted with the owner's idle ones.
                 try:
@@ -59,7 +66,12 @@ def _cost_of(request: web.Request) -> int:
     operation: Operation | None = getattr(request.match_info.handler, "operation", None)
     if operation is not None and operation.media == EVENTS:
         return 0
+    return (operation.cost if operation else 1) + _body_size(request) // BODY_BYTES_PER_REQUEST
+
+
+def _body_size(request: web.Request) -> int:
+    """Return the most bytes that a request's body can take once it has been read."""
     size = request.content_length or 0
     if request.body_exists and (not size or "Content-Encoding" in request.headers):
-        size = BODY_BYTES_MAX
-    return (operation.cost if operation else 1) + min(size, BODY_BYTES_MAX) // BODY_BYTES_PER_REQUEST
+        return BODY_BYTES_MAX
+    return min(size, BODY_BYTES_MAX)
