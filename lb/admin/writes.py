@@ -154,7 +154,8 @@ class RegistryWriter:
             self._instance.endpoint_budget.check(token, command.upstream, added, command.by.note)
         except LimitReachedError as error:
             hint = (
-                "each address of a name counts; remove backends that are not needed, or use a further token"
+                "each backend, each address of its name and each KiB of its labels and note counts as one; "
+                "remove backends that are not needed, or use another token"
             )
             raise ApiProblem("registry-full", str(error), hint) from None
 

@@ -135,7 +135,7 @@ class AlarmMonitor:
             owners_text = "; ".join(f"{owner} ({', '.join(names)})" for owner, names in limits.items())
             text = (
                 f"held back for exceeding a fair share of the controller: {owners_text}; that work is"
-                " delayed or refused, so remove its silent or surplus backends, or revoke the token"
+                " delayed or refused, so remove its silent or surplus backends, or revoke it if it is a token"
             )
             yield Alarm("held-back", text, "instance")
 
