@@ -47,12 +47,13 @@ def test_workflow_only_calls_make_targets_and_pinned_actions(path: Path) -> None
 
 def test_ci_workflow_runs_the_same_targets_as_the_ci_script() -> None:
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["check"]
-    expected = " ".join(
-        re.findall(r"^make (?:--jobs \d --output-sync )?(.+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
-    ).split()
+    commands = re.findall(
+        r"^make (?:--\S+ \S+ (?:--output-sync )?)?(.+)", (ROOT / ".ci/run").read_text(), re.M
+    )
+    expected = set(" ".join(commands).split()) - {"compiled"}  # `test-full` depends on it.
 
     assert [step["run"] for step in job["steps"] if "run" in step] == ["make ${{ matrix.targets }}"]
-    assert set(" ".join(job["strategy"]["matrix"]["targets"]).split()) == set(expected)
+    assert set(" ".join(job["strategy"]["matrix"]["targets"]).split()) == expected
 
 
 @pytest.mark.long("needs actionlint or a container registry")

@@ -55,19 +55,21 @@ def test_registered_addresses_cannot_reach_forbidden_targets(
     for address in (first.address, f"[::ffff:127.0.0.1]:{first.port}", named):
         assert put(one, address, AGENT) in (200, 201)
         assert put(one, address, NEAR) in (200, 201)
+
+    def reason(address: str) -> str:
+        return str(one.admin(f"/v1/upstreams/app/backends/{address}", fields=DEPLOY).json()["reason"])
+
+    until(lambda: f"127.0.0.1:{first.port} is outside" in reason(named), "the name is resolved")
     asked = dns.asked.total()
-    until(lambda: dns.asked.total() >= asked + 2, "the name is resolved")
+    until(lambda: dns.asked.total() >= asked + 2, "a check would have been due")
     assert one.ask().status == 503
     assert first.connections == 0, "not even by a check"
-    shown = one.admin(f"/v1/upstreams/app/backends/{named}", fields=DEPLOY).json()
-    assert f"127.0.0.1:{first.port} is outside" in shown["reason"]
 
     # A writer may register local addresses, such as a sidecar, but not an admin API.
     for address in (f"127.0.0.1:{one.admin_port}", f"app.test:{one.admin_port}"):
         assert put(one, address, DEPLOY) in (200, 201)
         assert one.ask("/livez").status == 503
-        shown = one.admin(f"/v1/upstreams/app/backends/{address}", fields=DEPLOY).json()
-        assert "admin" in shown["reason"]
+        assert "admin" in reason(address)
     assert put(one, named, DEPLOY) == 200
     until(lambda: one.ask().text == first.name, "it is served")
 

@@ -110,7 +110,8 @@ def test_a_member_is_replaced(three: Cluster, plain: str) -> None:
 
 def test_cloned_member_cannot_declare_its_peers_lost(three: Cluster, alone: Alone, plain: str) -> None:
     """A rejection proves that the peers are alive. Otherwise a clone would split the cluster."""
-    member, copy = three.followers()[0], alone("d")
+    member = three.followers()[0]
+    copy = alone(member.name)
     member.stop()
     shutil.copytree(member.data_dir, copy.data_dir)
     three.restore_all()
