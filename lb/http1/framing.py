@@ -27,6 +27,8 @@ CHUNK_OVERHEAD_MAX: Final = 16 * 1024
 _PLAIN_LINE_BYTES: Final = 16
 TRAILERS_BYTES_MAX: Final = 8 * 1024
 TRAILER_FIELDS_MAX: Final = 128
+LOOKAHEAD_CHUNKS_MAX: Final = 1024  # `would_complete` assumes that data with more chunks is complete.
+_UNLIMITED: Final = 2**30
 
 LAST_CHUNK: Final = b"0\r\n\r\n"
 _FAST_DIGITS_MAX: Final = 7  # Chunk size digits on the fast path: enough for any single read.
@@ -120,18 +122,37 @@ class ChunkedDecoder:
     Chunk extensions are dropped (RFC 9112 7.1.1), and trailers are stored separately. Both are
     limited in size and must be well-formed, because another parser might otherwise find a different
     end.
+
+    Attributes:
+        steps_max: How many chunks one call of `feed` may decode.
+        steps: How many chunks the last call decoded.
+        has_deferred: The last call kept input beyond `steps_max`. The next call, whose data may be
+            empty, continues with it.
     """
 
-    __slots__ = ("_overhead", "_partial", "_remaining", "_state", "_trailer_count", "trailers")
+    __slots__ = (
+        "_overhead",
+        "_partial",
+        "_remaining",
+        "_state",
+        "_trailer_count",
+        "has_deferred",
+        "steps",
+        "steps_max",
+        "trailers",
+    )  # fmt: skip
     until_close = False
 
     def __init__(self) -> None:
-        self._partial = b""  # an incomplete line
+        self._partial = b""  # an incomplete line, or the deferred input
         self._remaining = 0  # bytes remaining in the current chunk
         self._overhead = 0  # counts towards `CHUNK_OVERHEAD_MAX`
         self._state = _SIZE
         self._trailer_count = 0  # lines in `trailers`
         self.trailers = b""
+        self.steps_max = _UNLIMITED
+        self.steps = 0
+        self.has_deferred = False
 
     def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
         data = bytes(data)
@@ -139,17 +160,23 @@ class ChunkedDecoder:
             data, self._partial = self._partial + data, b""
         pieces: list[bytes] = []
         at = 0
-        if self._state is _SIZE:
-            at = _decode_chunks_fast(data, pieces)
+        self.has_deferred = False
+        if self._state is _SIZE and self.steps_max > 0:
+            at = _decode_chunks_fast(data, pieces, self.steps_max)
             if len(data) - at == len(LAST_CHUNK) and data.endswith(LAST_CHUNK):
+                self.steps = len(pieces)
                 return b"".join(pieces), b""
         rest = self._decode_chunks(data, at, pieces)
+        self.steps = len(pieces)
         return b"".join(pieces), rest
 
     def _decode_chunks(self, data: bytes, at: int, pieces: list[bytes]) -> bytes | None:
         """Decode from offset `at` into `pieces`. Return the bytes after the body, or None."""
         size = len(data)
         while True:
+            if len(pieces) >= self.steps_max and at < size:
+                self._partial, self.has_deferred = data[at:], True
+                return None
             if self._state is _DATA:
                 piece = data[at : at + self._remaining]
                 pieces.append(piece)
@@ -179,8 +206,8 @@ class ChunkedDecoder:
         clone = ChunkedDecoder()
         clone._partial, clone._remaining, clone._state = self._partial, self._remaining, self._state
         clone._trailer_count, clone.trailers = self._trailer_count, self.trailers
-        clone._overhead = self._overhead
-        return clone.feed(data)[1] is not None
+        clone._overhead, clone.steps_max = self._overhead, LOOKAHEAD_CHUNKS_MAX
+        return clone.feed(data)[1] is not None or clone.has_deferred
 
     def _parse_chunk_size(self, line: bytes) -> None:
         match = _CHUNK_LINE.fullmatch(line)
@@ -216,11 +243,11 @@ class ChunkedDecoder:
         self._partial = line
 
 
-def _decode_chunks_fast(data: bytes, pieces: list[bytes]) -> int:
+def _decode_chunks_fast(data: bytes, pieces: list[bytes], pieces_max: int) -> int:
     """Fast path: decode leading complete chunks without extensions. Return the bytes consumed."""
     start: i64 = 0
     total: i64 = len(data)
-    while True:
+    while len(pieces) < pieces_max:
         at = start
         size: i64 = 0
         digits_end: i64 = min(total, start + _FAST_DIGITS_MAX)
@@ -234,6 +261,7 @@ def _decode_chunks_fast(data: bytes, pieces: list[bytes]) -> int:
             return start
         pieces.append(data[at + 2 : end])
         start = end + 2
+    return start
 
 
 _SIZE: Final = "size"

@@ -65,6 +65,8 @@ OVERHEAD_FRAMES_MAX: Final = 1000  # frames that make no progress, since the las
 ACKNOWLEDGEMENTS_MAX: Final = 100  # unwritten SETTINGS and PING acknowledgements
 UNWRITTEN_MAX: Final = 20_000  # frame headers and payloads that wait for a peer that keeps sending
 SETTINGS_MAX: Final = 32  # parameters per SETTINGS frame
+STEPS_PER_STREAM: Final = 3  # The frames that an ordinary request brings in one read.
+HPACK_BYTES_PER_STEP: Final = 16  # Header blocks that do not count as a request count by their size.
 
 _PAYLOAD_SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
 
@@ -106,6 +108,7 @@ class Connection(Sender):
         "_partial",
         "_preface",
         "deferred_bytes",
+        "steps",
     )  # fmt: skip
 
     def __init__(
@@ -118,6 +121,7 @@ class Connection(Sender):
         self._preface = PREFACE if server else b""  # the client preface, until it is received
         self._partial = b""  # an incomplete frame, or the deferred frames
         self.deferred_bytes = 0  # Input that `receive_data` has left for its next call.
+        self.steps = 0  # The work of its last call, in frames, less `STEPS_PER_STREAM` for each new request.
         self._block_frames = 0  # frames so far in a header block that awaits CONTINUATION
         self._block_stream = self._block_size = 0
         self._block_flags = 0
@@ -153,7 +157,7 @@ class Connection(Sender):
 
     # Receiving frames.
 
-    def receive_data(self, data: bytes, resets_max: int = WINDOW_MAX) -> int:
+    def receive_data(self, data: bytes, resets_max: int = WINDOW_MAX, steps_max: int = WINDOW_MAX) -> int:
         """
         Process received bytes and return the number of complete frames.
 
@@ -163,8 +167,9 @@ class Connection(Sender):
             data: The next bytes from the peer. They may be empty if `deferred_bytes` is not zero.
             resets_max: After this many streams have been reset, the next HEADERS frame and all later
                 frames are deferred to the next call.
+            steps_max: Once `steps` has reached this number, all further frames are deferred too.
         """
-        self.deferred_bytes = 0
+        self.deferred_bytes = self.steps = 0
         if self._closed:
             return 0
         self._reset_count = 0
@@ -181,7 +186,7 @@ class Connection(Sender):
                     raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large")
                 if end > len(data):
                     break
-                if self._reset_count >= resets_max and data[at + 3] == HEADERS:
+                if self.steps >= steps_max or (self._reset_count >= resets_max and data[at + 3] == HEADERS):
                     self.deferred_bytes = len(data) - at
                     break
                 self._dispatch_frame(
@@ -189,6 +194,7 @@ class Connection(Sender):
                 )
                 at = end
                 count += 1
+                self.steps += 1
                 if len(self._out) > UNWRITTEN_MAX:
                     raise H2ConnectionError(
                         ErrorCode.ENHANCE_YOUR_CALM,
@@ -359,6 +365,7 @@ class Connection(Sender):
             self._decode_header_fragment(payload)
 
     def _decode_header_fragment(self, payload: bytes) -> None:
+        self.steps += len(payload) // HPACK_BYTES_PER_STEP
         try:
             self._decoder.feed(payload)
         except HpackError as error:
@@ -375,6 +382,8 @@ class Connection(Sender):
                 self._on_closed_stream_headers(stream_id)
             else:
                 self._open_stream(stream_id, fields, ends=ends)
+            if stream_id not in self.streams:
+                self.steps += len(block) // HPACK_BYTES_PER_STEP
             return
         if stream.remote_closed:
             self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
@@ -422,6 +431,7 @@ class Connection(Sender):
         self._overhead_frames = min(self._overhead_frames, 0)
         self._stream_windows += stream.recv_window
         self.streams[stream_id] = stream
+        self.steps -= STEPS_PER_STREAM
         self._events.append(RequestReceived(stream_id, fields, ends))
 
     def _reject_new_stream(self, stream_id: int, code: int) -> None:

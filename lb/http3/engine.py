@@ -65,7 +65,7 @@ class Http3Engine(Connection):
 
     # Input.
 
-    def receive_data(self, data: bytes, resets_max: int = WINDOW_MAX) -> int:
+    def receive_data(self, data: bytes, resets_max: int = WINDOW_MAX, steps_max: int = WINDOW_MAX) -> int:
         """Turn what the packets have brought into events. The transport has already read `data`."""
         self._dispatch()
         return 1

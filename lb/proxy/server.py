@@ -271,9 +271,10 @@ class ProxyServer(AdmissionServer):
     def _hold_handshake(self, client: ClientConnection, transport: TlsTransport, data: bytes) -> bool:
         """Make a TLS handshake take turns like a request, which costs less. Return whether it must wait."""
         gate = self.gate
+        key = self.queue_key(client.listener, direct_client(client.peer), b"", id(client))
+        transport.decrypt_in_turns(gate, key)
         if not gate.must_wait(monotonic()):
             return False
-        key = self.queue_key(client.listener, direct_client(client.peer), b"", id(client))
         if len(data) <= HELD_HANDSHAKE_BYTES_MAX:
             transport.pause_reading()
             gate.enqueue(key, partial(self._resume_handshake, transport, data))

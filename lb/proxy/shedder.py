@@ -48,6 +48,11 @@ CHECK_EVERY: Final = 16  # The clock is compared after this many requests, while
 MEASURE_EVERY_S: Final = 0.05  # At most one event loop iteration is timed in this interval.
 STARTS_PER_ITERATION_MAX: Final = 32  # While requests take turns. More requests at once cost more each.
 TURNS_MAX_S: Final = 0.1  # An iteration's turns also end after this time, and so do its rejections.
+# A step is the work of decoding one chunk, frame or TLS record. Tiny ones cost far more than their size.
+STEPS_PER_READ_MAX: Final = 64  # Outside a turn, and in addition to the steps that the read's size earns.
+BYTES_PER_STEP: Final = 1024
+STEPS_PER_TURN_MAX: Final = 1024
+STEPS_PER_REQUEST: Final = 64  # This many steps take about as much CPU time as a request.
 REPORTED_CLIENTS_MAX: Final = 5
 SPARED_PER_TICK_MIN: Final = 16  # The connections of light clients that one queue can always spare.
 PROBERS_MAX: Final = 64  # The remembered addresses that have sent readiness checks over TLS.
@@ -64,6 +69,9 @@ class RequestGate:
 
     A connection asks `must_wait` before each request. If so, it keeps the request and calls `enqueue`.
     In its turn, it asks again, and enqueues again for any request that must still wait.
+
+    Input that needs more than `steps_allowed` to decode waits for a turn in the same way, even while the
+    worker keeps up. It is decoded in a rejected turn too, because its request is already running.
 
     Attributes:
         is_queueing: Requests start only in a turn.
@@ -82,6 +90,7 @@ class RequestGate:
         self.light_rejected = 0
         self._turns = 0
         self._wait_s = 0.0
+        self._turns_s = 0.0  # The time spent on turns while requests needed none.
         self._worker = worker
         self._queue = RequestQueue(self.usage)
         self._is_scheduled = False
@@ -104,6 +113,15 @@ class RequestGate:
         if not self.requests % CHECK_EVERY:
             self._time_iteration(now)
         return False
+
+    def steps_allowed(self, size: int) -> int:
+        """Return how many steps of decoding a connection may take now, after a read of `size` bytes."""
+        return STEPS_PER_READ_MAX + size // BYTES_PER_STEP if self.turn is None else STEPS_PER_TURN_MAX
+
+    def count_steps(self, steps: int) -> None:
+        """Add steps of decoding to the cost of the current turn, if there is one."""
+        if self.turn is not None and steps > 0:
+            self._used += steps // STEPS_PER_REQUEST
 
     def _time_iteration(self, now: float) -> None:
         if now >= self._iteration_from + BEHIND_S:
@@ -183,6 +201,10 @@ class RequestGate:
                 self.usage.add(ticket.client, self._run_turn(ticket))
             if self._credit <= 0 or monotonic() > self._turns_until:
                 break
+        if not self.is_queueing:  # Decoding alone can keep the worker busy, without any long iteration.
+            self._turns_s += monotonic() - now
+            if self._turns_s >= BEHIND_S:
+                self.start_queueing()
 
     def _run_turn(self, ticket: Ticket) -> int:
         """Resume a connection, and return the cost in requests. A turn without a request costs one."""
@@ -201,7 +223,7 @@ class RequestGate:
         self.state = next_loop_state(self.state, sample)
         self.is_queueing = self.state.is_queueing
         self.requests = self.rejected = self.light_rejected = self._turns = 0
-        self._wait_s = 0.0
+        self._wait_s = self._turns_s = 0.0
         if self._iteration_from == inf:
             self._measure_at = now
 

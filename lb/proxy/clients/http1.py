@@ -44,6 +44,7 @@ from lb.http1.forwarding import (
 from lb.http1.framing import (
     BodyReader,
     BytesLike,
+    ChunkedDecoder,
     ContentLengthReader,
     FramingError,
     UntilCloseReader,
@@ -76,7 +77,7 @@ from lb.proxy.sockets.send_progress import (
     send_quickack,
     unacked_bytes,
 )
-from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.sockets.tls import TlsTransport, has_deferred_records
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 from lb.support.linux import reset_on_close
 from lb.telemetry.request_record import delays_of
@@ -206,7 +207,7 @@ class ClientConnection(Client):
         self._body: BodyReader | None = None
         self._early_body: BytesLike = b""  # body bytes that arrived with the headers
         self._half_closed = False
-        self._ticket: Ticket | None = None  # This is set while the request in the buffer waits for its turn.
+        self._ticket: Ticket | None = None  # This is set while a request or its chunks wait for a turn.
         self._queued_bytes = 0  # The part of that buffer that counts towards the worker's budget.
         # True once the client has sent a large body. `SmallFirstReadProtocol` then reads from it.
         self._splice_enabled = False
@@ -329,6 +330,9 @@ class ClientConnection(Client):
                 # Most half-closed clients have their response by then.
                 self.deadline = monotonic() + DISCONNECT_POLL_S
             return True
+        if phase is _BODY and self._ticket is not None:
+            self._half_closed = True  # Only the deferred chunks can show whether the body is complete.
+            return True
         if phase is _BODY and self.exchange is not None and self.exchange.is_tunnel:
             self._half_close_tunnel(self.exchange)
             return True
@@ -385,6 +389,8 @@ class ClientConnection(Client):
         elif phase is _IDLE:
             self.deadline = now + DISCONNECT_POLL_S
             self.close_when_idle()
+        elif phase is _BODY and self._is_body_deferred():
+            self._start_body_timers()  # The client is waiting for the worker.
         elif phase is _BODY and self._half_closed:
             self._poll_half_closed_tunnel(now)
         elif phase is _PIPELINED or self._read_paused:
@@ -505,7 +511,8 @@ class ClientConnection(Client):
     def resume_reading(self) -> None:
         if self._read_paused:
             self._read_paused = False
-            self._transport.resume_reading()
+            if self._ticket is None:
+                self._transport.resume_reading()
             self._start_body_timers()
 
     def on_request_done(self, now: float) -> None:
@@ -709,8 +716,12 @@ class ClientConnection(Client):
         if not self._half_closed:
             self._transport.resume_reading()
         self._process_head()
+        self._repeat_eof()
+
+    def _repeat_eof(self) -> None:
+        """Handle an EOF that arrived during the wait for a turn, because it is reported only once."""
         if self._half_closed and self.exchange is not None and not self.eof_received():
-            self._transport.close()  # The EOF arrived during the wait, and is reported only once.
+            self._transport.close()
 
     def _fast_parse_head(self, buffer: bytes) -> RequestHead | None:
         """
@@ -828,7 +839,10 @@ class ClientConnection(Client):
         assert body is not None, "internal error: no request body is expected"
         assert exchange is not None, "internal error: a body without a request"
         try:
-            payload, rest = body.feed(data)
+            if isinstance(body, ChunkedDecoder):
+                payload, rest = self._decode_chunks(body, data)
+            else:
+                payload, rest = body.feed(data)
         except FramingError as error:
             exchange.on_malformed_body(str(error))
             return
@@ -837,6 +851,36 @@ class ClientConnection(Client):
             self._buffer = bytes(rest)
             self._pause_and_poll_disconnect()
         exchange.on_request_data(payload, end_stream=rest is not None)
+
+    def _decode_chunks(self, body: ChunkedDecoder, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
+        """Feed `body` as far as the gate allows. The rest waits for a turn, with reading paused."""
+        gate = self._server.gate
+        # TLS can deliver more data after reading is paused. That data waits for the same turn.
+        body.steps_max = gate.steps_allowed(len(data)) if self._ticket is None else 0
+        payload, rest = body.feed(data)
+        gate.count_steps(body.steps)
+        if body.has_deferred and self._ticket is None:
+            self._transport.pause_reading()
+            raw_head = b"" if self._head is None else self._head.raw
+            client = self._server.queue_key(self.listener, self.info, raw_head, id(self))
+            self._ticket = gate.enqueue(client, self._take_body_turn)
+        return payload, rest
+
+    def _is_body_deferred(self) -> bool:
+        """Whether the request body cannot continue until the connection's next turn."""
+        return self._ticket is not None or (not self._read_paused and has_deferred_records(self._transport))
+
+    def _take_body_turn(self) -> None:
+        ticket, self._ticket = self._ticket, None
+        if ticket is None or self._phase is not _BODY or self._transport.is_closing():
+            return
+        self._rate_deadline += monotonic() - ticket.since  # The wait is not the client's fault.
+        if self._read_paused:
+            self._pause_and_poll_disconnect()
+        elif not self._half_closed:
+            self._transport.resume_reading()
+        self._process_body(b"")
+        self._repeat_eof()
 
     def splice_body(self) -> None:
         """Splice the part of a large body that is in the socket buffer, if nothing inspects it."""

@@ -21,7 +21,7 @@ from lb.http.message import RequestHead
 from lb.http.reply import Reply
 from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode
-from lb.http2.connection import Connection
+from lb.http2.connection import STEPS_PER_STREAM, Connection
 from lb.http2.events import (
     ConnectionClosed,
     DataReceived,
@@ -315,10 +315,14 @@ class Http2Connection(Http2Socket):
         # Requests that have to wait stay undecoded, unless a stream needs the frames behind them.
         parks = gate.is_queueing and not self.streams and self._turns.may_park(now - self._started, len(data))
         resets_max = RESETS_PER_REJECTION_MAX if gate.is_rejecting else RESETS_PER_TURN_MAX
-        count = engine.receive_data(data, 0 if was_deferred or parks else resets_max)
+        steps_max = (
+            0 if was_deferred else gate.steps_allowed(len(data)) + STEPS_PER_STREAM * len(self.streams)
+        )
+        count = engine.receive_data(data, 0 if parks else resets_max, steps_max)
+        gate.count_steps(engine.steps)
         events = engine.events()
         if engine.deferred_bytes:
-            if parks:
+            if parks or (engine.steps >= steps_max and not was_deferred):
                 self._wait_for_turn()
             elif not was_deferred:
                 self._loop.call_soon(self._process_deferred_frames)

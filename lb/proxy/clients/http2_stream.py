@@ -294,6 +294,8 @@ class Http2Stream(Client):
                 self._start_send_timeout(now)
         elif self._read_paused or self._request_done:
             return
+        elif self._connection.has_deferred_input:
+            self._start_body_timers()  # The client is waiting for the worker.
         elif self._watching_pause:
             self.on_continue_sent()
             exchange.on_request_body_idle()

@@ -12,6 +12,7 @@ from lb.model import Listener
 from lb.net.request_queue import Ticket
 from lb.net.shedding import BEHIND_S
 from lb.proxy.shedder import RequestGate
+from lb.proxy.sockets.tls import has_deferred_records
 
 # Input this small on a connection this young is decoded at once, because it may be a readiness check.
 PROBE_BYTES_MAX: Final = 256
@@ -61,7 +62,7 @@ class Http2Turns:
 
 def read_once(transport: asyncio.Transport, receive: Callable[[bytes], None], size: int) -> None:
     """Read up to `size` bytes from a paused transport's socket, and pass any plaintext to `receive`."""
-    if transport.is_closing():
+    if transport.is_closing() or has_deferred_records(transport):
         return
     try:
         data = os.read(transport.get_extra_info("socket").fileno(), size)

@@ -10,6 +10,7 @@ from typing import Final
 from lb.http2.connection import Connection
 from lb.http2.events import Event, SettingsAcknowledged
 from lb.http2.flow_control import window_for_rtt
+from lb.proxy.sockets.tls import has_deferred_records
 
 WRITE_BATCH_BYTES: Final = 256 * 1024  # bytes written between checks for backpressure
 # Bytes of unwritten frames at which we stop reading from a peer that does not read. Stopping as
@@ -87,6 +88,11 @@ class Http2Socket(ABC):
     def is_backlogged(self) -> bool:
         """Whether so many frames wait for the peer that reading from it is paused."""
         return self.write_paused and self.engine.unwritten_frame_bytes > BACKLOG_MAX
+
+    @property
+    def has_deferred_input(self) -> bool:
+        """Whether frames or TLS records that the peer has sent are waiting to be decoded."""
+        return self.engine.deferred_bytes > 0 or has_deferred_records(self._transport)
 
     def _pause_reading_if_backlogged(self) -> None:
         """Read no more frames while replies cannot be written or received frames are deferred."""

@@ -37,6 +37,7 @@ from lb.proxy.sockets.read_after_reset import read_remaining
 RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in one read
 # Bytes that may arrive without yielding any plaintext, such as KeyUpdate messages and empty records.
 NO_PROGRESS_BYTES_MAX: Final = 128 * 1024
+RECORDS_PER_CHECK: Final = 64  # The `RecordGate` is asked after this many records of one read.
 
 
 class TlsError(OSError):
@@ -94,6 +95,16 @@ class HandshakeObserver(Protocol):
         ...
 
 
+class RecordGate(Protocol):
+    """Limits how many records are decrypted at a time. See `lb.proxy.shedder.RequestGate`."""
+
+    def steps_allowed(self, size: int) -> int: ...
+
+    def count_steps(self, steps: int) -> None: ...
+
+    def enqueue(self, client: str, resume: Callable[[], None]) -> object: ...
+
+
 class _SharedBuffers(threading.local):
     """The ciphertext buffers of one thread. OpenSSL runs without the GIL, so threads cannot share."""
 
@@ -122,11 +133,14 @@ class TlsTransport(asyncio.Transport):
 
     __slots__ = (
         "_app",
+        "_client_key",
         "_close_notify_sent",
         "_eof_seen",
         "_error",
         "_first_context",
+        "_gate",
         "_incoming",
+        "_is_read_paused",
         "_no_progress_bytes",
         "_observer",
         "_outgoing",
@@ -137,6 +151,7 @@ class TlsTransport(asyncio.Transport):
         "_tls",
         "client_certificate",
         "deadline",
+        "deferred",
         "hold_handshake",
     )
 
@@ -177,6 +192,10 @@ class TlsTransport(asyncio.Transport):
         self._eof_seen = False  # The peer has sent close_notify or FIN.
         self._no_progress_bytes = 0  # The bytes that have arrived since the last plaintext.
         self._error: Exception | None = None
+        self._gate: RecordGate | None = None
+        self._client_key = ""
+        self._is_read_paused = False  # The application has paused reading.
+        self.deferred = b""  # The rest of a read, which waits for a turn while reading is paused.
         self.deadline = NEVER  # The deadline for the handshake.
         # If this returns true for a handshake's data, its owner passes the data again later, or aborts.
         self.hold_handshake: Callable[[TlsTransport, bytes], bool] | None = None
@@ -196,7 +215,7 @@ class TlsTransport(asyncio.Transport):
             if self.hold_handshake is not None and self.hold_handshake(self, data):
                 return
             data = self._advance_handshake(data)
-        if data and self._phase is _OPEN:
+        if data and self._phase is _OPEN and not self.deferred:  # Only a lost connection is read meanwhile.
             self._deliver_plaintext(data)
 
     def eof_received(self) -> bool:
@@ -217,7 +236,7 @@ class TlsTransport(asyncio.Transport):
         self._fail_handshake(error)
         self._phase = _CLOSED
         app = self._app
-        self.hold_handshake = None
+        self.hold_handshake, self.deferred = None, b""
         del self._app, self._observer  # Break the cycles, so no garbage collection is needed.
         # An alert explains the reset that follows it.
         app.connection_lost(self.alert_error or error or self._error)
@@ -276,10 +295,17 @@ class TlsTransport(asyncio.Transport):
         return self._raw.is_closing()
 
     def pause_reading(self) -> None:
+        self._is_read_paused = True
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        self._raw.resume_reading()
+        self._is_read_paused = False
+        if not self.deferred:
+            self._raw.resume_reading()
+
+    def decrypt_in_turns(self, gate: RecordGate, client_key: str) -> None:
+        """Leave the records that exceed the gate's limit for one read to the turns of `client_key`."""
+        self._gate, self._client_key = gate, client_key
 
     def get_write_buffer_size(self) -> int:
         return self._raw.get_write_buffer_size()
@@ -409,7 +435,7 @@ class TlsTransport(asyncio.Transport):
         self._claim_buffers()
         self._incoming.write(data)
         pieces: list[bytes] = []
-        ended, failure = self._decrypt_records(pieces)
+        ended, failure = self._decrypt_records(pieces, len(data))
         if self._outgoing.pending:
             self._flush()  # Send a KeyUpdate reply or an alert.
         if pieces:
@@ -428,9 +454,9 @@ class TlsTransport(asyncio.Transport):
             if self._phase is _OPEN and not self._app.eof_received():
                 self.close()
 
-    def _decrypt_records(self, pieces: list[bytes]) -> tuple[bool, ssl.SSLError | None]:
+    def _decrypt_records(self, pieces: list[bytes], size: int) -> tuple[bool, ssl.SSLError | None]:
         """
-        Decrypt complete records into `pieces`. Return (close_notify seen, error or None).
+        Decrypt the complete records in `size` bytes into `pieces`. Return (close_notify seen, error or None).
 
         OpenSSL keeps an incomplete record in the connection's own memory. Bytes remain in the shared
         buffer only after close_notify or an error, when they no longer matter.
@@ -441,6 +467,8 @@ class TlsTransport(asyncio.Transport):
                 pieces.append(piece)
                 if not self._incoming.pending and not layer.pending():
                     return False, None
+                if not len(pieces) % RECORDS_PER_CHECK and self._defer_if_over_limit(len(pieces), size):
+                    return False, None
         except ssl.SSLWantReadError:
             return False, None
         except ssl.SSLZeroReturnError:
@@ -448,6 +476,26 @@ class TlsTransport(asyncio.Transport):
         except ssl.SSLError as error:
             return False, error
         return True, None
+
+    def _defer_if_over_limit(self, records: int, size: int) -> bool:
+        """Return whether the rest of a read of `size` bytes must wait for a turn, after `records` records."""
+        gate = self._gate
+        if gate is None:
+            return False
+        gate.count_steps(RECORDS_PER_CHECK)
+        if records < gate.steps_allowed(size) or self._record_layer.pending():
+            return False
+        self.deferred = self._incoming.read()
+        self._raw.pause_reading()
+        gate.enqueue(self._client_key, self._take_turn)
+        return True
+
+    def _take_turn(self) -> None:
+        data, self.deferred = self.deferred, b""
+        if self._phase is _OPEN and not self._raw.is_closing():
+            if not self._is_read_paused:
+                self._raw.resume_reading()
+            self._deliver_plaintext(data)
 
     def _send_close_notify(self) -> None:
         if self._phase is _OPEN and not self._close_notify_sent:
@@ -469,6 +517,11 @@ class TlsTransport(asyncio.Transport):
         data = self._outgoing.read()
         if data and not self._raw.is_closing():
             self._raw.write(data)
+
+
+def has_deferred_records(transport: asyncio.Transport) -> bool:
+    """Return whether `transport` uses TLS, and has records that wait for their turn to be decrypted."""
+    return isinstance(transport, TlsTransport) and len(transport.deferred) > 0
 
 
 class _HandshakeWaiter:
