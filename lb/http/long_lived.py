@@ -64,10 +64,12 @@ def is_reconnecting_event_stream(method: bytes, head: ResponseHead) -> bool:
     Whether a response has server-sent events for a client that reconnects by itself (HTML 9.2.3).
 
     An EventSource always uses GET. Other streams, such as an LLM's answer to a POST, usually finish, and
-    would be lost if they were closed early.
+    would be lost if they were closed early. So does a response with a Content-Length.
     """
+    if method != b"GET" or head.fields.length >= 0:
+        return False
     types = header_values(head.fields.forwarded, b"content-type")
-    return method == b"GET" and any(each.lower().startswith(b"text/event-stream") for each in types)
+    return any(each.lower().startswith(b"text/event-stream") for each in types)
 
 
 def _has_stream_type(values: list[bytes]) -> bool:

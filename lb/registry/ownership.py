@@ -99,11 +99,11 @@ def _keep_deployed_versions(registry: Registry, edit: UpstreamEdit) -> None:
     draining = replaced_addresses(edit.before, deploy) - {each.address for each in owned}
     serving = set()
     for key in dict.fromkeys((*edit.before.backends, *(each.key for each in edit.changes()))):
-        backend = edit.get(key)
-        if backend is not None and backend.address in draining and backend != edit.before.backends.get(key):
-            edit.put(key, drained(backend))
-        elif backend is not None and _can_serve(backend):
-            serving.add(backend.address)
+        entry = edit.get(key)
+        if entry is not None and entry.address in draining and entry != edit.before.backends.get(key):
+            edit.put(key, drained(entry))
+        elif entry is not None and _can_serve(entry):
+            serving.add(entry.address)
     for backend in owned:
         if _can_serve(backend) and backend.address not in serving:
             current = edit.get(backend.key)

@@ -206,7 +206,8 @@ def switch_and_deploy(call: GeneratedClient) -> None:
     until(lambda: "receives connections" in call.instance.log(), "a primary")
     call("put_upstreams_upstream_primary", "db", body={"backend": primary})
     with closing(Backend("next")) as backend:
-        call("post_deploys_upstream", "app", body={"addresses": [backend.address], "step_time": "1s"})
+        body = {"addresses": [backend.address], "step_time": "1s"}
+        call("post_deploys_upstream", "app", body=body, allow_shared=True)
         until(lambda: call("get_deploys_upstream", "app").stage == "shifting", "the first step")
         call("post_deploys_upstream_promote", "app")
         until(lambda: call("get_deploys_upstream", "app").stage == "succeeded", "the end of the deploy")

@@ -30,8 +30,8 @@ error_pages.503 = "PAGE"
 deny = "/private/"
 plugins = [
   { use = "ip_filter", deny = "192.0.2.0/24" },
-  { use = "cors", origins = "https://app.example" },
   { use = "headers", errors = true, response.set.Strict-Transport-Security = "max-age=600" },
+  { use = "cors", origins = "https://app.example" },
 ]
 route.files = { path = "/files/", files = "DIRECTORY" }
 route.hooks = { path = "/hooks/", skip = "maintenance" }
