@@ -300,9 +300,10 @@ class Controller:
         if self._state.started:
             # This comes first, because the other members wait for a leader.
             member = self._components.storage.member
-            is_stop = self._finished.done() and self._finished.result() is Ending.INSTANCE_STOPS
-            farewell = [member.announce_stop()] if is_stop else []
-            await asyncio.gather(member.transfer_leadership(), *farewell)
+            if self._finished.done() and self._finished.result() is Ending.INSTANCE_STOPS:
+                await asyncio.gather(member.transfer_leadership(), member.announce_stop())
+            else:
+                await member.transfer_leadership()
         await self._restarting.close()
         for task in tuple(self._tasks):
             task.cancel()

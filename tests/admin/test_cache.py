@@ -11,6 +11,7 @@ from click.testing import CliRunner, Result
 
 from harness.admin_api import AdminHarness
 from lb.cli.root import lb
+from lb.errors import ExitCode
 from lb.ipc.config_snapshot import PURGES
 from lb.registry.purges import TAGS_MAX
 
@@ -174,8 +175,8 @@ def test_unconfirmed_purges_are_reported_to_scripts(admin_api: AdminHarness) -> 
 
     result = purge(admin_api, "--tag", "a", "--wait", "all")
 
-    assert result.exit_code == 1
-    assert "are unreachable: b" in result.stderr
+    assert result.exit_code == ExitCode.UNCONFIRMED
+    assert "b (out of contact)" in result.stderr
 
 
 def test_local_purge_needs_no_registry_write(admin_api: AdminHarness) -> None:

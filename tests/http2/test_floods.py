@@ -253,9 +253,12 @@ def answer_all(connection: Connection, body: bytes) -> None:
 
 
 @pytest.mark.timeout(1200)
-def test_connection_has_no_request_limit() -> None:
-    """Send a million requests. Other servers close after a thousand, or detect a flood."""
-    requests, at_once = 1_000_000, 100
+@pytest.mark.parametrize(
+    "requests", [110_000, pytest.param(1_000_000, marks=pytest.mark.long("only sends more requests"))]
+)
+def test_connection_has_no_request_limit(requests: int) -> None:
+    """Other servers close a connection after a thousand requests, or detect a flood."""
+    at_once = 100
     route = Route("all", respond=Respond(200, body="ok"))
     fields = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
     with Proxy([], routes=[route]) as proxy, proxy.connect() as sock:

@@ -33,6 +33,7 @@ from lb.cluster.transport.security import cert_fingerprint
 from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
 from lb.raft.messages import Message, MessageType
+from lb.registry.values import FEATURE_LEVEL
 from lb.support.json_types import JsonDict
 
 CLUSTER_ID = "0af1" * 8
@@ -53,7 +54,12 @@ until = partial(async_until, timeout_s=WAIT_TIMEOUT_S, step_s=0.002)
 
 
 def claim_of(name: str, member: int = 0, cluster: str = CLUSTER_ID, **other: Any) -> PeerIdentity:
-    fields: dict[str, Any] = {"address": "127.0.0.1:1", "version": "1.0", "build": "b1", "feature_level": 1}
+    fields: dict[str, Any] = {
+        "address": "127.0.0.1:1",
+        "version": "1.0",
+        "build": "b1",
+        "feature_level": FEATURE_LEVEL,
+    }
     return PeerIdentity(cluster if member else "", member, name, **{**fields, **other})
 
 

@@ -37,7 +37,9 @@ def serves(member: Instance, name: str) -> bool:
     return member.ask(fields={"Host": name}).status == 204
 
 
-@pytest.mark.parametrize("store", ["members", "etcd"])
+@pytest.mark.parametrize(
+    "store", ["members", pytest.param("etcd", marks=pytest.mark.long("only varies the store"))]
+)
 def test_largest_backup_reaches_all_members_and_a_wiped_one(tmp_path: Path, store: str) -> None:
     cluster, file = Cluster(tmp_path, CONFIG, token=TOKEN), tmp_path / "backup.json"
     # These names compress too badly to fit in one of etcd's values.

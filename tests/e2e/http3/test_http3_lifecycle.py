@@ -273,7 +273,9 @@ def test_addresses(daemon: Make, config: str) -> None:
     assert_no_errors(instance)
 
 
-@pytest.mark.parametrize("upgrades", [False, True])
+@pytest.mark.parametrize(
+    "upgrades", [False, pytest.param(True, marks=pytest.mark.long("only adds an upgrade"))]
+)
 def test_change_between_overlapping_addresses(daemon: Make, config: str, upgrades: bool) -> None:
     instance = daemon(config).start()
     if upgrades:

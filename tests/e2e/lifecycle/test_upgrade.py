@@ -185,6 +185,7 @@ def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Pat
         assert 1 not in pages()
 
 
+@pytest.mark.long("only repeats test_an_upgrade_costs_no_request with another client")
 def test_wrk_notices_nothing_of_upgrades(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends), node='drain_timeout = "2s"').start()
     with pressed(one.port, seconds=300) as wrk:

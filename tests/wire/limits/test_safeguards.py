@@ -403,8 +403,10 @@ SAFEGUARDS = {
 # The limits that need no row, by the reason.
 NOT_SHARED = {
     "It sizes a cache, a batch or a fast path, and rejects nothing.": """
-        AHEAD_MAX AUTHORITY_BYTES_MAX DELAYED_REJECTIONS_MAX HEAD_CACHED_MAX JOIN_BYTES_MAX
+        AHEAD_MAX AUTHORITY_BYTES_MAX HEAD_CACHED_MAX JOIN_BYTES_MAX LOOKAHEAD_CHUNKS_MAX
         RESETS_PER_TURN_MAX SHARE_BYTES_MAX UNCOUNTED_BYTES_MAX""",
+    "It belongs to overload, which test_shedding.py and tests/quic/test_overload.py cover.": """
+        PROBE_AGE_MAX_S PROBE_BYTES_MAX RESETS_PER_REJECTION_MAX""",
     "It applies to backends.": """
         BACKEND_BLOCK_MAX BACKEND_STREAMS_MAX RESETS_MAX RESPONSE_FIELDS_MAX RESPONSE_HEAD_BYTES_MAX
         WORK_MAX""",
