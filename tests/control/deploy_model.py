@@ -305,6 +305,10 @@ class World:
         return json.loads(finish(handlers.show(request)).text or "")
 
     def sleep(self, seconds: float) -> None:
+        """Stand in for `time.sleep` in the command."""
+        self.tick()
+
+    def tick(self) -> None:
         """Advance the world by one tick."""
         self.now += TICK_S
         assert self.now < DURATION_MAX_S, f"the deploy {self.deploy.summary} for ever: {self.scenario}"

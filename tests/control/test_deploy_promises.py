@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from control.deploy_model import STEP_S, TICK_S, World, play, simulated_time
+from control.deploy_model import STEP_S, World, play, simulated_time
 from harness.deploy_scenarios import DRAINING, ENDED, STEPS, WAITING, Event, Scenario, draw_scenario
 from lb.errors import ExitCode
 
@@ -83,9 +83,9 @@ def test_the_last_step_waits_for_the_traffic_of_a_member_that_has_just_returned(
         stack.enter_context(simulated_time(world))
         world.start_deploy()
         while world.deploy.step < len(STEPS):
-            world.sleep(TICK_S)
+            world.tick()
         world.victim.fault, returned_at = "", world.now
         while world.deploy.is_undecided:
-            world.sleep(TICK_S)
+            world.tick()
 
         assert (world.now - returned_at >= 2 * STEP_S, world.deploy.reason) == (True, "")

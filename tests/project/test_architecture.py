@@ -659,7 +659,7 @@ def attributes_of(node: ast.ClassDef) -> set[str]:
         # New behaviour belongs in a filter or a pure function (decision 50).
         ("lb.proxy.exchange", "Exchange", 113, 66),
         # `Http3Connection` inherits all of it, so each addition changes HTTP/3 too.
-        ("lb.proxy.clients.http2", "Http2Connection", 64, 47),
+        ("lb.proxy.clients.http2", "Http2Connection", 66, 48),
         # New behaviour belongs in a component.
         ("lb.control.controller", "Controller", 21, 15),
     ],

@@ -67,6 +67,11 @@ class LiveDeploy:
         self.moves_clients = self.moves_clients or is_due
         return is_due
 
+    def start_move(self, old: list[LiveEndpoint]) -> list[LiveEndpoint]:
+        """Remember what is open on the `old` endpoints, and return those whose streams must be closed."""
+        self.open_at_move = self.count_open(old)
+        return old
+
     def count_open(self, old: Sequence[LiveEndpoint]) -> int:
         """
         Return the requests and streams on the `old` endpoints, including those that a move has closed.

@@ -619,9 +619,7 @@ class LiveUpstream:
                 self._saturated.discard(live)
         if self.deploy is not None and self.deploy.is_move_due(now):
             self._preferred_index = None
-            old = self.old_endpoints(self.deploy)
-            self.deploy.open_at_move = self.deploy.count_open(old)
-            soft_drained += old  # This closes their streams.
+            soft_drained += self.deploy.start_move(self.old_endpoints(self.deploy))
         return force_drained, soft_drained
 
     # Internal helpers.
