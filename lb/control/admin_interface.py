@@ -205,7 +205,7 @@ class AdminInterface:
         components = self._components
         if undo:
             # Check first, or the error would be blamed on the file.
-            components.reloader.require_undoable()
+            await components.reloader.require_undoable()
         if dry_run:
             return await components.reloader.reload(by, dry_run=True, force=force, undo=undo)
         failed = "internal error; see the log for details"

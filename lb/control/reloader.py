@@ -184,8 +184,12 @@ class Reloader:
         self._last = wanted, config, changes.needs_restart
         return changes, config
 
-    def require_undoable(self) -> None:
-        """Raise RefusedError unless there is a reload that can be undone."""
+    async def require_undoable(self) -> None:
+        """Raise RefusedError unless there is a reload that can be undone, once any running one has ended."""
+        async with self._reload_lock():
+            self._check_undoable()
+
+    def _check_undoable(self) -> None:
         if self._active.loaded.rollout is not None:
             hint = "run `lb rollout rollback` to restore the previous config on all instances"
             raise RefusedError(
@@ -206,7 +210,7 @@ class Reloader:
             )
 
     async def _load_previous_config(self) -> LoadedConfig:
-        self.require_undoable()
+        self._check_undoable()
         return (await asyncio.to_thread(ActiveConfig.from_snapshot_part, self._previous)).loaded
 
     async def bind_sockets(self, config: Config) -> list[str]:

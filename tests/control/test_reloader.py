@@ -242,6 +242,17 @@ async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> 
         assert rig.worker.upstreams == {"app": ["10.9.9.1:80", "10.9.9.2:80"]}
 
 
+async def test_undo_waits_for_a_running_reload(tmp_path: Path) -> None:
+    """The new config serves requests before its reload has ended, so an operator may already undo it."""
+    async with running_rig(tmp_path) as rig:
+        rig.write(FILE.replace("8080", "8081"))
+        await asyncio.gather(rig.reloader.reload(BY), rig.reloader.require_undoable())
+
+        await rig.reloader.reload(BY, undo=True)
+
+        assert rig.worker.addresses == ["127.0.0.1:8080"]
+
+
 async def test_undo_does_not_restore_a_rollout(tmp_path: Path) -> None:
     """It would be active on this instance only, after the cluster had rolled back."""
     async with running_rig(tmp_path) as rig:

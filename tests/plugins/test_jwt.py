@@ -156,7 +156,8 @@ def test_tampered_token_is_refused(data: st.DataObject) -> None:
     good = secret_token()
     # The last base64 character of a segment may contain unused bits.
     at = data.draw(st.integers(0, len(good) - 2).filter(lambda at: good[at + 1] != "."))
-    letter = data.draw(st.sampled_from("abcXYZ019-_").filter(lambda letter: letter != good[at]))
+    # The token changes with the time, so the draw must not depend on its letters.
+    letter = [each for each in "abcXYZ019-_" if each != good[at]][data.draw(st.integers(0, 9))]
 
     assert status(make_plugin(), good[:at] + letter + good[at + 1 :]) == 401
 

@@ -162,6 +162,9 @@ class Peer:
         quic = self.quic
         crypto, number = quic._cryptos[Epoch.ONE_RTT], quic._packet_number
         quic._packet_number += 1
+        quic._spaces[
+            Epoch.ONE_RTT
+        ].largest_sent_packet = number  # Otherwise, its acknowledgement is an error.
         header = bytes([0x43 | crypto.key_phase << 2]) + quic._peer_cid.cid + number.to_bytes(4)
         return crypto.encrypt_packet(header, frames, number)
 

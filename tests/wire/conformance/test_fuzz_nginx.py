@@ -116,10 +116,12 @@ def bench(workdir: Path) -> Iterator[FakeContext]:
 def compare(made: FakeContext) -> None:
     """Assert that nginx read only forwarded requests, and all the successful ones."""
     ours = made.ours()
-    until(
-        lambda: sum(line["outcome"] == "ok" for line in ours.values()) <= len(made.theirs()),
-        "nginx's last line",
-    )
+    expected = {
+        number
+        for number, own in ours.items()
+        if own["outcome"] == "ok" and own["path"] != "*" and KNOWN.match(own["method"])
+    }
+    until(lambda: expected <= {line["id"] for line in made.theirs()}, "nginx's last line")
     read = [line for line in made.theirs() if KNOWN.match(line["line"]) and line["line"] != UNREAD]
     times = Counter(line["id"] for line in read)
     for line in read:
@@ -131,9 +133,8 @@ def compare(made: FakeContext) -> None:
         if own["outcome"] == "ok" and line["status"] not in POLICY:
             assert line["status"] == "200", line
             assert len(line["body"].encode("utf-8", "surrogateescape")) == own["bytes_in"], line
-    for number, own in ours.items():
-        reads = own["path"] != "*" and KNOWN.match(own["method"])
-        assert own["outcome"] != "ok" or times[number] == 1 or not reads, own
+    for number in expected:
+        assert times[number] == 1, ours[number]
 
 
 @pytest.fixture(autouse=True)
