@@ -40,7 +40,7 @@ class Objection(NamedTuple):
 class _Server:
     """The history of one endpoint. The times count the probes of the upstream, and 0 means never."""
 
-    role: Role | None = None  # Its last answer.
+    role: Role | None = None  # Its last reply.
     probed_at: int = 0
     answered_at: int = 0
     master_since: int = 0
@@ -60,7 +60,7 @@ class _Server:
         return self.role.replicas if self.role is not None and self.answers else 0
 
     def has_kept_running(self, role: Role) -> bool:
-        """Return whether nothing suggests a restart between the last probe and the answer `role`."""
+        """Return whether nothing suggests a restart between the last probe and the reply `role`."""
         last = self.role
         if last is None or not self.answers:
             return False
@@ -137,6 +137,6 @@ class RedisMasters:
         return None
 
     def _masters(self) -> dict[str, _Server]:
-        """Return the masters that answer, except those that were replaced by one of them."""
+        """Return the masters that reply, except those that were replaced by one of them."""
         claiming = {name: each for name, each in self._servers.items() if each.answers and each.was_master}
         return {name: each for name, each in claiming.items() if each.replaced_by not in claiming}

@@ -61,10 +61,10 @@ def is_event_stream(head: ResponseHead) -> bool:
 
 def is_reconnecting_event_stream(method: bytes, head: ResponseHead) -> bool:
     """
-    Whether a response has server-sent events for a client that reconnects by itself (HTML 9.2.3).
+    Whether a response has server-sent events for a client that reconnects automatically (HTML 9.2.3).
 
-    An EventSource always uses GET. Other streams, such as an LLM's answer to a POST, usually finish, and
-    would be lost if they were closed early. So does a response with a Content-Length.
+    An EventSource always uses GET. Other streams, such as an LLM's response to a POST, usually finish, and
+    would be lost if they were closed early. A response with a Content-Length always finishes.
     """
     if method != b"GET" or head.fields.length >= 0:
         return False

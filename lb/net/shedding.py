@@ -45,7 +45,7 @@ class QueueSample:
     elapsed: float
     accepted: int  # The connections that the worker took from the queue to serve them.
     length: int  # The connections that wait at the end of the tick.
-    is_urgent: bool = False  # Heavy clients have kept the worker busy for a while, so this is no burst.
+    is_urgent: bool = False  # Heavy clients keep the worker saturated, so this is not a burst.
     is_mostly_heavy: bool = False  # Most of the connections that were last inspected were from heavy clients.
     has_light_clients: bool = False
 
