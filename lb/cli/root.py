@@ -28,7 +28,7 @@ class RootGroup(LazyGroup):
                 "instance.run:demo",
                 "Run a local demo with sample backends, traffic and the dashboard.",
             ),
-            "init": ("instance.config:init", "Write a sample config file with explanatory comments."),
+            "init": ("instance.config:init", "Write a short config file to start from."),
             "check": ("instance.config:check", "Validate a config file and report all errors."),
             "run": ("instance.run:run", "Start an instance in the foreground."),
         },

@@ -126,33 +126,15 @@ def test_the_sample_becomes_an_https_site_as_its_comment_says(workdir: ConfigDir
     assert loaded.config.listener.keys() == {"http", "https"}
 
 
-def test_sample_comments_are_accurate(workdir: ConfigDir) -> None:
-    """Each commented-out line is valid, and any default that it states is correct."""
-    text = re.sub(r"^# (?=\w+ = |\[)", "", read_sample_config(), flags=re.MULTILINE)
-    text = re.sub(r"^  # (?=\{)", "  ", text, flags=re.MULTILINE)
-    text = text.replace("/var/lib/lb", "lb-data")
-    (workdir.path / "plugins").mkdir(mode=0o700)
-    config = workdir.load(text).config
-    plain = workdir.load(read_sample_config()).config
-
-    assert {"api", "app", "app.webhooks", "downloads", "old", "page"} <= config.route.keys()
-    assert config.listener["web"].limits == plain.listener["web"].limits
-    assert config.listener["web"].timeouts == plain.listener["web"].timeouts
-    app, default = config.upstream["app"], plain.upstream["app"]
-    assert app.backends is not None
-    assert len(app.backends) == 4
-    assert app.model_copy(update={"health": None, "backends": None}) == default.model_copy(
-        update={"backends": None}
-    )
-    assert config.log == plain.log
-    ours = {"name": "", "private": [], "protected": [], "served_directories": {}}
-    assert config.node.model_copy(update=ours) == plain.node.model_copy(update=ours)
-
-
-def test_the_sample_has_every_key() -> None:
+def test_the_sample_is_short_and_its_commented_keys_are_valid(workdir: ConfigDir) -> None:
     text = read_sample_config()
-    for key in list_keys():
-        assert re.search(rf"\b{re.escape(key.rpartition('.')[2])}\b", text), key
+
+    loaded = workdir.load(re.sub(r"^# (?=\w+ = |\[)", "", text, flags=re.MULTILINE))
+
+    assert len(text.splitlines()) <= 24
+    assert loaded.warnings == ()
+    assert loaded.config.upstream.keys() == {"app", "app.api"}
+    assert loaded.config.upstream["app"].balance == "least_requests"
 
 
 def test_the_sample_is_found_in_a_wheel(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:

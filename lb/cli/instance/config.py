@@ -30,7 +30,7 @@ from lb.errors import ExistsError, ExitCode, OperatorError
 @click.command()
 @click.argument("file", default="lb.toml")
 def init(file: str) -> None:
-    """Write a sample config file with explanatory comments.
+    """Write a short config file to start from.
 
     FILE defaults to ./lb.toml. An existing file is never overwritten. If FILE is "-", the sample is
     printed to standard output.

@@ -14,7 +14,7 @@ This page lists every key of the config file, `lb.toml`, with its type and defau
 It is generated from the config schema by `make docs`.
 
 - `lb config doc KEY` describes one key, with examples.
-- `lb init` writes a commented config file, and `lb check` validates a config file.
+- `lb init` writes a short config file to start from, and `lb check` validates a config file.
 - `lb config schema` prints a JSON Schema for editors. The schema includes the built-in plugins' settings.
 
 A key with a dot in its name belongs to a nested table.

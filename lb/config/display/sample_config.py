@@ -1,4 +1,4 @@
-"""Access to the annotated sample config file."""
+"""Access to the sample config file."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _SAMPLE_PATHS = (_PACKAGE / "_conf" / "lb.toml", _PACKAGE.parent / "conf" / "lb.
 
 
 def read_sample_config() -> str:
-    """Return the annotated file that `lb init` writes, from the wheel or from a checkout."""
+    """Return the file that `lb init` writes, from the wheel or from a checkout."""
     for path in _SAMPLE_PATHS:
         if path.is_file():
             return path.read_text(encoding="utf-8")
