@@ -194,7 +194,7 @@ def main() -> int:
         host.put("/etc/lb/lb.toml", ACCORD_CONFIG)
         host.put("/app/wsgi.py", WSGI_APP)
         host.run("systemd-run --service-type notify lb run -c /etc/lb/lb.toml")
-        host.run(f"systemd-run lb docker --host {socket}")
+        host.run(f"systemd-run lb docker --docker-host {socket}")
         host.run(f"systemd-run {traefik} {TRAEFIK_OPTIONS} --providers.docker.endpoint={socket}")
         inside = host.command(sys.executable, str(Path(__file__).resolve()), "--inside", *sys.argv[1:])
         return subprocess.run(inside, check=False).returncode

@@ -43,7 +43,7 @@ def released(pattern: str) -> Path:
 def line_of(way: str, options: argparse.Namespace, port: int, backend: int) -> str:
     """Return the shell command that a user would type for this method."""
     to = f"--to 127.0.0.1:{backend}"
-    run = f"run --listen 127.0.0.1:{port} {to} --admin 127.0.0.1:{free_port()}"
+    run = f"run --listen 127.0.0.1:{port} {to} --admin-listen 127.0.0.1:{free_port()}"
     if way == "uvx":
         wheel = options.wheel or released("*-cp{}{}-*.whl".format(*sys.version_info))
         return f"uvx --python {options.python} --from {wheel.resolve()} lb {run}"

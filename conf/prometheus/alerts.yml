@@ -16,14 +16,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.upstream }} has no usable backend on {{ $labels.instance }}"
-          do: "Run `lb upstream show {{ $labels.upstream }}` to see why each backend is unavailable."
+          do: "Run `lb backend list {{ $labels.upstream }}` to see why each backend is unavailable."
       - alert: LbUpstreamPanic
         expr: lb_upstream_panic == 1
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.upstream }} is in panic mode: so few backends are healthy that health is ignored"
-          do: "Run `lb upstream show {{ $labels.upstream }}` to see why each backend is unavailable."
+          do: "Run `lb backend list {{ $labels.upstream }}` to see why each backend is unavailable."
       - alert: LbBackendOut
         expr: |
           lb_backend_up == 0
@@ -33,7 +33,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.backend }} of {{ $labels.upstream }} has been unavailable for 5 minutes"
-          do: "Run `lb upstream show {{ $labels.upstream }}` to see why. If the downtime is planned, drain the backend."
+          do: "Run `lb backend list {{ $labels.upstream }}` to see why. If the downtime is planned, drain the backend."
       - alert: LbBackendFails
         expr: |
           (sum by (instance, upstream, backend) (rate(lb_backend_errors_total[5m]))
@@ -144,7 +144,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is returning far more 4xx responses than usual"
-          do: "Run `lb events` to see whether a change removed a route. `lb reload --undo` reverts the last reload."
+          do: "Run `lb events` to see whether a change removed a route. `lb reload --rollback` reverts the last reload."
       - alert: LbDiskFull
         expr: lb_alarm{alarm="disk-full"} == 1
         for: 1m

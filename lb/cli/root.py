@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from itertools import zip_longest
 from typing import Any, ClassVar
 
 import click
@@ -12,104 +13,79 @@ import click
 from lb import __version__
 from lb.cli.toolkit.groups import LEADING_OPTIONS_KEY, LazyGroup
 from lb.cli.toolkit.output import print_error
+from lb.cli.toolkit.renamed import reject_old_name
 from lb.errors import AccordError, OperatorError, error_reason
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
 WRITE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
+COLUMN_WIDTH = 39
+HELP_INTRODUCTION = "Run and manage the Accord load balancer. For details, run `lb COMMAND --help`.\n"
+HELP_OPTIONS = """
+Common options:
+  -c, --config FILE   --admin URL   -o, --output json   --instance NAME
+  --wait DURATION   --for DURATION   --note TEXT   --dry-run   --force   --yes
+Limits end in -max or -min, timeouts in -timeout, and listen addresses in
+-listen. For an admin API that needs a token, set $LB_TOKEN or $LB_TOKEN_FILE.
+"""
+
+
+def _format_section(heading: str, commands: dict[str, tuple[str, str]]) -> list[str]:
+    width = max(map(len, commands))
+    return [f"{heading}:", *(f"  {name:{width}}  {summary}" for name, (_, summary) in commands.items())]
 
 
 class RootGroup(LazyGroup):
     """The top-level `lb` group. It turns expected errors into a message and an exit status."""
 
-    # Help headings and their commands, with the everyday ones first.
+    # Help headings and their commands. The help shows two sections side by side, so summaries are short.
     SECTIONS: ClassVar[dict[str, dict[str, tuple[str, str]]]] = {
-        "Getting started": {
-            "demo": (
-                "instance.run:demo",
-                "Run a local demo with sample backends, traffic and the dashboard.",
-            ),
-            "init": ("instance.config:init", "Write a short config file to start from."),
-            "check": ("instance.config:check", "Validate a config file and report all errors."),
-            "run": ("instance.run:run", "Start an instance in the foreground."),
+        "Set up and run": {
+            "demo": ("instance.run:demo", "Run a local demo"),
+            "init": ("instance.config:init", "Write a sample config"),
+            "check": ("instance.config:check", "Validate a config file"),
+            "run": ("instance.run:run", "Start an instance"),
+            "config": ("instance.config:config", "Show, diff or look up keys"),
+            "reload": ("instance.lifecycle:reload", "Apply the config file"),
+            "rollout": ("cluster.rollout:rollout", "Apply a config everywhere"),
+            "upgrade": ("instance.upgrade:upgrade", "Switch to a new version"),
+            "stop": ("instance.lifecycle:stop", "Shut down gracefully"),
         },
-        "Monitoring": {
-            "status": (
-                "instance.lifecycle:status",
-                "Show the status of the instance, or wait until it is ready.",
-            ),
-            "top": (
-                "observe.top:top",
-                "Monitor traffic and manage backends in an interactive terminal view.",
-            ),
-            "tail": ("observe.requests:tail", "Follow the requests of all instances live, until Ctrl-C."),
-            "slow": (
-                "observe.requests:slow",
-                "Show the paths that take the most time, and recent slow requests.",
-            ),
-            "explain": (
-                "observe.explain:explain",
-                "Explain how a request would be routed, or how a recent request was handled.",
-            ),
-            "events": ("observe.events:events", "Show recent changes, or follow changes as they happen."),
+        "Change traffic": {
+            "backend": ("traffic.backends:backend", "List, add, drain, remove"),
+            "upstream": ("traffic.backends:upstream", "List, export, switch"),
+            "deploy": ("traffic.deploy:deploy", "Replace backends in steps"),
+            "split": ("traffic.split:split", "Split a route's traffic"),
+            "host": ("traffic.hosts:host", "Add or remove host names"),
+            "maintenance": ("traffic.maintenance:maintenance", "Turn a 503 page on or off"),
+            "client": ("traffic.client_blocks:client", "List or block clients"),
+            "cache": ("traffic.cache:cache", "Purge cached responses"),
+            "docker": ("traffic.docker:docker", "Register containers"),
         },
-        "Backends and traffic": {
-            "backend": ("traffic.backends:backend", "Add, change, drain or remove backends at runtime."),
-            "upstream": (
-                "traffic.backends:upstream",
-                "List, show, export or remove upstreams, or switch their primary.",
-            ),
-            "deploy": (
-                "traffic.deploy:deploy",
-                "Replace an upstream's backends in steps, with automatic rollback.",
-            ),
-            "split": ("traffic.split:split", "Split a route's traffic between upstreams at runtime."),
-            "host": ("traffic.hosts:host", "Add, list or remove the host names of sites at runtime."),
-            "maintenance": ("traffic.maintenance:maintenance", "Turn a site's maintenance mode on or off."),
-            "client": (
-                "traffic.client_blocks:client",
-                "List the busiest clients, and block or unblock clients.",
-            ),
-            "cache": ("traffic.cache:cache", "Purge cached responses on all instances."),
-            "docker": (
-                "traffic.docker:docker",
-                "Register this host's Docker or Podman containers as backends.",
-            ),
+        "Monitor": {
+            "status": ("instance.lifecycle:status", "Show state and problems"),
+            "top": ("observe.top:top", "Watch traffic live"),
+            "tail": ("observe.requests:tail", "Follow requests"),
+            "slow": ("observe.requests:slow", "Show slow requests"),
+            "explain": ("observe.explain:explain", "Explain a request's route"),
+            "events": ("observe.events:events", "Show recent changes"),
+            "version": ("instance.version_and_completion:version", "Print the version"),
         },
-        "Configuration and lifecycle": {
-            "config": ("instance.config:config", "Show, compare and look up configuration settings."),
-            "reload": ("instance.lifecycle:reload", "Reload the config file without dropping requests."),
-            "rollout": ("cluster.rollout:rollout", "Roll out one config to all instances, or roll it back."),
-            "upgrade": (
-                "instance.upgrade:upgrade",
-                "Switch to the installed version without dropping requests.",
-            ),
-            "stop": ("instance.lifecycle:stop", "Shut down the instance gracefully."),
-        },
-        "Tools": {
-            "plugin": ("instance.plugin:plugin", "List, test and create plugins."),
-            "completion": ("instance.version_and_completion:completion", "Print a shell completion script."),
-            "version": (
-                "instance.version_and_completion:version",
-                "Print the version and build information.",
-            ),
-        },
-        "Cluster and storage": {
-            "cluster": (
-                "cluster.cluster:cluster",
-                "Inspect the cluster, manage its members, and back up or recover it.",
-            ),
-            "lock": ("cluster.lock:lock", "Manage distributed locks."),
-            "store": (
-                "cluster.store_migration:store",
-                "Move the registry to or from an external store such as etcd.",
-            ),
-            "wal": ("cluster.wal:wal", "Verify or print a member's write-ahead log (WAL)."),
+        "Cluster and tools": {
+            "cluster": ("cluster.cluster:cluster", "Manage the members"),
+            "backup": ("cluster.cluster_backup:backup", "Save the runtime state"),
+            "restore": ("cluster.cluster_backup:restore", "Restore a backup"),
+            "lock": ("cluster.lock:lock", "Use distributed locks"),
+            "plugin": ("instance.plugin:plugin", "List, create, test"),
+            "completion": ("instance.version_and_completion:completion", "Print shell completion"),
         },
     }
     LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {
         name: entry for commands in SECTIONS.values() for name, entry in commands.items()
     }
-    HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "instance.upgrade_preflight:upgrade_preflight"}
+    HIDDEN: ClassVar[dict[str, str]] = {
+        "upgrade-preflight": "instance.upgrade_preflight:upgrade_preflight",
+        "wal": "cluster.wal:wal",
+    }
     SUGGESTIONS: ClassVar[dict[str, str]] = {
         "start": "run",
         "serve": "run",
@@ -117,26 +93,30 @@ class RootGroup(LazyGroup):
         "test": "check",
         "configtest": "check",
         "doc": "config doc",
-        "show": "upstream show",
+        "show": "backend list",
         "list": "upstream list",
         "block": "client block",
         "ban": "client block",
         "purge": "cache purge",
-        "undo": "reload --undo",
-        "backup": "cluster backup",
-        "restore": "cluster restore",
+        "undo": "reload --rollback",
+        "rollback": "reload --rollback",
         "log": "events",
         "logs": "events",
-        **{each: f"backend {each}" for each in ("add", "drain", "enable", "disable", "remove")},
+        **{each: f"backend {each}" for each in ("add", "drain", "enable", "remove")},
     }
     NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"stop", "upgrade"})
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands under their headings, with all descriptions in the same column."""
-        width = max(map(len, self.LAZY_COMMANDS))
-        for heading, commands in self.SECTIONS.items():
-            with formatter.section(heading):
-                formatter.write_dl([(name.ljust(width), line) for name, (_, line) in commands.items()])
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write an overview that fits on one screen. The man page has the whole docstring of `lb`."""
+        columns = [_format_section(*each) for each in self.SECTIONS.items()]
+        self.format_usage(ctx, formatter)
+        formatter.write(HELP_INTRODUCTION)
+        for pair in zip(columns[::2], columns[1::2], strict=True):
+            rows = (
+                f"{left:{COLUMN_WIDTH}}{right}".rstrip() for left, right in zip_longest(*pair, fillvalue="")
+            )
+            formatter.write("\n".join(("", *rows, "")))
+        formatter.write(HELP_OPTIONS)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept the options that select an instance before the subcommand as well as after it."""
@@ -151,6 +131,9 @@ class RootGroup(LazyGroup):
         """Run the command, and print expected errors without a traceback."""
         try:
             return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            reject_old_name(error.ctx or ctx, error.option_name)
+            raise
         except OperatorError as error:
             print_error(error)
             ctx.exit(error.exit_status)

@@ -474,7 +474,7 @@ class ClusterMember:
         Stop using the log. Save what is readable as the last good registry, which outlives it.
         """
         if not await self.active.save_salvaged(await asyncio.to_thread(self.files.salvage_registry)):
-            reason += "; first, save the registry on another disk with `lb cluster backup FILE`"
+            reason += "; first, save the registry on another disk with `lb backup FILE`"
         self._stop_participating("damaged", reason)
 
     def _stop_participating(self, state: str, detail: str) -> None:

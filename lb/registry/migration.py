@@ -48,6 +48,6 @@ def registry_moved_reply(registry: Registry) -> Reply:
         RefusalCode.MOVED,
         f"the registry has moved to {registry.migrated_to}",
         "set cluster.store to the new location on each instance and run `lb reload`, or cancel the "
-        "migration with `lb store migrate --undo`",
+        "migration with `lb cluster migrate --abort`",
     )
     return Reply(Outcome.REFUSED, registry.revision, refusal)

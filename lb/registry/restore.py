@@ -226,6 +226,4 @@ def _check_upstream(upstream: UpstreamEntry) -> None:
 
 def invalid_backup_error(detail: str) -> RefusalError:
     """Return the refusal of a backup that has the problem `detail`."""
-    return InvalidCommandError(
-        f"invalid registry backup: {detail}", "create a backup with `lb cluster backup`"
-    )
+    return InvalidCommandError(f"invalid registry backup: {detail}", "create a backup with `lb backup`")

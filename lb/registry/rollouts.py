@@ -440,7 +440,7 @@ def _require_rollout(registry: Registry, id_: int) -> Rollout:
     raise RefusalError(
         RefusalCode.NOT_FOUND,
         f"rollout {id_} does not exist",
-        "run `lb rollout history` to list recent rollouts",
+        "run `lb rollout status` to list recent rollouts",
     )
 
 

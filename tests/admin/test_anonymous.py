@@ -130,7 +130,7 @@ def test_a_halted_member_is_backed_up_without_secrets(
     admin_api.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     status = admin_api.instance.cluster.status
     monkeypatch.setattr(admin_api.instance.cluster, "status", lambda: replace(status(), state="halted"))
-    result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": admin_api.address})
+    result = CliRunner().invoke(lb, ["backup", "-"], env={"LB_ADMIN": admin_api.address})
     assert "rollouts were left out" in result.stderr
     assert MARKER not in result.stdout
     backup = json.loads(result.stdout)

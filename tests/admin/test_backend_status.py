@@ -74,7 +74,7 @@ def test_every_view_reports_the_same_state_and_reason(
     [line] = [each for each in TopViewState(overview).body_lines(200) if each.row == ("app", KEY)]
     shown = admin_api.get(PATH).plain
     metrics = admin_api.get("/metrics").body.decode()
-    texts = [run(*words, admin_api=admin_api).stdout for words in (["status"], ["upstream", "show", "app"])]
+    texts = [run(*words, admin_api=admin_api).stdout for words in (["status"], ["backend", "list", "app"])]
 
     assert (row["usable"], shown["usable"]) == (usable, usable)
     assert f'lb_backend_up{{backend="{KEY}",upstream="app"}} {float(usable)}' in metrics

@@ -98,7 +98,7 @@ def run(admin_api: AdminHarness, *words: str) -> Result:
 def test_rollout_commands_work(admin_api: AdminHarness, tmp_path: Path) -> None:
     file = tmp_path / "new.toml"
     file.write_text(CONFIG)
-    applied = run(admin_api, "apply", "--confirm-within", "5m", str(file))
+    applied = run(admin_api, "apply", "--confirm-timeout", "5m", str(file))
     assert applied.exit_code == 0, applied.stderr
     assert "[admin] was not rolled out" in applied.stderr
     assert "unless you run `lb rollout confirm`" in applied.stderr
@@ -109,8 +109,8 @@ def test_rollout_commands_work(admin_api: AdminHarness, tmp_path: Path) -> None:
     assert run(admin_api, "confirm").exit_code == 0
     assert run(admin_api, "detach").exit_code == 0
     assert run(admin_api, "rollback").exit_code == 1
-    assert "detached" in run(admin_api, "history").stdout
-    [plain] = json.loads(run(admin_api, "history", "-o", "json").stdout)
+    assert "detached" in run(admin_api, "status").stdout
+    [plain] = json.loads(run(admin_api, "status", "-o", "json").stdout)["rollouts"]
     assert plain["state"] == "detached"
 
 
@@ -124,7 +124,7 @@ def test_documented_commands_work_as_described(admin_api: AdminHarness, tmp_path
         if words[0] == "detach":  # By then another config has been rolled out.
             run(admin_api, "apply", f"{tmp_path}/new.toml")
         ends.append((words[0], run(admin_api, *words).exit_code))
-    names = ("apply", "status", "confirm", "rollback", "history", "detach")
+    names = ("apply", "status", "confirm", "rollback", "detach")
     assert ends == [(name, 0) for name in names]
 
 

@@ -56,7 +56,7 @@ def run(admin_api: AdminHarness, *words: str) -> Result:
 
 def test_maintenance_mode_appears_in_status_metrics_and_overview(sites: AdminHarness) -> None:
     assert (
-        run(sites, "maintenance", "on", "shop", "--allow", "10.0.0.1", "--note", "new schema").exit_code == 0
+        run(sites, "maintenance", "on", "shop", "--exempt", "10.0.0.1", "--note", "new schema").exit_code == 0
     )
 
     [line] = [each for each in run(sites, "status").stdout.splitlines() if "lb maintenance off shop" in each]
@@ -82,9 +82,9 @@ def test_maintenance_mode_appears_in_status_metrics_and_overview(sites: AdminHar
         (["on", "www.example.org"], "not a host name"),
         (["on", "shop.api"], "the config has no site"),
         (["on", "flat"], "the config has no site"),
-        (["on", "shop", "--allow", "office"], "is not a network"),
-        (["on", "shop", "--allow", "10.0.0.1/8"], "10.0.0.0/8"),
-        (["on", "shop", *(f"--allow=10.0.0.{each}" for each in range(65))], "at most 64"),
+        (["on", "shop", "--exempt", "office"], "is not a network"),
+        (["on", "shop", "--exempt", "10.0.0.1/8"], "10.0.0.0/8"),
+        (["on", "shop", *(f"--exempt=10.0.0.{each}" for each in range(65))], "at most 64"),
     ],
 )
 def test_invalid_maintenance_command_changes_nothing(

@@ -50,8 +50,8 @@ def test_write_with_an_unsupported_option_changes_nothing(
         ("check -c a.toml b.toml", "either -c or FILE"),
         ("explain 9f3c21aa --client 10.0.0.1", "only to a URL"),
         ("status --ca ca.pem", "does not use TLS"),
-        ("store migrate --to members --password-file a", "has no effect"),
-        ("rollout apply --confirm-within 0s lb.toml", "greater than zero"),
+        ("cluster migrate --to members --password-file a", "has no effect"),
+        ("rollout apply --confirm-timeout 0s lb.toml", "greater than zero"),
     ],
 )
 def test_ignored_command_line_option_is_a_usage_error(

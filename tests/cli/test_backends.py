@@ -14,20 +14,19 @@ from harness.fake_admin import fake_admin
 
 def test_upstreams_are_listed_and_shown(admin_api: AdminHarness) -> None:
     listed = run("upstream", "list", admin_api=admin_api).stdout.splitlines()
-    shown = run("upstream", "show", "app", admin_api=admin_api).stdout.splitlines()
+    shown = run("backend", "list", "app", admin_api=admin_api).stdout.splitlines()
 
     assert listed[0].split()[0] == "UPSTREAM"
     assert [line.split()[0] for line in listed[1:]] == ["app", "images"]
     assert [line.split()[0] for line in shown[1:]] == ["127.0.0.1:9001", "127.0.0.1:9002"]
-    assert run("backend", "list", "app", admin_api=admin_api).stdout.splitlines() == shown
     assert run("backend", "list", admin_api=admin_api).stdout.splitlines()[:4] == ["app:", *shown]
-    for view in ([], ["--view", "cluster"]):
+    for view in ([], ["--per-instance"]):
         assert "images:" in run("backend", "list", *view, admin_api=admin_api).stdout
-    assert json_of(run("upstream", "show", "app", "-o", "json", admin_api=admin_api))["name"] == "app"
+    assert json_of(run("backend", "list", "app", "-o", "json", admin_api=admin_api))["name"] == "app"
 
 
 def test_unknown_resource_is_exit_status_1(admin_api: AdminHarness) -> None:
-    for words in (["upstream", "show", "no"], ["backend", "drain", "app", "10.0.0.1:1"]):
+    for words in (["backend", "list", "no"], ["backend", "drain", "app", "10.0.0.1:1"]):
         result = run(*words, admin_api=admin_api)
         assert result.exit_code == 1
         assert result.stdout == ""
@@ -68,7 +67,7 @@ def test_backend_lifecycle(admin_api: AdminHarness) -> None:
     assert backend("add", "--new").exit_code == 5
     assert backend("set", "--weight", "5", "--label", "zone=").exit_code == 0
     assert admin_api.backend(address)["labels"] == {}
-    for word, state in (("drain", "draining"), ("disable", "disabled"), ("enable", "active")):
+    for word, state in (("drain", "draining"), ("enable", "active")):
         assert backend(word).exit_code == 0
         assert admin_api.backend(address)["state"] == state
     assert json_of(backend("remove", "-o", "json"))["routed"] is True
@@ -147,7 +146,7 @@ def test_drain_without_a_quorum_suggests_an_alternative() -> None:
         fake.refuses("PATCH /v1/upstreams/app/backends/x:1", 503, "no-quorum", "no leader")
         result = run("backend", "drain", "app", "x:1", LB_ADMIN=fake.address)
     assert result.exit_code == 5
-    assert "lb backend force down app x:1" in result.stderr
+    assert "lb backend override app x:1 down" in result.stderr
 
 
 def test_write_reports_when_workers_have_not_applied_it_yet(admin_api: AdminHarness) -> None:

@@ -75,7 +75,7 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
         (["frobnicate"], "see lb --help"),
         (["restart"], "--help"),  # An upgrade does not apply the settings that need a restart.
         (["drain", "app", "x"], 'use "lb backend drain"'),
-        (["backup"], 'use "lb cluster backup"'),
+        (["backup"], 'use "lb backup"'),
         (["rollout", "start", "x.toml"], 'use "lb rollout apply"'),
         (["backend", "undrain", "app", "x"], 'use "lb backend enable"'),
         (["backend", "add", "app"], "Missing argument 'ADDRESS'"),
@@ -89,10 +89,10 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
         (["run", "--to", "127.0.0.1:80"], "--to and --files need an address"),
         (["run", "-c", "x.toml", "--listen", ":1", "--to", "a:1"], "either a config file or these options"),
         (["run", "--tls", "a.org"], "--tls needs a backend"),
-        (["run", "--listen", ":1", "--to", "a:1", "--http", ":80"], "require --tls"),
+        (["run", "--listen", ":1", "--to", "a:1", "--http-listen", ":80"], "require --tls"),
         (["run", "--tls", "*.a.org", "--to", "a:1"], "ACME DNS-01 challenge"),
         (["run", "x.toml"], "-c x.toml"),
-        (["run", "--admin", ":9900"], "--admin requires"),
+        (["run", "--admin-listen", ":9900"], "--admin-listen requires"),
         (["run", "--listen", "web:80", "--to", "a:1"], "not an IP address"),
         (["run", "--listen", ":80", "--to", "9001"], "127.0.0.1:9001"),
         (["demo", "--port", "9900"], "must differ"),
@@ -345,7 +345,7 @@ def test_stop_waits_for_a_remote_instance_to_exit(pid: int) -> None:
         fake.says("POST /v1/stop", {"pid": pid, "grace_s": 0.0, "drain_s": 2.0}, status=202)
         gone = Page("text/html", b"Bad Gateway")
         fake.says("GET /livez", {"live": True}, {"live": True}, gone)
-        result = run("stop", "--drain", "2s", LB_ADMIN=fake.address)
+        result = run("stop", "--drain-timeout", "2s", LB_ADMIN=fake.address)
 
     assert result.exit_code == 0
     assert result.stderr == "stopped\n"

@@ -286,7 +286,7 @@ def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
     plain = {"revision": 17, "panic": False, "backends": backends, "leaving": []}
     fake.says("GET /v1/upstreams/app", {**plain, "members": members})
 
-    result = run(fake, "backend", "list", "app", "--view", "cluster", "--consistent")
+    result = run(fake, "backend", "list", "app", "--per-instance", "--consistent")
 
     assert fake.last("GET").query == {"view": "cluster", "consistent": "true"}
     assert [line.split() for line in result.stdout.splitlines()] == [
@@ -339,7 +339,7 @@ def entry(address: str, **more: Any) -> dict[str, Any]:
 def test_backup_is_written_completely_and_readable_only_by_its_owner(fake: FakeAdmin, tmp_path: Path) -> None:
     fake.says("GET /v1/cluster/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
 
-    result = run(fake, "cluster", "backup", "here.json")
+    result = run(fake, "backup", "here.json")
 
     assert result.exit_code == 0
     assert "1 upstreams with 2 backends, revision 17" in result.stderr
@@ -347,10 +347,10 @@ def test_backup_is_written_completely_and_readable_only_by_its_owner(fake: FakeA
     assert json.loads(written.read_text())["revision"] == 17
     assert stat.S_IMODE(written.stat().st_mode) == 0o600
     assert [each.name for each in tmp_path.iterdir()] == ["here.json"]
-    assert json.loads(run(fake, "cluster", "backup", "-").stdout)["revision"] == 17
-    reported = json.loads(run(fake, "cluster", "backup", "here.json", "-o", "json").stdout)
+    assert json.loads(run(fake, "backup", "-").stdout)["revision"] == 17
+    reported = json.loads(run(fake, "backup", "here.json", "-o", "json").stdout)
     assert reported == {"file": "here.json", "cluster": "7f00aa11", "revision": 17}
-    nowhere = run(fake, "cluster", "backup", "no/such/folder.json")
+    nowhere = run(fake, "backup", "no/such/folder.json")
     assert nowhere.exit_code == 1
     assert "cannot write" in nowhere.stderr
 
@@ -361,9 +361,9 @@ def test_a_restore_says_what_changes_and_asks_first(fake: FakeAdmin, tmp_path: P
     other = kept(app={"x:1": entry("x:1", weight=3), "x:3": entry("x:3")})
     tmp_path.joinpath("there.json").write_text(json.dumps(other))
 
-    dry = run(fake, "cluster", "restore", "there.json", "--dry-run")
-    unasked = run(fake, "cluster", "restore", "there.json")
-    done = run(fake, "cluster", "restore", "there.json", "--yes", "--note", "back")
+    dry = run(fake, "restore", "there.json", "--dry-run")
+    unasked = run(fake, "restore", "there.json")
+    done = run(fake, "restore", "there.json", "--yes", "--note", "back")
 
     assert dry.exit_code == 0
     assert dry.stdout.splitlines() == ["~ app: x:1: weight 1 -> 3", "- app: x:2", "+ app: x:3"]
@@ -420,7 +420,7 @@ def test_backup_with_a_malformed_value_is_not_sent(
     fake.says("GET /v1/cluster/backup", kept(app={}))
     tmp_path.joinpath("there.json").write_text(json.dumps(kept(app={}) | edit))
 
-    result = run(fake, "cluster", "restore", "there.json", "--yes")
+    result = run(fake, "restore", "there.json", "--yes")
 
     assert result.exit_code == 2
     assert "there.json is not a valid backup" in result.stderr
@@ -436,7 +436,7 @@ def test_dry_run_rejects_a_backend_that_the_restore_would_reject(
     fake.says("GET /v1/cluster/backup", kept(app={}))
     tmp_path.joinpath("there.json").write_text(json.dumps(kept(app={"edited": backend})))
 
-    result = run(fake, "cluster", "restore", "there.json", "--dry-run")
+    result = run(fake, "restore", "there.json", "--dry-run")
 
     assert result.exit_code == 2
     assert problem in result.stderr
@@ -446,7 +446,7 @@ def test_dry_run_rejects_a_backend_that_the_restore_would_reject(
 def test_invalid_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: str) -> None:
     tmp_path.joinpath("there.json").write_text(text)
 
-    result = run(fake, "cluster", "restore", "there.json", "--yes")
+    result = run(fake, "restore", "there.json", "--yes")
 
     assert result.exit_code == 2
     assert "is not a valid backup" in result.stderr

@@ -30,7 +30,6 @@ WRITES_THAT_CAN_WAIT = (
     "backend add app 10.9.0.1:80",
     "backend set app 10.9.0.1:80 --weight 2",
     "backend drain app 10.9.0.1:80",
-    "backend disable app 10.9.0.1:80",
     "backend enable app 10.9.0.1:80",
     "backend remove app 10.9.0.1:80",
     "cache purge --path /",
@@ -54,7 +53,7 @@ OTHER_WRITES = (
 WAITS = (
     "host add shop late.example.org --wait 30s",
     "backend drain app 127.0.0.1:9001 --wait 1s",
-    "rollout apply new.toml --confirm-within 1h",
+    "rollout apply new.toml --confirm-timeout 1h",
     "rollout confirm",
     "rollout rollback",
     "rollout apply new.toml",

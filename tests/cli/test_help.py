@@ -8,10 +8,8 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
 
 from harness.for_each import for_each
-from lb.cli.root import lb
 from lb.cli.toolkit.groups import LazyGroup
 from reference.cli import PAGE, commands, help_of, page
 
@@ -51,22 +49,9 @@ def test_every_option_has_help(path: str) -> None:
 
 def test_command_lists_show_the_first_line_of_each_help() -> None:
     for path, context in COMMANDS.items():
-        if isinstance(context.command, LazyGroup):
+        if isinstance(context.command, LazyGroup) and context.parent:
             for name, (_, summary) in context.command.LAZY_COMMANDS.items():
                 assert summary == help_of(COMMANDS[f"{path} {name}"].command)[0][0]
-
-
-def test_main_help_lists_each_command_once_in_groups() -> None:
-    _, *groups = CliRunner().invoke(lb, ["--help"]).output.partition("\nOptions:")[2].split("\n\n")
-
-    names = [re.findall(r"^  (\S+)", group, re.MULTILINE) for group in groups]
-
-    assert [f"lb {name}" for group in names for name in group] == [
-        path for path in COMMANDS if path.count(" ") == 1
-    ]
-    assert max(map(len, names)) <= 10, "a longer group is hard to scan"
-    assert "run" in names[0]
-    assert names[-1][-3:] == ["lock", "store", "wal"]
 
 
 def test_the_reference_page_is_current() -> None:

@@ -31,13 +31,12 @@ TYPED = {
     **dict.fromkeys(("check", "config diff", "config show", "config sync", "status"), ""),
     **dict.fromkeys(("reload", "upstream list", "cluster status", "cluster ok-to-stop"), ""),
     **dict.fromkeys(("cluster transfer-leader", "split list", "client list", "lock list", "events"), ""),
-    **dict.fromkeys(("rollout status", "rollout history", "rollout confirm"), ""),
+    **dict.fromkeys(("rollout status", "rollout confirm"), ""),
     **dict.fromkeys(("rollout rollback", "rollout detach", "plugin list", "slow", "tail"), ""),
-    **{f"backend {name}": BACKEND for name in ("add", "drain", "enable", "disable", "remove")},
+    **{f"backend {name}": BACKEND for name in ("add", "drain", "enable", "remove")},
     "backend set": f"{BACKEND} --weight 2",
-    "backend force": f"up {BACKEND}",
+    "backend override": f"{BACKEND} up",
     "backend list": "app",
-    "upstream show": "app",
     "upstream export": "app",
     "upstream switch": BACKEND,
     "deploy": "app 127.0.0.1:9009 --detach",
@@ -45,8 +44,8 @@ TYPED = {
     "explain": "GET http://a.example/",
     "cluster add": "b 127.0.0.1:1",
     "cluster remove": "b",
-    "cluster backup": "backup.json",
-    "cluster restore": "backup.json --yes",
+    "backup": "backup.json",
+    "restore": "backup.json --yes",
     "split set": "posts app=50%",
     "split reset": "posts",
     "maintenance on": "shop",
@@ -65,8 +64,8 @@ TYPED = {
 # escaping.
 OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
-    *("plugin check", "plugin new", "plugin test", "top", "stop", "upgrade", "store migrate", "cluster cert"),
-    *("cluster bootstrap", "cluster recover", "cluster bump-revision", "wal verify", "wal dump"),
+    *("plugin new", "plugin test", "top", "stop", "upgrade", "cluster migrate", "cluster cert"),
+    *("cluster bootstrap", "cluster recover", "cluster bump-revision"),
     "docker",
 }
 

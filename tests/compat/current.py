@@ -20,7 +20,6 @@ import lb.plugin
 import lb.testing
 from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.server import openapi_document
-from lb.cli.root import RootGroup
 from lb.cli.root import lb as command
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.config.display.key_docs import describe_key, list_keys
@@ -148,11 +147,10 @@ def _commands() -> Iterator[tuple[str, str]]:
                 yield from ((f"command{path} {name}", "an option") for name in each.opts)
 
     yield from walk(command, "")
-    # A running version calls these in the next version during an upgrade.
-    for name in RootGroup.HIDDEN:
-        hidden = command.get_command(click.Context(command), name)
-        assert hidden is not None
-        yield from walk(hidden, f" {name}")
+    # A running version calls this hidden command in the next version during an upgrade.
+    preflight = command.get_command(click.Context(command), "upgrade-preflight")
+    assert preflight is not None
+    yield from walk(preflight, " upgrade-preflight")
 
 
 def _exit_codes() -> Iterator[tuple[str, str]]:

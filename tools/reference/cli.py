@@ -70,7 +70,7 @@ def page() -> str:
     lines = [INTRODUCTION, "## Commands"]
     for heading, listed in RootGroup.SECTIONS.items():
         lines += ["", f"| {heading} | Description |", "|---|---|"]
-        lines += [f"| [`lb {name}`](#lb-{name}) | {_inline(line)} |" for name, (_, line) in listed.items()]
+        lines += [f"| [`lb {name}`](#lb-{name}) | {line} |" for name, (_, line) in listed.items()]
     counts = Counter(option for each in commands() for option in _options(each))
     common = [option for option, count in counts.items() if count > REPEATS_MAX]
     lines += ["", "## Common options", "", "Each command lists which of these options it accepts.", ""]

@@ -200,7 +200,7 @@ class ClusterHandlers:
             raise ApiProblem(
                 "bad-request",
                 f"the request body is not a valid backup of the registry: {error}",
-                "create one with `lb cluster backup`",
+                "create one with `lb backup`",
             ) from None
         for rollout in registry.rollouts:  # Restored rollouts take effect without a vote.
             name = f"rollout {rollout.id} in the backup"

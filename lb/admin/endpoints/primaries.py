@@ -69,7 +69,7 @@ class PrimaryHandlers:
                 "conflict",
                 f"{text} cannot become the primary of {name}, because it is not active or does not pass the"
                 " health check on most instances",
-                f"see `lb upstream show {name} --view cluster`",
+                f"see `lb backend list {name} --per-instance`",
             )
         if len(passing) > 1:
             raise ApiProblem(

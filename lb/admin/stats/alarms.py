@@ -237,7 +237,7 @@ def _primary_problems(
     Args:
         unanswered: The backend of the last primary, if its check gets no answer. It may still work.
     """
-    show = f"see `lb upstream show {name} --view cluster`"
+    show = f"see `lb backend list {name} --per-instance`"
     is_stopped = upstream.without_quorum == STOP and not state.has_lease
     if is_stopped:
         text = 'it has without_quorum = "stop" and this instance has no quorum; see `lb cluster status`'
@@ -247,7 +247,7 @@ def _primary_problems(
         if unanswered:
             text += (
                 f"; if {unanswered} is still the primary and only its health check is broken, run"
-                f" `lb backend force up {name} {unanswered}` on every instance, which prevents a failover"
+                f" `lb backend override {name} {unanswered} up` on every instance, which prevents a failover"
                 " until you repeat it with `auto`"
             )
         yield "no-primary", text

@@ -1,7 +1,7 @@
 """
 A backend's status on this instance: whether it receives new requests and, if not, why.
 
-`lb status`, `lb upstream show`, `lb top`, the dashboard and the metrics all use `StatusReader`,
+`lb status`, `lb backend list`, `lb top`, the dashboard and the metrics all use `StatusReader`,
 so that they never contradict each other.
 """
 

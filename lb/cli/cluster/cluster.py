@@ -39,10 +39,9 @@ class ClusterCommands(LazyGroup):
             "cluster.cluster:ok_to_stop",
             "Check whether the cluster keeps its quorum if this instance stops.",
         ),
-        "backup": ("cluster.cluster_backup:backup", "Back up backends and other runtime state to a file."),
-        "restore": (
-            "cluster.cluster_backup:restore",
-            "Restore backends and other runtime state from a backup file.",
+        "migrate": (
+            "cluster.store_migration:migrate",
+            "Move the registry to an external store such as etcd, or back to the members' disks.",
         ),
         "cert": ("cluster.cluster_cert:cert", "Create a TLS certificate for a cluster member."),
         "bootstrap": (
@@ -62,12 +61,12 @@ class ClusterCommands(LazyGroup):
 
 @click.group("cluster", cls=ClusterCommands)
 def cluster() -> None:
-    """Inspect the cluster, manage its members, and back up or recover it.
+    """Inspect the cluster, manage its members, and recover it.
 
     \b
     Examples:
       lb cluster status
-      lb cluster backup registry.json
+      lb cluster remove c
     """
 
 

@@ -1,4 +1,4 @@
-"""`lb cluster backup` and `restore`: save the registry to a file, and restore it."""
+"""`lb backup` and `restore`: save the registry to a file, and restore it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ else:
     proposal_checks = LazyModule("lb.cluster.log.proposal_checks")
 
 RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
-INVALID_BACKUP_HINT = "use a file written by `lb cluster backup`"
+INVALID_BACKUP_HINT = "use a file written by `lb backup`"
 UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore does not bring back.
 
 
@@ -51,7 +51,7 @@ def backup(file: str) -> None:
 
     \b
     Examples:
-      lb cluster backup "registry-$(date +%F).json"
+      lb backup "registry-$(date +%F).json"
     """
     data = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
     if dict(data).get("rollouts") == []:
@@ -87,8 +87,8 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
 
     \b
     Examples:
-      lb cluster restore registry-2026-11-24.json --dry-run
-      lb cluster restore registry-2026-11-24.json
+      lb restore registry-2026-11-24.json --dry-run
+      lb restore registry-2026-11-24.json
     """
     saved = _read_backup(file)
     current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")

@@ -46,7 +46,8 @@ def rollout() -> None:
 @output_option
 @note_option
 @click.option(
-    "--confirm-within",
+    "--confirm-timeout",
+    "confirm_within",
     type=DURATION,
     help="Restore the previous config automatically unless `lb rollout confirm` is run within this time.",
 )
@@ -70,14 +71,14 @@ def apply(file: str, confirm_within: float | None) -> None:
     \b
     Examples:
       lb rollout apply new.toml
-      lb rollout apply --confirm-within 5m new.toml
+      lb rollout apply --confirm-timeout 5m new.toml
     """
     _require_whole_config(file)
     body: api.Config = {"config": _read_config_text(file), "name": os.path.basename(file)}
     if confirm_within is not None:
         if not confirm_within:
             raise UsageError(
-                "--confirm-within must be greater than zero", "omit it to apply the config permanently"
+                "--confirm-timeout must be greater than zero", "omit it to apply the config permanently"
             )
         body["confirm_within"] = to_api_duration(confirm_within)
     try:
@@ -102,9 +103,10 @@ def apply(file: str, confirm_within: float | None) -> None:
 @admin_options
 @output_option
 def status() -> None:
-    """Show which config was rolled out to the whole cluster, and which instances use it.
+    """Show the active rollout, the instances that use it, and past rollouts.
 
-    The exit status is 1 if an instance that may be serving does not use the active rollout.
+    The newest rollout is listed first. The exit status is 1 if an instance that may be serving does not use
+    the active rollout.
 
     \b
     Examples:
@@ -119,39 +121,11 @@ def status() -> None:
 @rollout.command()
 @admin_options
 @output_option
-def history() -> None:
-    """List past rollouts with their authors and results, newest first.
-
-    \b
-    Examples:
-      lb rollout history
-    """
-    rollouts = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")["rollouts"]
-    rows = [
-        (
-            str(each["id"]),
-            format_utc(each["at"]),
-            each["state"],
-            each["name"],
-            _format_author(each),
-            each["reason"],
-            each["changed"],
-        )
-        for each in rollouts
-    ]
-    print_result(
-        rollouts, lambda: print_table(("ID", "STARTED", "STATE", "FILE", "BY", "REASON", "CHANGED"), rows)
-    )
-
-
-@rollout.command()
-@admin_options
-@output_option
 @note_option
 def confirm() -> None:
     """Confirm the active rollout so that it is not reverted automatically.
 
-    This is needed only for a rollout that was applied with --confirm-within.
+    This is needed only for a rollout that was applied with --confirm-timeout.
 
     \b
     Examples:
@@ -236,6 +210,22 @@ def _print_status(data: api.Rollouts) -> None:
         for name, each in data["members"].items()
     ]
     print_table(("INSTANCE", "CONFIG SOURCE", "PROBLEM"), rows)
+    if data["rollouts"]:
+        echo("")
+        headers = ("ID", "STARTED", "STATE", "FILE", "BY", "REASON", "CHANGED")
+        print_table(headers, [_history_row(each) for each in data["rollouts"]])
+
+
+def _history_row(record: api.Rollout) -> tuple[str, ...]:
+    return (
+        str(record["id"]),
+        format_utc(record["at"]),
+        record["state"],
+        record["name"],
+        _format_author(record),
+        record["reason"],
+        record["changed"],
+    )
 
 
 def _require_whole_config(file: str) -> None:

@@ -1,4 +1,4 @@
-"""`lb store`: migrate the registry to an external store, or back to the embedded log."""
+"""`lb cluster migrate`: migrate the registry to an external store, or back to the embedded log."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import send_write_request
-from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import admin_options, note_option, output_option
 from lb.cli.toolkit.output import print_result
 from lb.cli.toolkit.writes import warn_if_unconfirmed
@@ -16,29 +15,19 @@ from lb.errors import UsageError
 MIGRATE_TIMEOUT_S = 25.0
 
 
-@click.group(cls=SuggestingCommandGroup)
-def store() -> None:
-    """Move the registry to or from an external store such as etcd.
-
-    \b
-    Examples:
-      lb store migrate --to etcd://10.0.0.9
-    """
-
-
-@store.command()
+@click.command()
 @admin_options
 @output_option
 @click.option(
     "--to",
-    metavar="URL",
+    metavar="ADDRESS",
     help=(
         "URL of the destination store, such as etcd://10.0.0.9, or 'members' to store the registry on the"
         " members' own disks."
     ),
 )
 @click.option(
-    "--undo",
+    "--abort",
     is_flag=True,
     help=(
         "Cancel the migration and accept writes again. This is possible only if no instance has switched yet."
@@ -48,12 +37,12 @@ def store() -> None:
     "--password-file",
     metavar="FILE",
     help=(
-        "File that contains the password of the user in the store URL. With --undo, give the password of the"
+        "File that contains the password of the user in the store URL. With --abort, give the password of the"
         " store that you were migrating to."
     ),
 )
 @note_option
-def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
+def migrate(to: str | None, abort: bool, password_file: str | None) -> None:
     """Move the registry to an external store such as etcd, or back to the members' disks.
 
     The registry holds the backends and other runtime data. After the command has copied the registry,
@@ -64,12 +53,12 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
 
     \b
     Examples:
-      lb store migrate --to etcd://10.0.0.9,10.0.0.10,10.0.0.11
-      lb store migrate --to etcd://accord@10.0.0.9/lb --password-file store.password
-      lb store migrate --to members
+      lb cluster migrate --to etcd://10.0.0.9,10.0.0.10,10.0.0.11
+      lb cluster migrate --to etcd://accord@10.0.0.9/lb --password-file store.password
+      lb cluster migrate --to members
     """
-    if (to is None) != undo:
-        raise UsageError("give either --to URL or --undo")
+    if (to is None) != abort:
+        raise UsageError("give either --to URL or --abort")
     if to == "members" and password_file is not None:
         raise UsageError("--password-file has no effect with --to members", "remove it")
     body: api.MigrateRequest = {"to": to or ""}
@@ -82,7 +71,7 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
         api.Migration, "POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S
     ).data
     message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
-    if undo:
+    if abort:
         message = f"migration cancelled: the registry stays where it is, at revision {data['revision']}"
     elif to == "members":
         message = "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"

@@ -50,7 +50,7 @@ STOP_MARGIN_S = 10.0  # Extra seconds allowed for a stop, beyond the grace and d
 READY_TIMEOUT_S = 60.0
 RELOAD_TIMEOUT_S = 60.0  # Covers the separate timeouts for parsing, binding, DNS and workers.
 FIRST_CHECK_WAIT_S = 1.5  # After a reload, wait this long for new backends' first health checks.
-UNDO_HINT = "; if this reload is the cause, revert it with `lb reload --undo`"
+UNDO_HINT = "; if this reload is the cause, revert it with `lb reload --rollback`"
 PEER_LINES_MAX = 6  # Maximum number of lines about other members.
 BACKENDS_LISTED_MAX = 10  # Maximum number of problem backends listed; the rest are counted.
 CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
@@ -104,7 +104,11 @@ def status(wait: str | None, member: str | None, within: float | None) -> None:
     "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
 )
 @query_param_option(
-    "--undo", expose=True, is_flag=True, help="Restore the config that was active before the last reload."
+    "--rollback",
+    "undo",
+    expose=True,
+    is_flag=True,
+    help="Restore the config that was active before the last reload.",
 )
 @query_param_option(
     "--force", is_flag=True, help="Reload even if that leaves an upstream without an active backend."
@@ -115,14 +119,14 @@ def reload(dry_run: bool, undo: bool) -> None:
 
     If the file is invalid, the errors are reported and the running config stays active.
 
-    To revert a reload, use --undo, which restores the previous config and its backends. The --undo
+    To revert a reload, use --rollback, which restores the previous config and its backends. That
     option does not change the config file, so fix the file before the next reload or restart.
 
     \b
     Examples:
       lb reload --dry-run
       lb reload
-      lb reload --undo
+      lb reload --rollback
     """
     try:
         data = send_write_request(api.Reload, "POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S).data
@@ -142,7 +146,8 @@ def reload(dry_run: bool, undo: bool) -> None:
 @admin_options
 @output_option
 @click.option(
-    "--drain",
+    "--drain-timeout",
+    "drain",
     type=DURATION,
     help="Maximum time to wait for in-flight requests. Defaults to node.drain_timeout.",
 )
@@ -158,7 +163,7 @@ def stop(drain: float | None, no_wait: bool) -> None:
     \b
     Examples:
       lb stop
-      lb stop --drain 10s
+      lb stop --drain-timeout 10s
     """
     instance = resolve_admin_client()
     body = {} if drain is None else {"drain": to_api_duration(drain)}

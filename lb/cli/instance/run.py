@@ -38,7 +38,10 @@ PORT = click.IntRange(1, 65535)
     help="Address of a backend. Can be repeated, or followed by more addresses.",
 )
 @click.option(
-    "--admin", metavar="ADDRESS", help="Address for the admin API to listen on, when no config file is used."
+    "--admin-listen",
+    "admin",
+    metavar="ADDRESS",
+    help="Address for the admin API to listen on, when no config file is used.",
 )
 @click.option(
     "--files",
@@ -59,7 +62,8 @@ PORT = click.IntRange(1, 65535)
     ),
 )
 @click.option(
-    "--http",
+    "--http-listen",
+    "http",
     metavar="ADDRESS",
     help="Plain HTTP address for redirects and ACME challenges, instead of :80. Requires --tls.",
 )
@@ -154,7 +158,7 @@ def validate_run_options(
     tls = options["tls"]
     if config and (listen or to or admin or tls):
         raise UsageError(
-            "-c cannot be combined with --listen, --to, --files, --tls or --admin",
+            "-c cannot be combined with --listen, --to, --files, --tls or --admin-listen",
             "use either a config file or these options",
         )
     if more and not to:
@@ -167,13 +171,15 @@ def validate_run_options(
     if tls and not to:
         raise UsageError("--tls needs a backend", "add --to HOST:PORT, or --files DIR")
     if not tls and (options["http"] or options["acme"]):
-        raise UsageError("--http and --acme require --tls", "add --tls DOMAIN")
+        raise UsageError("--http-listen and --acme require --tls", "add --tls DOMAIN")
     if to and not listen and not tls:
         raise UsageError(
             "--to and --files need an address to listen on", "add --listen :8080, or --tls DOMAIN"
         )
     if admin and not to:
-        raise UsageError("--admin requires --to or --files", "with a config file, set admin.address instead")
+        raise UsageError(
+            "--admin-listen requires --to or --files", "with a config file, set admin.address instead"
+        )
 
 
 def _build_tls_setup(listen: tuple[str, ...], **options: Any) -> TlsSetup:

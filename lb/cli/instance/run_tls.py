@@ -115,7 +115,7 @@ def build_tls_setup(
             f"cannot combine {self_signed[0]}, which needs a self-signed "
             f"certificate, with {acme_names[0]},"
             " which gets one from a CA",
-            "run a separate instance for each, with different --listen and --http addresses, or"
+            "run a separate instance for each, with different --listen and --http-listen addresses, or"
             " use a config file",
         )
     for name in acme_names:

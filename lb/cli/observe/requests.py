@@ -29,7 +29,12 @@ filter_options = combine_options(
     click.option("--backend", metavar="NAME", help="Show only requests that were sent to this backend."),
     click.option("--status", metavar="LIST", help="Show only these statuses or classes, such as 404,5xx."),
     click.option("--client", metavar="ADDRESS", help="Show only requests from this IP address or network."),
-    click.option("--min-duration", type=DURATION, help="Show only requests that took at least this long."),
+    click.option(
+        "--duration-min",
+        "min_duration",
+        type=DURATION,
+        help="Show only requests that took at least this long.",
+    ),
     click.option(
         "--instance", metavar="NAME", help="Show only the requests that this cluster member handled."
     ),
@@ -61,7 +66,7 @@ def slow(limit: int, **filters: str | float | None) -> None:
     \b
     Examples:
       lb slow
-      lb slow --site shop --min-duration 2s
+      lb slow --site shop --duration-min 2s
       lb slow --instance lb-2 -n 50
     """
     data = resolve_admin_client().get(api.Requests, "/v1/requests", select="slow", **_to_query(filters))
@@ -73,12 +78,12 @@ def slow(limit: int, **filters: str | float | None) -> None:
 @admin_options
 @output_option
 @filter_options
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line, like -o json.")
-def tail(as_json: bool, **filters: str | float | None) -> None:
+def tail(**filters: str | float | None) -> None:
     """Follow the requests of all instances live, until Ctrl-C.
 
     Prints each request or TCP connection when it ends, even if the access log is off. Each line has
-    the time (UTC), instance, client, status, duration, request, backend and request ID.
+    the time (UTC), instance, client, status, duration, request, backend and request ID. With -o json,
+    each line is a JSON object.
 
     At most about 400 requests per second are shown. If there are more, the number of skipped requests
     is reported on standard error. Filters are applied before this limit, so a filter can find rare
@@ -88,11 +93,11 @@ def tail(as_json: bool, **filters: str | float | None) -> None:
     Examples:
       lb tail
       lb tail --site shop --status 5xx
-      lb tail --client 203.0.113.0/24 --min-duration 500ms --json
+      lb tail --client 203.0.113.0/24 --duration-min 500ms -o json
     """
     try:
         for request in _follow(resolve_admin_client(), _to_query(filters)):
-            echo(to_safe_json(request) if as_json or wants_json() else _format_line(request))
+            echo(to_safe_json(request) if wants_json() else _format_line(request))
     except KeyboardInterrupt:
         echo_err("")
 

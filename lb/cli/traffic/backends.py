@@ -66,24 +66,24 @@ class BackendCommandGroup(SuggestingCommandGroup):
         "weight": "backend set",
         "undrain": "backend enable",
         "ready": "backend enable",
-        "maint": "backend disable",
+        "maint": "backend drain",
         "delete": "backend remove",
         "del": "backend remove",
         "rm": "backend remove",
-        "up": "backend force up",
-        "down": "backend force down",
+        "up": "backend override UPSTREAM ADDRESS up",
+        "down": "backend override UPSTREAM ADDRESS down",
     }
     NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"remove"})
 
 
 @click.group(cls=SuggestingCommandGroup)
 def upstream() -> None:
-    """List, show, export or remove upstreams, or switch their primary.
+    """List, export or remove upstreams, or switch their primary.
 
     \b
     Examples:
       lb upstream list
-      lb upstream show app
+      lb upstream export app
     """
 
 
@@ -104,11 +104,7 @@ def backend() -> None:
 read_options = combine_options(
     admin_options,
     output_option,
-    click.option(
-        "--view",
-        type=click.Choice(["cluster"]),
-        help="Show each backend's health as seen by each cluster member.",
-    ),
+    click.option("--per-instance", is_flag=True, help="Show each backend's health as each instance sees it."),
     click.option(
         "--consistent",
         is_flag=True,
@@ -175,14 +171,12 @@ def list_upstreams(member: str | None) -> None:
     print_result(data, lambda: print_table(headers, rows))
 
 
-@upstream.command()
+@backend.command("list")
 @read_options
 @instance_option
 @click.argument("upstream", required=False, shell_complete=upstream_names)
-def show(upstream: str | None, consistent: bool, view: str | None, member: str | None) -> None:
+def list_backends(upstream: str | None, consistent: bool, per_instance: bool, member: str | None) -> None:
     """Show the backends of one upstream, or of all upstreams.
-
-    `lb backend list` and `lb upstream show` are the same command.
 
     Requests, errors and latency are summed over all cluster members. REQUESTS and ERRORS are totals
     since each member started. P50 and P99 are latency percentiles for about the last 30 seconds. HEALTH
@@ -190,13 +184,14 @@ def show(upstream: str | None, consistent: bool, view: str | None, member: str |
 
     \b
     Examples:
-      lb upstream show app
       lb backend list
+      lb backend list app
       lb backend list app --instance lb-2
-      lb backend list app --view cluster
+      lb backend list app --per-instance
     """
     instance = resolve_admin_client()
-    # The table of --view has no traffic, so it need not wait for the members' figures.
+    view = "cluster" if per_instance else None
+    # The table of --per-instance has no traffic, so it need not wait for the members' figures.
     query = {"consistent": consistent, "view": view, "instance": member or (None if view else ALL_INSTANCES)}
     if upstream:
         one = instance.get(api.Upstream, api_path("v1", "upstreams", upstream), **query)
@@ -206,9 +201,6 @@ def show(upstream: str | None, consistent: bool, view: str | None, member: str |
         data = instance.get(api.Upstreams, "/v1/upstreams", **query)
         _warn_about_missing_members(data.get("coverage"))
         print_result(data, lambda: _print_upstreams(data, view))
-
-
-backend.add_command(show, "list")
 
 
 def _warn_about_missing_members(coverage: api.Coverage | None) -> None:
@@ -460,7 +452,7 @@ def drain(upstream: str, address: str, wait: float | str | None) -> None:
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def enable(upstream: str, address: str) -> None:
-    """Resume sending requests to a drained or disabled backend.
+    """Resume sending requests to a drained backend.
 
     ADDRESS is the backend's name or address.
 
@@ -469,27 +461,6 @@ def enable(upstream: str, address: str) -> None:
       lb backend enable app 10.0.0.4:8080
     """
     print_write_result(_set_state(upstream, address, "active"), f"enabled {address}")
-
-
-@backend.command()
-@write_options
-@for_option
-@wait_option
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
-def disable(upstream: str, address: str) -> None:
-    """Stop sending any requests to a backend, without removing it.
-
-    Disabling has the same effect as draining: the backend gets no new requests, and in-flight requests have
-    time to finish. The only difference is that the backend is listed as "disabled" instead of "draining".
-
-    ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
-
-    \b
-    Examples:
-      lb backend disable app 10.0.0.4:8080 --note "disk failure"
-    """
-    print_write_result(_set_state(upstream, address, "disabled"), f"disabled {address}")
 
 
 @backend.command()
@@ -516,10 +487,10 @@ def remove(upstream: str, address: str) -> None:
 @admin_options
 @output_option
 @note_option
-@click.argument("to", metavar="up|down|auto", type=click.Choice(["up", "down", "auto"]))
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
-def force(to: str, upstream: str, address: str) -> None:
+@click.argument("to", metavar="up|down|auto", type=click.Choice(["up", "down", "auto"]))
+def override(upstream: str, address: str, to: str) -> None:
     """Force a backend up or down on this instance only.
 
     The override takes precedence over health checks and over the backend's state in the cluster. The
@@ -528,14 +499,16 @@ def force(to: str, upstream: str, address: str) -> None:
 
     \b
     Examples:
-      lb backend force down app 10.0.0.4:8080
-      lb backend force auto app 10.0.0.4:8080
+      lb backend override app 10.0.0.4:8080 down
+      lb backend override app 10.0.0.4:8080 auto
     """
     data = send_write_request(
         api.ForceResult, "POST", f"{_backend_path(upstream, address)}/force", {"to": to}
     ).data
     where = f"on instance {data['member']} only"
-    message = f"{address} is forced {to} {where}; to undo, use `lb backend force auto`"
+    message = (
+        f"{address} is forced {to} {where}; to undo, run `lb backend override {upstream} {address} auto`"
+    )
     if to == "auto":
         message = f"{address} is no longer forced on instance {data['member']}"
     print_result(data, message)
@@ -549,8 +522,8 @@ def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiRes
     except ApiProblemError as error:
         if error.code == "no-quorum":
             to = "up" if state == "active" else "down"
-            force = f"`lb backend force {to} {upstream} {address}` works without a quorum, on one instance"
-            error.hint = "; ".join(filter(None, (error.hint, force)))
+            local = f"`lb backend override {upstream} {address} {to}` works without a quorum, on one instance"
+            error.hint = "; ".join(filter(None, (error.hint, local)))
         raise
 
 

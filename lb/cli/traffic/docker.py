@@ -84,7 +84,8 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
     " networks in order of preference. Defaults to each container's first network.",
 )
 @click.option(
-    "--host",
+    "--docker-host",
+    "host",
     metavar="URL",
     envvar="DOCKER_HOST",
     default="unix:///var/run/docker.sock",
@@ -98,7 +99,7 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
     " that Docker reports.",
 )
 @click.option(
-    "--check",
+    "--dry-run",
     is_flag=True,
     help="Print what would be registered, and exit. The exit status is 1 if a container would be skipped"
     " or refused.",
@@ -109,7 +110,7 @@ def docker(
     networks: tuple[str, ...],
     host: str,
     name: str | None,
-    check: bool,
+    dry_run: bool,
 ) -> None:
     """Register this host's Docker or Podman containers as backends.
 
@@ -124,9 +125,9 @@ def docker(
 
     \b
     Examples:
-      lb docker --check
+      lb docker --dry-run
       lb docker --advertise 10.0.1.7 --admin https://10.0.0.1:9900 --admin https://10.0.0.2:9900
-      lb docker --host unix:///run/podman/podman.sock
+      lb docker --docker-host unix:///run/podman/podman.sock
     """
     if name is not None and (not name.strip(".") or default_agent_name(name) != name):
         raise UsageError(
@@ -145,12 +146,12 @@ def docker(
         raise UsageError(
             "--network has no effect with --advertise, which uses published ports", "remove one of the two"
         )
-    if wants_json() and not check:
-        raise UsageError("--output has no effect without --check", "add --check, or remove --output")
+    if wants_json() and not dry_run:
+        raise UsageError("--output has no effect without --dry-run", "add --dry-run, or remove --output")
     clients = [resolve_admin_client(address) for address in admins] or [resolve_admin_client()]
     watcher = DockerWatcher(host, ContainerTracker(AddressPolicy(advertise, networks)), name or "")
     registrar = Registrar(clients, watcher)
-    if check:
+    if dry_run:
         _print_plan(asyncio.run(_check(watcher, registrar)))
     else:
         asyncio.run(_run(watcher, registrar))
@@ -355,7 +356,7 @@ class DockerWatcher:
         reason = "the connection was closed" if is_closed else error_reason(error) or type(error).__name__
         return OperatorError(
             f"cannot read the containers from {self._host}: {reason}",
-            "check that Docker is running and that this user may use its socket, or set --host",
+            "check that Docker is running and that this user may use its socket, or set --docker-host",
         )
 
 

@@ -27,24 +27,24 @@ def maintenance() -> None:
 @maintenance.command()
 @write_options
 @click.option(
-    "--allow",
+    "--exempt",
     metavar="NETWORK",
     multiple=True,
     help="IP address or network of clients that can still use the site. Can be repeated.",
 )
 @click.argument("site", shell_complete=site_names)
-def on(site: str, allow: tuple[str, ...]) -> None:
+def on(site: str, exempt: tuple[str, ...]) -> None:
     """Return the 503 page for all new requests to a site.
 
     SITE is the name of a [site.NAME] section in the config file. Routes with skip = "maintenance" stay
-    available. If you run the command again, its --allow options replace the previous ones.
+    available. If you run the command again, its --exempt options replace the previous ones.
 
     \b
     Examples:
-      lb maintenance on shop --allow 203.0.113.7 --note "database upgrade"
+      lb maintenance on shop --exempt 203.0.113.7 --note "database upgrade"
     """
-    response = send_write_request(api.WriteResult, "PUT", _api_path(site), {"allow": list(allow)})
-    exceptions = f", except for {', '.join(allow)}" if allow else ""
+    response = send_write_request(api.WriteResult, "PUT", _api_path(site), {"allow": list(exempt)})
+    exceptions = f", except for {', '.join(exempt)}" if exempt else ""
     print_write_result(response, f"site {site} is in maintenance mode{exceptions}")
 
 

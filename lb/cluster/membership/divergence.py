@@ -51,7 +51,7 @@ class HashComparison:
             f"{', '.join(self.others)} differ at revision "
             f"{self.undecided}, and neither version has a majority of "
             "voters: compare the output of "
-            "`lb cluster backup` on each member; then stop the incorrect member, remove raft/ "
+            "`lb backup` on each member; then stop the incorrect member, remove raft/ "
             "from its data_dir, and start it again"
         )
 

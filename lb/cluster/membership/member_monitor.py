@@ -194,7 +194,7 @@ class MemberMonitor:
         if not reason:
             return
         hint = (
-            "run `lb cluster backup FILE` on this instance to save its data; then stop it, remove "
+            "run `lb backup FILE` on this instance to save its data; then stop it, remove "
             "raft/ from its data_dir, and start it again"
         )
         assert cluster.identity is not None, "internal error: this instance has no member ID"

@@ -109,7 +109,7 @@ class StoreBootstrap(Bootstrap):
             names = ", ".join(sorted(others))
             raise StoreError(
                 f"the external store is empty, but this instance is in a cluster with {names}",
-                "first run `lb store migrate --to URL` on a running instance of that cluster",
+                "first run `lb cluster migrate --to URL` on a running instance of that cluster",
             )
         if salvaged is not None and (stored is None or stored.revision < salvaged.revision):
             return salvaged

@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 PENDING_RESTORE_FILE: Final = "pending-restore.json"
 RETRY_DELAY_S = 0.5
-REPEAT_HINT: Final = "check with `lb cluster restore FILE --dry-run`, and repeat the restore if necessary"
+REPEAT_HINT: Final = "check with `lb restore FILE --dry-run`, and repeat the restore if necessary"
 
 
 class HostRestorer:

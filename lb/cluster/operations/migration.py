@@ -47,7 +47,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
     if to == (EMBEDDED_LOG if config is None or config.store is None else config.store):
         raise RefusedError("conflict", f"the registry is already stored in {to}")
     if moved and to not in ("", moved):  # Some instances may have switched already.
-        hint = "run `lb store migrate --undo` first"
+        hint = "run `lb cluster migrate --abort` first"
         raise RefusedError("conflict", f"the registry was migrated to {moved}", hint)
     if to == EMBEDDED_LOG or (not to and moved in ("", EMBEDDED_LOG)):
         return await _commit_new_location(cluster, to, by)
@@ -116,7 +116,7 @@ async def _require_unused_store(journal: Journal, registry: Registry, *, undo: b
         if undo:
             raise StoreError(
                 f"cannot undo the migration: an instance has already switched to {registry.migrated_to}",
-                "switch the other instances too; you can then migrate back with `lb store migrate "
+                "switch the other instances too; you can then migrate back with `lb cluster migrate "
                 "--to members`",
             )
         raise StoreError(

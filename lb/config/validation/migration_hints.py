@@ -305,7 +305,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "url": "write address",
         "host": "write address",
         "port": "put the port in address",
-        "down": "this is runtime state, not a config key: run `lb backend disable`",
+        "down": "this is runtime state, not a config key: run `lb backend drain`",
         "max_fails": "set it in the upstream: outlier = { errors = 5 }",
         "maxconn": "set it in the upstream: limits = { requests_per_backend = 100 }",
         "max_conns": "set it in the upstream: limits = { requests_per_backend = 100 }",

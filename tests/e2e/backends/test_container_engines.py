@@ -96,7 +96,7 @@ def shared_host(
         host.put("/etc/lb/lb.toml", CONFIG)
         host.run("systemd-run --unit accord --service-type notify lb run -c /etc/lb/lb.toml")
         host.run("lb status --wait ready 60s")
-        host.run(f"systemd-run --unit agent lb docker --host unix://{SOCKETS[engine]}")
+        host.run(f"systemd-run --unit agent lb docker --docker-host unix://{SOCKETS[engine]}")
         yield ContainerHost(host, engine)
 
 

@@ -161,7 +161,7 @@ def start_agent(instance: Daemon, docker: ReplayedDocker, tmp_path: Path) -> Ite
         def start(*options: str) -> Agent:
             log_path = tmp_path / f"agent{len(list(tmp_path.iterdir()))}.log"
             agent = Agent(
-                log_path, *options, "--host", docker.url, "--admin", f"127.0.0.1:{instance.admin_port}"
+                log_path, *options, "--docker-host", docker.url, "--admin", f"127.0.0.1:{instance.admin_port}"
             )
             stack.callback(agent.stop)
             return agent
@@ -418,7 +418,7 @@ def test_check_prints_the_plan_and_changes_nothing(
     instance: Daemon, docker: ReplayedDocker, start_agent: StartAgent
 ) -> None:
     docker.play(load_steps("docker")["start"])
-    good = start_agent("--check", "--name", "rack7", "-o", "json")
+    good = start_agent("--dry-run", "--name", "rack7", "-o", "json")
     assert good.process.wait(WAIT_TIMEOUT_S) == 0, good.log()
     [backend] = json.loads(good.log())["backends"]
     assert (backend["container"], backend["address"], backend["name"][:6]) == (
@@ -428,7 +428,7 @@ def test_check_prints_the_plan_and_changes_nothing(
     )
 
     docker.play(step_with_labels({"lb.upstream": "shop"}))
-    bad = start_agent("--check")
+    bad = start_agent("--dry-run")
     assert bad.process.wait(WAIT_TIMEOUT_S) == 1
     assert 'the label lb.upstream is "shop"' in bad.log()
 
@@ -438,12 +438,12 @@ def test_check_prints_the_plan_and_changes_nothing(
         ({"lb.upstream": "apps", "lb.host": "foreign.example.org"}, "foreign.example.org cannot be added"),
     ):
         docker.play(step_with_labels(labels))
-        refused = start_agent("--check")
+        refused = start_agent("--dry-run")
         assert refused.process.wait(WAIT_TIMEOUT_S) == 1
         assert reason in refused.log()
 
     docker.go_down()
-    down = start_agent("--check")
+    down = start_agent("--dry-run")
     assert down.process.wait(WAIT_TIMEOUT_S) == 1
     assert f"cannot read the containers from {docker.url}" in down.log()
     assert not backends(instance)

@@ -63,11 +63,11 @@ def test_largest_backup_reaches_all_members_and_a_wiped_one(tmp_path: Path, stor
         writer, wiped = cluster.followers()
         run(writer, "host", "add", "shop", "old.example.org")
         cluster.wait_on_all(lambda each: serves(each, "old.example.org"), "the added name")
-        run(writer, "cluster", "backup", str(file))
+        run(writer, "backup", str(file))
         hosts = HostTable().with_edits(dict.fromkeys(names, Host("shop", "saas", 1)))
         file.write_text(json.dumps(json.loads(file.read_text()) | {"hosts": hosts.to_dict()}))
 
-        run(writer, "cluster", "restore", str(file), "--yes")
+        run(writer, "restore", str(file), "--yes")
 
         cluster.wait_on_all(has_all_names, "the restored names")
         assert not serves(writer, "old.example.org")

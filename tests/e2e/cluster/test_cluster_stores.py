@@ -70,7 +70,7 @@ def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Pa
         cluster.start()
         workers = [each.workers() for each in cluster]
         before = a.put("10.9.9.9:80", state="disabled").json()["revision"]
-        words = ["store", "migrate", "--admin", f"http://127.0.0.1:{a.admin_port}", "--to", server.url]
+        words = ["cluster", "migrate", "--admin", f"http://127.0.0.1:{a.admin_port}", "--to", server.url]
         moved = CliRunner().invoke(lb, words, env={"LB_TOKEN": TOKEN})
         assert moved.exit_code == 0, moved.output
         assert "lb reload" in moved.output

@@ -233,10 +233,10 @@ def test_a_restore_aborts_a_deploy(daemon: Make, backends: list[Backend], tmp_pa
     instance = daemon(config_of([old], HEALTH), workers=1, token=TOKEN).start()
     backup = str(tmp_path / "backup")
     start_long_step(instance, addresses=[new.address], by="request")
-    assert run_lb(instance, "cluster", "backup", backup).exit_code == ExitCode.OK
+    assert run_lb(instance, "backup", backup).exit_code == ExitCode.OK
 
     with under_load(instance.port) as load, following(instance) as command:
-        restored = run_lb(instance, "cluster", "restore", backup, "--yes")
+        restored = run_lb(instance, "restore", backup, "--yes")
         assert restored.exit_code == ExitCode.OK, restored.output
         assert command.wait(WAIT_TIMEOUT_S) == ExitCode.ABORTED
 

@@ -81,12 +81,12 @@ def test_force_overrides_state_and_health_check_locally(backends: list[Backend],
     first.healthy = False
     until(lambda: f"app/{first.address} is unhealthy" in one.log(), "the verdict")
     until(lambda: {one.ask().text for _ in range(10)} == {"b"}, "workers know")
-    command(one, "backend", "force", "up", "app", first.address).done()
-    command(one, "backend", "force", "down", "app", second.address).done()
+    command(one, "backend", "override", "app", first.address, "up").done()
+    command(one, "backend", "override", "app", second.address, "down").done()
     until(lambda: {one.ask().text for _ in range(10)} == {"a"}, "as forced")
     status = command(one, "status").done()
     assert f"app/{second.address} is forced down on this instance only" in status
     assert one.admin(f"/v1/upstreams/app/backends/{second.address}").json()["state"] == "active"
     for backend in backends:
-        command(one, "backend", "force", "auto", "app", backend.address).done()
+        command(one, "backend", "override", "app", backend.address, "auto").done()
     until(lambda: {one.ask().text for _ in range(10)} == {"b"}, "as before")

@@ -367,7 +367,7 @@ def test_each_feature_moves_to_an_external_store_and_survives_its_outage(
         features, member = Features(cluster, farm), cluster["b"]
         features.turn_on()
 
-        migration = lb(member, "store", "migrate", "--to", store.url, config=False)
+        migration = lb(member, "cluster", "migrate", "--to", store.url, config=False)
         assert migration.status == 0, migration.err
         for each in cluster:
             each.configure(cluster.config, cluster.members, more=f'store = "{store.url}"')

@@ -175,7 +175,7 @@ def test_run_without_a_file_serves_and_cleans_up(
 ) -> None:
     port, admin = free_ports(2)
     addresses = [backend.address for backend in backends]
-    where = ("--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{admin}")
+    where = ("--listen", f"127.0.0.1:{port}", "--admin-listen", f"127.0.0.1:{admin}")
     each = Command(tmp_path, "run", *where, "--to", *addresses, program=True)
     start.append(each)
 
@@ -192,7 +192,7 @@ def test_run_serves_a_directory_without_a_config_file(start: list[Command], tmp_
     (tmp_path / "public").mkdir()
     (tmp_path / "public/a.txt").write_text("from the directory")
     port, admin = free_ports(2)
-    where = ("--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{admin}")
+    where = ("--listen", f"127.0.0.1:{port}", "--admin-listen", f"127.0.0.1:{admin}")
     start.append(Command(tmp_path, "run", *where, "--files", "public"))
 
     assert until(lambda: ask(port, "/a.txt").text, "the file") == "from the directory"

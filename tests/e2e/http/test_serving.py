@@ -389,14 +389,14 @@ def test_a_drained_backend_gets_nothing_and_a_backup_steps_in(
         result = lb(one, "backend", "drain", "app", a, "--note", "a test")
         assert result.status == 0
         assert set(shares(one, 12)) == {"b"}
-        assert lb(one, "backend", "disable", "app", b).status == 0
+        assert lb(one, "backend", "drain", "app", b).status == 0
         assert set(shares(one, 12)) == {"spare"}
         last = lb(one, "backend", "drain", "app", spare.address)
         assert last.status == 5  # No backend would remain.
         assert lb(one, "backend", "enable", "app", a).status == 0
         assert set(shares(one, 12)) == {"a"}
-        shown = lb(one, "upstream", "show", "app")
-        assert re.search(rf"{re.escape(b)} .*disabled", shown.out)
+        shown = lb(one, "backend", "list", "app")
+        assert re.search(rf"{re.escape(b)} .*drain", shown.out)
 
 
 # --- Other log formats, address types and outcomes ---
@@ -481,7 +481,7 @@ def test_waiting_until_it_is_ready_and_exit_statuses(daemon: Make, plain: str) -
     assert ready.status == 0
     assert "ready" in ready.out
     assert one.ask().status == 200
-    assert lb(one, "upstream", "show", "nothing").status == 1
+    assert lb(one, "backend", "list", "nothing").status == 1
     assert lb(one, "upstream", "sing", "app").status == 2
     assert lb(one, "status", "--wait", "lunch").status == 2
     assert lb(one, "status", config=False).status == 0

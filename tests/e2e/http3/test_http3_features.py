@@ -292,7 +292,7 @@ def test_client_block(instance: Daemon, get: Client) -> None:
 
 
 def test_maintenance(instance: Daemon, get: Client) -> None:
-    assert lb(instance, "maintenance", "on", "shop", "--allow", get.address(7)).status == 0
+    assert lb(instance, "maintenance", "on", "shop", "--exempt", get.address(7)).status == 0
     try:
         until(lambda: get("/", "Host: shop.test").status == 503, "maintenance mode")
         assert get("/", "Host: shop.test", INTERFACE=get.address(7)).status == 200

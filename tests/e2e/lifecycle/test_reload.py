@@ -219,7 +219,7 @@ def test_undone_watched_file_is_not_reapplied(daemon: Make, backends: list[Backe
 
     one.write(config_of(backends[1:]))
     until(lambda: one.ask().text == "b", "the wrong file is live")
-    assert lb(one, "reload", "--undo").status == 0
+    assert lb(one, "reload", "--rollback").status == 0
     until(lambda: config()["on_disk"] == "changed", "it was seen again")
     one.write(config_of(backends))
     until(lambda: {one.ask().text for _ in range(10)} == {"a", "b"}, "the right one is live")
@@ -400,7 +400,7 @@ def test_removed_backend_finishes_its_requests_and_shows_as_leaving(
         assert {one.ask().text for _ in range(10)} == {"b"}
         leaving = [{"address": backends[0].address, "in_flight": 1}]
         until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == leaving, "it is leaving")
-        assert f"being removed: {backends[0].address}, 1 requests" in lb(one, "upstream", "show", "app").err
+        assert f"being removed: {backends[0].address}, 1 requests" in lb(one, "backend", "list", "app").err
     assert [(response.status, response.text) for response in responses] == [(200, "a")]
     until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "the backend is removed")
 

@@ -90,7 +90,7 @@ def typed(daemon: Daemon, *words: str) -> tuple[str, str]:
 def commands(daemon: Daemon) -> Iterator[tuple[str, str]]:
     """Run the commands that read a config file or the instance's view of it."""
     ours = ("check", "config show", "config diff", "plugin list")
-    for words in (*ours, "status", "cluster status", "rollout history", "explain GET http://a/"):
+    for words in (*ours, "status", "cluster status", "rollout status", "explain GET http://a/"):
         yield typed(daemon, *words.split())
 
 

@@ -45,7 +45,7 @@ def test_backup_is_refused_by_the_cli_and_the_api(daemon: Make, old: Path) -> No
     instance = daemon((old / "lb.toml").read_text(), name="a", token=TOKEN, workers=1).start()
     before = seen_by(instance)
 
-    result = lb(instance, "cluster", "restore", str(old / "backup"), "--yes")
+    result = lb(instance, "restore", str(old / "backup"), "--yes")
     response = instance.admin("/v1/cluster/restore", "POST", body=json.loads((old / "backup").read_text()))
 
     assert result.status != 0

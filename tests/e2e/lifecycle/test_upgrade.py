@@ -542,7 +542,7 @@ def test_supervisor_killed_during_an_upgrade(daemon: Make, plain: str) -> None:
 def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_path: Path) -> None:
     port, admin = free_ports(2)
     words = ("--listen", f"127.0.0.1:{port}", "--to", backends[0].address)
-    command = Command(tmp_path, "run", *words, "--admin", f"127.0.0.1:{admin}")
+    command = Command(tmp_path, "run", *words, "--admin-listen", f"127.0.0.1:{admin}")
     process = command.process
     try:
         look: Callable[[], dict[str, object]] = lambda: ask(admin, "/v1/status").json()  # noqa: E731

@@ -39,7 +39,7 @@ def test_old_backup_is_restored(daemon: Make, tmp_path: Path, version: Path | No
     left = data_of(version, tmp_path / "left")
     one = daemon((left / "lb.toml").read_text(), name="a", token=TOKEN).start()
 
-    result = lb(one, "cluster", "restore", str(left / "backup"), "--yes")
+    result = lb(one, "restore", str(left / "backup"), "--yes")
 
     assert result.status == 0, result.err
     seen, then = seen_by(one), read(left / "seen.json")

@@ -190,7 +190,7 @@ def test_tail_reports_every_line_that_it_drops(shared: Shared, backend: SlowBack
     one = shared(config_of([backend]) + '[route.ping]\npath = "/ping"\nrespond = { status = 204 }\n')
     count = 4 * TAIL_REQUESTS_MAX
     with (
-        following(one, tmp_path / "tail", "--json", "--route", "ping") as printed,
+        following(one, tmp_path / "tail", "--output=json", "--route", "ping") as printed,
         socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S) as client,
     ):
         client.sendall(b"GET /ping HTTP/1.1\r\nHost: a\r\n\r\n" * (count - 1))

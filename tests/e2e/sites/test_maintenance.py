@@ -84,7 +84,7 @@ def test_maintenance_mode_closes_only_what_it_should(
     ambiguous = ("/?do=ping&do=order", "/?do=order&do=ping", "/?do=ping&DO=order", "/hooks;x")
     assert [ask(path).status for path in ambiguous] == [200] * 4
 
-    run(instance, "maintenance", "on", "shop", "--allow", "10.0.0.0/8")
+    run(instance, "maintenance", "on", "shop", "--exempt", "10.0.0.0/8")
 
     for path in paths * 2:
         assert ask(path, "10.0.0.1").status == 200

@@ -81,7 +81,7 @@ def test_connections_wait_during_a_promotion(shared: Shared, db: Databases) -> N
     assert db.sequence() == "ac"
     status = lb(one, "status").out
     assert ("2 replicas" in status, "unhealthy" in status, alarms(one)) == (True, False, set())
-    for command in (("backend", "list", "--view", "cluster"), ("explain", f"tcp://x:{one.port}")):
+    for command in (("backend", "list", "--per-instance"), ("explain", f"tcp://x:{one.port}")):
         table = lb(one, *command).out
         assert (table.count(" replica"), "unhealthy" in table) == (2, False), table
 
@@ -123,7 +123,7 @@ def test_status_names_the_override_for_a_check_without_an_answer(shared: Shared,
     assert "force up" not in lb(one, "status").out, "a demoted primary must not be forced up"
 
     db.a.answers = False
-    command = until(lambda: re.search("`lb (backend force up .*?)`", lb(one, "status").out), "the hint")[1]
+    command = until(lambda: re.search("`lb (backend override .*? up)`", lb(one, "status").out), "the hint")[1]
     assert lb(one, *command.split()).status == 0
     assert write_once(one) == "a"
     assert lb(one, *command.replace(" up ", " auto ").split()).status == 0

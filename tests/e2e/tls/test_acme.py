@@ -227,7 +227,7 @@ class Runs:
         work_dir = self._directory / f"run{self._count}"
         work_dir.mkdir()
         [port] = free_ports(1)
-        words = ["--listen", f"127.0.0.1:{port}", "--http", f"127.0.0.1:{self._web.port}"]
+        words = ["--listen", f"127.0.0.1:{port}", "--http-listen", f"127.0.0.1:{self._web.port}"]
         words += ["--acme", self._web.authority.directory, "--to", self._backend.address]
         each = Command(work_dir, "run", *words, *(f"--tls={name}" for name in names))
         try:

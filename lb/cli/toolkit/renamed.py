@@ -1,0 +1,42 @@
+"""Commands and options that earlier versions had. Using one is an error that gives its replacement."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+# The old words after `lb` -> what to do instead. An option without a command applies to every command.
+RENAMED: Final = {
+    "--json": "use `-o json`",
+    "backend disable": "use `lb backend drain`, and give the reason with `--note`",
+    "backend force": "use `lb backend override UPSTREAM ADDRESS up|down|auto`",
+    "backend list --view": "use `--per-instance`",
+    "cluster backup": "use `lb backup`",
+    "cluster migrate --undo": "use `--abort`",
+    "cluster restore": "use `lb restore`",
+    "docker --check": "use `--dry-run`",
+    "docker --host": "use `--docker-host`",
+    "maintenance on --allow": "use `--exempt`",
+    "reload --undo": "use `--rollback`",
+    "rollout apply --confirm-within": "use `--confirm-timeout`",
+    "rollout history": "use `lb rollout status`",
+    "run --admin": "use `--admin-listen`",
+    "run --http": "use `--http-listen`",
+    "slow --min-duration": "use `--duration-min`",
+    "stop --drain": "use `--drain-timeout`",
+    "store": "use `lb cluster migrate`",
+    "tail --min-duration": "use `--duration-min`",
+    "upstream show": "use `lb backend list`",
+}
+
+
+def reject_old_name(ctx: click.Context, name: str) -> None:
+    """Raise a usage error if the command of `ctx` once had the subcommand or option `name`."""
+    words, context = [name], ctx
+    while context.parent is not None:
+        words.insert(0, context.info_name or "")
+        context = context.parent
+    old = " ".join(words)
+    if advice := RENAMED.get(old) or (name.startswith("-") and RENAMED.get(name)):
+        ctx.fail(f"`lb {old}` does not exist in this version; {advice}")
