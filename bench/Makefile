@@ -17,8 +17,10 @@ TCP_OPTIONS :=
 HTTP3_OPTIONS :=
 # The HTTP/3 benchmark needs a newer Caddy than Debian 12's. micromamba installs it here.
 HTTP3_CADDY ?= out/caddy/bin/caddy
+# The `lb` program of another build, such as the last release, with which `footprint` compares this one.
+BASE ?=
 
-.PHONY: compare cluster instructions instructions-python reloads servers
+.PHONY: compare cluster footprint instructions instructions-python reloads servers
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -40,6 +42,9 @@ compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy
 
 cluster: $(VENV)/.installed etcd-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
 	$(BIN)/python bench/cluster_vs_etcd.py --out out/cluster.md $(OPTIONS)
+
+footprint: compiled bench-packages ## Measure commands, a start, reloads and idle memory, compared with BASE (about 3 minutes)
+	$(BIN)/python bench/footprint.py --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--base $(BASE)) $(OPTIONS)
 
 instructions: compiled instructions-packages ## Count the instructions per request in Accord, nginx and HAProxy (about 5 minutes)
 	$(BIN)/python bench/worker_instructions.py --python $(COMPILED)/venv/bin/python $(OPTIONS)

@@ -174,7 +174,7 @@ def wait_ready(proxy: Proxy, errors: Path) -> None:
     raise BenchError(f"{late}\n{tail(errors)}".rstrip())
 
 
-def fetch(port: int, path: str, scheme: str = "http", timeout_s: float = 5) -> bytes:
+def fetch(port: int, path: str, scheme: str = "http", timeout_s: float = 5, host: str = "") -> bytes:
     """Send a GET and return the body. The status must be 200."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout_s)
     if scheme == "https":
@@ -183,7 +183,7 @@ def fetch(port: int, path: str, scheme: str = "http", timeout_s: float = 5) -> b
         context.verify_mode = ssl.CERT_NONE
         connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=timeout_s, context=context)
     try:
-        connection.request("GET", path)
+        connection.request("GET", path, headers={"Host": host} if host else {})
         response = connection.getresponse()
         body = response.read()
         if response.status != 200:
