@@ -66,6 +66,52 @@ def test_queued_uploads_do_not_starve_the_active_one(held: int, full: bool) -> N
     assert ends == [0] * EACH
 
 
+def test_an_upload_that_has_sent_nothing_gets_credit_with_its_backend() -> None:
+    """Worker memory is exhausted, and the uploads behind it in the queue hold the whole window."""
+    resume = threading.Event()
+
+    def script(connection: Connection, _: int) -> None:
+        while connection.request() is not None:
+            resume.wait(DEADLINE_S)
+            connection.send(response())
+
+    with (
+        Origin(script) as origin,
+        Proxy([origin], upstream=Upstream("app", limits=UpstreamLimits(1, 1000, 600.0))) as proxy,
+        proxy.connect() as sock,
+    ):
+        proxy.server.worker.buffer_budget -= BUFFERED_BYTES_MAX
+        engine = new_upstream_connection()
+        ends: list[int] = []
+
+        def exchange_frames() -> None:
+            sock.sendall(engine.data_to_send())
+            data = sock.recv(65536)
+            assert data
+            engine.receive_data(data)
+            ends.extend(each.error_code for each in engine.events() if isinstance(each, StreamClosed))
+
+        def is_window_used_up() -> bool:
+            for _ in range(2):  # The second reply follows every frame that the first PING came with.
+                sock.sendall(engine.data_to_send())
+                engine.ping()
+                exchange_frames()
+            return engine.send_window == 0
+
+        upload = [*PUT, (b"content-length", b"150000")]
+        engine.send_request(PUT, end_stream=True)  # This request occupies the backend.
+        late = engine.send_request(upload)
+        for _ in range(4):
+            engine.send_data(engine.send_request(upload), bytes(150_000), end_stream=True)
+        until(is_window_used_up, "a full connection window")
+        engine.send_data(late, bytes(150_000), end_stream=True)
+        resume.set()
+        while len(ends) < 6:
+            exchange_frames()
+
+    assert ends == [0] * 6
+
+
 def test_queued_uploads_share_one_limit_per_worker() -> None:
     """The limit covers all connections. Beyond it, each client is paused at its next data."""
     clients, streams, raw = 12, 60, bytes(50_000)
@@ -134,5 +180,5 @@ def test_a_thousand_uploads_are_bounded_in_memory(tmp_path: Path) -> None:
         resume.set()
         output, _ = client.communicate()
 
-        assert f" {CLIENTS * EACH} succeeded, 0 failed" in output
+        assert f" {CLIENTS * EACH} succeeded, 0 failed" in output, output
         assert most(worker) - before < HELD_MAX

@@ -478,6 +478,9 @@ class Http2Stream(Client):
             self._release_window(flows=has_backend and monotonic() < self._read_paused_at + BRIEF_PAUSE_S)
             if not self._request_done and not self.write_paused:
                 self._start_body_timers()
+        if has_backend and not self._request_done:
+            # Uploads that wait for this one's backend may hold the whole window, and nothing else frees it.
+            self._connection.adjust_buffered_upload_bytes(0)
 
     def on_continue_sent(self) -> None:
         self._watching_pause = False
