@@ -146,11 +146,18 @@ def write_until_full(cluster: Cluster, *members: Instance) -> None:
     warning = f"{names}: the disk of node.data_dir is nearly full"
 
     def write_and_check() -> bool:
-        # Writes fail while a leader with a full disk transfers leadership.
-        assert write_much(cluster.leader()) in (200, 503)
+        # While a leader with a full disk transfers leadership, writes fail or have an unknown outcome.
+        assert write_much(cluster.leader()) in (200, 503, 504)
         return all(warning in each.cluster_view()["detail"] for each in cluster)
 
     until(write_and_check, lambda: f"{warning}\n{cluster.log()}", FILL_TIMEOUT_S)
+
+
+def is_write_refused_for_the_disk(cluster: Cluster) -> bool:
+    """Check that a write does not succeed. Return whether the reason is a disk, and not a new leader."""
+    response = cluster.leader().put(UNUSED, state="disabled", weight=2)
+    assert response.status in (503, 504), response.text
+    return response.status == 503 and "disk" in response.text
 
 
 def test_full_disks_move_leadership_and_then_reject_writes(three: Cluster) -> None:
@@ -166,9 +173,7 @@ def test_full_disks_move_leadership_and_then_reject_writes(three: Cluster) -> No
             until(lambda: write(first, weight=1) in (200, 201), lambda: f"goes on\n{three.log()}")
             with filled(*(each for each in three if each is not first)):
                 write_until_full(three, *three)
-                response = three.leader().put(UNUSED, state="disabled", weight=2)
-                assert response.status == 503
-                assert "disk" in response.text
+                until(lambda: is_write_refused_for_the_disk(three), "a write that is refused")
                 for each in three:
                     assert each.admin("/v1/upstreams/app").status == 200
                     assert each.admin("/readyz").status == 200
@@ -201,7 +206,7 @@ def stamp(instance: Instance) -> float:
 
 def test_wall_clock_jumps_do_not_affect_timers(three: Cluster) -> None:
     """Leases, elections and health checks use the monotonic clock."""
-    assert write(three["a"]) in (200, 201)
+    until(lambda: write(three["a"]) in (200, 201), "a write after the disks of the last test have room")
     leader = three.leader()
     term = leader.status()["term"]
     lease = three["b"].put("10.9.8.1:80", state="disabled", ttl="15s")
