@@ -101,7 +101,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
 
         def __post_init__(self) -> None:
             if bool(self.file) == bool(self.users):
-                raise ValueError("exactly one of `file` and `users` must be set")
+                raise ValueError("exactly one of `file` and `users` (or `users_file`) must be set")
             if _REALM.fullmatch(self.realm) is None:
                 raise ValueError("realm must have 1 to 255 printable ASCII characters")
             if not 1 <= self.max_concurrent <= 64:
@@ -339,7 +339,9 @@ def _validate_user(name: str, hash_: str, location: str) -> None:
     if _APR1.fullmatch(hash_) is not None:
         return
     if _ARGON2.match(hash_) is None:
-        raise ValueError(f"{location}: the hash is neither bcrypt nor argon2; create one with `htpasswd -B`")
+        raise ValueError(
+            f"{location}: the hash is neither bcrypt nor argon2; create one with `lb hash-password`"
+        )
     argon2 = library("argon2", "argon2-cffi")
     try:
         cost = argon2.extract_parameters(hash_)

@@ -165,14 +165,16 @@ def complete_config(
     if findings or files.problems:
         raise build_config_errors(files, findings)
     digest = _digest_with_sources_and_secrets(
-        files, [*pages.files.values(), *plugins.sources], list(secrets.texts.values())
+        files,
+        [*pages.files.values(), *plugins.sources],
+        [*secrets.texts.values(), *plugins.secret_files.values()],
     )
     all_warnings = (
         *files.warnings,
         *validated.warnings,
         *secrets.warnings,
         *cert_warnings,
-        *plugins.warnings,
+        *dict.fromkeys(plugins.warnings),
         *_file_warnings(config),
     )
     if not at_start:  # At startup, the log writer reports this itself.
@@ -184,6 +186,7 @@ def complete_config(
         files.patterns,
         plugins.files,
         plugins.private_files,
+        plugins.secret_files,
         find_referenced_files(files.tree, directory),
     )
     served = with_never_served_paths(

@@ -30,7 +30,10 @@ The operator writes a rate such as "100/s", "30/m" or "5000/h", and the plugin r
 second.
 """
 Secret = Annotated[str, ParserTag("secret")]
-"""A string that is masked in `lb config show` and in logs."""
+"""
+A string that is masked in `lb config show` and in logs. The operator may set `NAME_file` instead of
+`NAME`, and the plugin then receives the contents of that file.
+"""
 PublicText = Annotated[str, ParserTag("served")]
 """
 A string that is sent to clients. In a config applied with `lb rollout`, it must not refer to an environment

@@ -51,6 +51,8 @@ SETTINGS = [
     'plugins.dirs = "FILE"',
     'plugins.use = { use = "basic_auth", file = "FILE" }',
     'plugins.use = { use = "jwt", algorithms = "RS256", jwks_file = "FILE" }',
+    'plugins.use = { use = "sticky", secret_file = "FILE" }',
+    'plugins.use = { use = "headers", request.set_file = "FILE" }',
     'plugins.use = { use = "maintenance", page = "FILE" }',
     'plugins.use = { use = "maintenance", flag_file = "FILE" }',
 ]

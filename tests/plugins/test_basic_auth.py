@@ -409,7 +409,7 @@ def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCapt
         ({"users": {}}, "exactly one of `file` and `users`"),
         ({"users": USERS, "file": "/x"}, "exactly one of `file` and `users`"),
         ({"users": {"a": "secret"}}, "users.a: the hash is neither bcrypt nor argon2"),
-        ({"users": {"a": "$apr1$x$y"}}, "htpasswd -B"),
+        ({"users": {"a": "$apr1$x$y"}}, "lb hash-password"),
         ({"users": {"a": bcrypted("x").replace("$04$", "$20$")}}, "cost"),
         ({"users": {"a": "$argon2id$v=19$m=8"}}, "incomplete"),
         ({"users": {"a": argoned("x").replace("m=8", "m=99999999")}}, "too much"),

@@ -136,6 +136,10 @@ def _section_schema(top: type[Section], prefix: str = "") -> dict[str, Any]:
             if get_origin(field.annotation) is dict:
                 for key_type in _value_types_in(get_args(field.annotation)[0]):
                     properties[name]["propertyNames"] = key_type.schema()
+        for name in [each for each in definition.get("required", ()) if f"{each}_file" in properties]:
+            definition["required"].remove(name)
+            either = [{"required": [name]}, {"required": [f"{name}_file"]}]
+            definition.setdefault("allOf", []).append({"anyOf": either})
     schema["$defs"] = {prefix + name: each for name, each in schema.get("$defs", {}).items()}
     return schema
 

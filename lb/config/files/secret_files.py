@@ -22,6 +22,7 @@ from lb.config.source.rollout import LOCAL_SECTIONS
 from lb.config.source.toml_positions import Path
 from lb.config.values.http_types import TOKEN
 from lb.config.values.secrets import (
+    FILE_BYTES_MAX,
     WEAK_LENGTH,
     BearerToken,
     SharedSecrets,
@@ -31,7 +32,7 @@ from lb.config.values.secrets import (
 )
 from lb.config.values.section import Section
 from lb.config.values.value_types import ValueType
-from lb.support.safe_open import describe_read_error, protect
+from lb.support.safe_open import ProtectedFiles, describe_read_error, protect
 
 S = TypeVar("S", bound=Section)
 P = TypeVar("P", bound=DnsProvider)
@@ -56,7 +57,7 @@ def secret_file_paths(config: Config) -> tuple[str, ...]:
     paths += [cluster.secret_file, cluster.store_password_file] if cluster else []
     for check in _checks_with_files(config).values():
         paths += [check.password_file, check.headers_file]
-    return tuple(dict.fromkeys(filter(None, paths)))
+    return tuple(dict.fromkeys(filter(None, (*paths, *config.plugins.secret_files))))
 
 
 def _checks_with_files(config: Config) -> dict[str, Health]:
@@ -85,13 +86,60 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
     return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], reader.texts)
 
 
-class _SecretReader:
-    def __init__(self, config: Config, tree: Mapping[str, Any]) -> None:
-        self._config = config
-        self._tree = tree
+class SecretFileReader:
+    """Reads secret files of up to `bytes_max` bytes. It collects their texts by label, and all problems."""
+
+    def __init__(self, bytes_max: int = FILE_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
         self.findings: list[ConfigErrorAtKey] = []
         self.warnings: list[str] = []
         self.texts: dict[str, str] = {}
+
+    def read(self, path: Path, name: str, label: str, protected: ProtectedFiles | None) -> str:
+        """Return the content of the file that the key at `path` names, or record an error and return ""."""
+        reason = hint = ""
+        try:
+            text = self.texts[label] = read_secret_file(name, protected, self._bytes_max)
+        except FileNotFoundError as error:
+            base = os.path.basename(name)
+            if len(base) >= WEAK_LENGTH and "." not in base:  # more like a secret than a file name
+                key = str(path[-1])
+                message = "no such file; the value looks like a secret rather than a file name"
+                hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
+                self.findings.append(ConfigErrorAtKey(path, message, hint, secret=True))
+                return ""
+            reason = describe_read_error(error)
+        except OSError as error:
+            reason, hint = describe_read_error(error), permission_hint(error, name)
+        except UnicodeDecodeError:
+            reason = "invalid UTF-8"
+        except ValueError as error:
+            reason = str(error)
+        else:
+            with suppress(OSError):  # The file may be in the middle of being replaced.
+                if os.stat(name).st_mode & 0o007:
+                    self.warnings.append(f"{name} is world-readable: restrict it with `chmod o=`")
+            if text.strip():
+                return text
+            reason = "the file is empty"
+        self._add_finding(path, f"{name}: {reason}", hint)
+        return ""
+
+    def add_conflict(self, path: Path, noun: str) -> None:
+        """Record that the secret whose file is named at `path` is also set inline."""
+        self._add_finding(
+            path, f"the {noun} must be set either inline or in a file, not both", "remove one of them"
+        )
+
+    def _add_finding(self, path: Path, message: str, hint: str = "") -> None:
+        self.findings.append(ConfigErrorAtKey(path, message, hint))
+
+
+class _SecretReader(SecretFileReader):
+    def __init__(self, config: Config, tree: Mapping[str, Any]) -> None:
+        super().__init__()
+        self._config = config
+        self._tree = tree
         self._check_files: dict[str, str] = {}  # The contents of the files of health checks, by name.
 
     def load_cluster_secrets(self) -> Cluster:
@@ -185,9 +233,7 @@ class _SecretReader:
         if name is None:
             return section
         if getattr(section, target):
-            self._add_finding(
-                path, f"the {noun} must be set either inline or in a file, not both", "remove one of them"
-            )
+            self.add_conflict(path, noun)
             return section
         text = self._read_file(path, name, label or ".".join(map(str, path)))
         try:
@@ -198,41 +244,9 @@ class _SecretReader:
 
     def _read_file(self, path: Path, name: str, label: str) -> str:
         """Return a file's content, or record an error and return an empty string."""
-        if path[0] != "upstream":
-            return self._read_file_from_disk(path, name, label)
-        if name not in self._check_files:  # Thousands of upstreams can inherit one file.
-            self._check_files[name] = self._read_file_from_disk(path, name, label)
-        return self._check_files[name]
-
-    def _read_file_from_disk(self, path: Path, name: str, label: str) -> str:
-        reason = hint = ""
         protected = None if path[0] in LOCAL_SECTIONS else protect(self._config.node.protected)
-        try:
-            text = self.texts[label] = read_secret_file(name, protected)
-        except FileNotFoundError as error:
-            base = os.path.basename(name)
-            if len(base) >= WEAK_LENGTH and "." not in base:  # more like a secret than a file name
-                key = str(path[-1])
-                message = "no such file; the value looks like a secret rather than a file name"
-                hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
-                self.findings.append(ConfigErrorAtKey(path, message, hint, secret=True))
-                return ""
-            reason = describe_read_error(error)
-        except OSError as error:
-            reason, hint = describe_read_error(error), permission_hint(error, name)
-        except UnicodeDecodeError:
-            reason = "invalid UTF-8"
-        except ValueError as error:
-            reason = str(error)
-        else:
-            with suppress(OSError):  # The file may be in the middle of being replaced.
-                if os.stat(name).st_mode & 0o007:
-                    self.warnings.append(f"{name} is world-readable: restrict it with `chmod o=`")
-            if text.strip():
-                return text
-            reason = "the file is empty"
-        self._add_finding(path, f"{name}: {reason}", hint)
-        return ""
-
-    def _add_finding(self, path: Path, message: str, hint: str = "") -> None:
-        self.findings.append(ConfigErrorAtKey(path, message, hint))
+        if path[0] != "upstream":
+            return self.read(path, name, label, protected)
+        if name not in self._check_files:  # Thousands of upstreams can inherit one file.
+            self._check_files[name] = self.read(path, name, label, protected)
+        return self._check_files[name]

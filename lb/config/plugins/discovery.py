@@ -121,6 +121,7 @@ class PluginValidationResult:
     sources: list[bytes] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     private_files: list[str] = field(default_factory=list)  # the values of `File` settings
+    secret_files: dict[str, str] = field(default_factory=dict)  # the content of each `NAME_file`, by its name
     public_files: list[str] = field(default_factory=list)  # the values of `PublicFile` settings
     sections: dict[str, type[Section]] = field(default_factory=dict)  # the settings of each plugin in use
     code: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -183,7 +184,8 @@ def validate_plugins(
             result.code[f"{kind}:{name}"] = entry
     if not result.findings and not result.problems:
         served = result.public_files if rollout else []
-        result.config = _embed_plugin_code_and_settings(config, result.entries, result.code, served)
+        internal = {"code": result.code, "public_only": served, "secret_files": list(result.secret_files)}
+        result.config = _embed_plugin_code_and_settings(config, result.entries, internal)
     # Only used plugins count, so that an upgrade of an unused one leaves the config digest alone.
     result.sources = [entry["source"].encode() for entry in result.code.values() if "source" in entry]
     return result
@@ -239,7 +241,9 @@ def _validate_entries(
             result.entries[key_path] = result.entries[first]
             continue
         if same := passed.get(settings):
-            result.entries[key_path] = use.model_copy(update={"values": same.values, "secrets": same.secrets})
+            result.entries[key_path] = use.model_copy(
+                update={"values": same.values, "secrets": same.secrets, "from_files": same.from_files}
+            )
             continue
         code = result.code.get(use.use) or known.get_load_spec("plugin", use.use)
         if code is None:
@@ -266,6 +270,7 @@ def _validate_entries(
             result.entries[key_path] = checked
             if not check.warnings and rollout is None:  # A rollout's limits depend on the key path.
                 passed[settings] = checked
+            result.secret_files |= check.secret_files
             result.private_files += (name for _, name in check.file_settings(checked.values, "file"))
             result.public_files += (name for _, name in check.file_settings(checked.values, "served_file"))
     return result
@@ -292,17 +297,17 @@ def _custom_balancers_and_health_checks(config: Config) -> list[tuple[KeyPath, s
 
 
 def _embed_plugin_code_and_settings(
-    config: Config, checked: Mapping[KeyPath, PluginEntry], code: dict[str, dict[str, str]], served: list[str]
+    config: Config, checked: Mapping[KeyPath, PluginEntry], internal: Mapping[str, object]
 ) -> Config:
+    """Return `config` with the `checked` entries, and with the `internal` fields of `[plugins]`."""
+
     def uses(key_path: KeyPath, before: list[PluginEntry]) -> list[PluginEntry]:
         return [checked[(*key_path, index)] for index in range(len(before))]
 
     plugins = config.plugins
     return config.model_copy(
         update={
-            "plugins": plugins.model_copy(
-                update={"code": code, "public_only": served, "use": uses(("plugins", "use"), plugins.use)}
-            ),
+            "plugins": plugins.model_copy(update={**internal, "use": uses(("plugins", "use"), plugins.use)}),
             "listener": {
                 name: each.model_copy(update={"plugins": uses(("listener", name, "plugins"), each.plugins)})
                 for name, each in config.listener.items()

@@ -17,6 +17,7 @@ from typing import Any, Final
 from pydantic_core import ErrorDetails
 
 from lb.config.checks.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey
+from lb.config.plugins.plugin_secrets import PluginSecrets
 from lb.config.plugins.plugin_settings import (
     annotated_setting_paths,
     build_settings_section,
@@ -56,14 +57,35 @@ class EntryCheck:
     use: PluginEntry
     directory: str  # Relative file names are resolved against it.
     warnings: list[str] = field(default_factory=list)
+    secret_files: dict[str, str] = field(default_factory=dict)  # The content of each file, by its name.
+    _settings: dict[str, Any] = field(default_factory=dict)  # As written, but with the secrets from files.
 
     def run(self, rollout: RolloutLimits | None) -> PluginEntry | list[ConfigErrorAtKey]:
         """Return the entry with complete settings, or its errors. Raises PluginError for a faulty plugin."""
-        settings = self.use.settings
-        outcome = self._attempt(settings, rollout)
-        if isinstance(outcome, dict):
-            return self.use.model_copy(update={"values": outcome, "secrets": secret_setting_paths(self.cls)})
-        findings, latest = list(outcome), outcome
+        build_settings_section(self.cls)  # A faulty `Config` must be reported before its types are used.
+        secrets = PluginSecrets(self.directory, rollout.protected if rollout else None)
+        self._settings = secrets.fill(self.cls.Config, self.use.settings)
+        if unread := secrets.reader.findings:
+            return [replace(each, path=(*self.key_path, *each.path)) for each in unread]
+        outcome = self._attempt(self._settings, rollout)
+        if isinstance(outcome, list):
+            depth = len(self.key_path)
+            return [
+                replace(each, path=(*each.path[:depth], *secrets.written_path(each.path[depth:])))
+                for each in self._with_further_errors(outcome, rollout)
+            ]
+        self.warnings += secrets.reader.warnings
+        self.secret_files = secrets.reader.texts
+        filled = [".".join(map(str, path)) for path in secrets.files]
+        return self.use.model_copy(
+            update={"values": outcome, "secrets": secret_setting_paths(self.cls), "from_files": filled}
+        )
+
+    def _with_further_errors(
+        self, first: list[ConfigErrorAtKey], rollout: RolloutLimits | None
+    ) -> list[ConfigErrorAtKey]:
+        settings = self._settings
+        findings, latest = list(first), first
         while faulty := {key for key in map(self._setting_of, latest) if key in settings}:
             settings = {key: value for key, value in settings.items() if key not in faulty}
             outcome = self._attempt(settings, rollout)
@@ -109,7 +131,7 @@ class EntryCheck:
 
     def _is_independent(self, finding: ConfigErrorAtKey, settings: Mapping[str, Any]) -> bool:
         """Whether an error is about one of the remaining `settings`, and not caused by a removed one."""
-        removed = self.use.settings.keys() - settings.keys()
+        removed = self._settings.keys() - settings.keys()
         words = re.findall(r"\w+", finding.message)
         return self._setting_of(finding) in settings and removed.isdisjoint(words)
 
@@ -171,7 +193,7 @@ class EntryCheck:
         """Redact secrets from a plugin's message, which may quote an invalid value."""
         message = redact_password(message)
         for path in secret_setting_paths(self.cls):
-            for text in strings_at(self.use.settings, path.split(".")):
+            for text in strings_at(self._settings, path.split(".")):
                 message = redact_text(message, text)
         return message
 
@@ -195,7 +217,9 @@ class EntryCheck:
                 return ConfigErrorAtKey(path, f'unknown key "{key}" in plugin {name}', hint, at_key=True)
             case "missing":
                 message = f"plugin {name} requires {location[-1]}"
-                return ConfigErrorAtKey(self.key_path, message, "add it", at_key=True)
+                has_file_form = f"{location[-1]}_file" in build_settings_section(self.cls).model_fields
+                hint = f"add it, or {location[-1]}_file" if has_file_form else "add it"
+                return ConfigErrorAtKey(self.key_path, message, hint, at_key=True)
             case "model_type" | "dict_type" | "model_attributes_type":
                 hint = f"write {location[-1]} = {{ ... }}"
                 return ConfigErrorAtKey(

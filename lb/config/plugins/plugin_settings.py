@@ -20,9 +20,10 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field, create_model
 from pydantic_core import ErrorDetails, ValidationError
 
+from lb.config.plugins.plugin_secrets import FILE_DESCRIPTIONS, PluginSecrets, settings_with_file_form
 from lb.config.values.http_types import HeaderName, Network, Number, Rate, UrlPath
 from lb.config.values.secrets import DUMP_PLAINTEXT, UnhashedSecret
-from lb.config.values.section import Section
+from lb.config.values.section import File, Section
 from lb.config.values.value_types import (
     AcceptScalarAsList,
     Choice,
@@ -100,7 +101,7 @@ def check_settings(
     """
     Return a plugin's settings as plain values with defaults, or a list of validation errors.
 
-    Relative file names are resolved against `directory`.
+    Relative file names are resolved against `directory`, and secret files are read.
     The values include secrets. A ValueError from the plugin's `__post_init__` becomes an error for
     the whole table. Raises PluginError if the `Config` class itself is faulty.
     """
@@ -121,8 +122,12 @@ def _validate_settings(
     cls: type[Plugin[Any]], raw: Mapping[str, Any], directory: str
 ) -> dict[str, Any] | list[ErrorDetails]:
     section = build_settings_section(cls)
+    secrets = PluginSecrets(directory)
+    settings = secrets.fill(cls.Config, dict(raw))
+    if secrets.reader.findings:
+        return [_error_details(each.path, each.message, each.hint) for each in secrets.reader.findings]
     try:
-        parsed = section.model_validate(dict(raw), context={"folder": directory})
+        parsed = section.model_validate(settings, context={"folder": directory})
     except ValidationError as error:
         return error.errors(include_url=False, include_input=False)
     values = parsed.model_dump(context=DUMP_PLAINTEXT)
@@ -130,10 +135,13 @@ def _validate_settings(
     try:
         build_config(cls, values)
     except ValueError as error:
-        message = str(error) or format_error(error)
-        context = {"message": message, "hint": "", "at": ()}
-        return [{"type": "accord", "loc": (), "msg": message, "input": None, "ctx": context}]
+        return [_error_details((), str(error) or format_error(error))]
     return values
+
+
+def _error_details(location: tuple[str | int, ...], message: str, hint: str = "") -> ErrorDetails:
+    context = {"message": message, "hint": hint, "at": ()}
+    return {"type": "accord", "loc": location, "msg": message, "input": None, "ctx": context}
 
 
 def secret_setting_paths(cls: type[Plugin[Any]]) -> list[str]:
@@ -181,6 +189,10 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
             fields[each.name] = (type_, Field(default=each.default, **info))
         else:
             fields[each.name] = (type_, Field(**info))
+    for name, shape in settings_with_file_form(config).items():
+        # `PluginSecrets` replaces this key before validation, so the plugin never receives it.
+        description = FILE_DESCRIPTIONS[shape].format(name)
+        fields[f"{name}_file"] = (File | None, Field(default=None, description=description, exclude=True))
     with warnings.catch_warnings():
         # A setting named `copy` or `json` shadows a pydantic method, which is unused here.
         warnings.simplefilter("ignore", UserWarning)

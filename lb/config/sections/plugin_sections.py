@@ -89,6 +89,7 @@ class PluginEntry(SectionWithInternalFields):
     owner: str = internal_field("", "*owner")
     values: dict[str, Any] | None = internal_field(None, "*values")
     secrets: list[str] = internal_field([], "*secrets")
+    from_files: list[str] = internal_field(list, "*from_files")  # The settings that `NAME_file` has filled.
 
     @model_validator(mode="before")
     @classmethod
@@ -101,6 +102,8 @@ class PluginEntry(SectionWithInternalFields):
             dump.pop("id", None)
         for path in self.secrets:
             _redact_values_at_key_path(dump, path.split("."), marked=marked)
+        if marked and self.from_files:
+            dump.update(dict.fromkeys(self.from_files, Secret.fingerprint(self.values)))
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -129,6 +132,7 @@ class Plugins(SectionWithInternalFields):
         [{"use": "request_id"}],
     )
     code: dict[str, dict[str, str]] = internal_field({}, "*code")
+    secret_files: list[str] = internal_field(list, "*secret_files")  # Those of all entries.
     public_only: list[str] = internal_field([], "*public_only")  # A rollout's `PublicFile` settings.
 
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:

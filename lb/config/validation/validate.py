@@ -199,7 +199,9 @@ def is_plugin_file_setting(path: Path, *, served: bool = False) -> bool:
         return False
     keys = [part for part in path[2 if path[0] == "plugins" else 3 :] if isinstance(part, str)]
     key = keys[0] if keys else ""
-    return key == "file" or key.endswith("_file") or (served and key in SERVED_PLUGIN_FILES)
+    # The `_file` form of a secret may be in a nested table, as in `request.set_file`.
+    has_suffix = any(each.endswith("_file") for each in (key, *keys[-1:]))
+    return key == "file" or has_suffix or (served and key in SERVED_PLUGIN_FILES)
 
 
 def is_sent_to_clients(path: Path) -> bool:

@@ -245,9 +245,11 @@ def weak_secret_warnings(tree: Mapping[str, Any], texts: Mapping[str, str]) -> I
             yield f"{label} is shorter than {WEAK_LENGTH} characters and could be guessed"
 
 
-def read_secret_file(name: str, protected: ProtectedFiles | None = None) -> str:
+def read_secret_file(
+    name: str, protected: ProtectedFiles | None = None, bytes_max: int = FILE_BYTES_MAX
+) -> str:
     """Read a secret file. Raises OSError, UnicodeDecodeError, or ValueError if too large."""
-    content = read_regular_file(name, FILE_BYTES_MAX, protected=protected)
-    if len(content) > FILE_BYTES_MAX:
+    content = read_regular_file(name, bytes_max, protected=protected)
+    if len(content) > bytes_max:
         raise ValueError("the file is too large for a secret")
     return content.decode()
