@@ -30,7 +30,7 @@ from proxy_configs import (
 )
 
 CONFIG = """
-[node]
+[instance]
 data_dir = "{directory}/{name}"
 workers = 2
 

@@ -47,7 +47,7 @@ console.log(JSON.stringify(judged))
 CONFIG = """
 [admin]
 address = "unix:{directory}/admin.sock"
-[node]
+[instance]
 data_dir = "{directory}/data"
 workers = 1
 [access_log]

@@ -170,7 +170,7 @@ class Accord(ThreeMemberCluster):
         listed = ", ".join(f'{name} = "127.0.0.1:{port}"' for name, port in self.peers.items())
         for member in self.members:
             (workdir / f"{member}.toml").write_text(f"""
-[node]
+[instance]
 name = "{member}"
 data_dir = "{workdir}/{member}"
 workers = 1
@@ -184,7 +184,7 @@ address = "127.0.0.1:{self.ports[member]}"
 output = "off"
 
 [cluster]
-listen = "127.0.0.1:{self.peers[member]}"
+address = "127.0.0.1:{self.peers[member]}"
 members = {{ {listed} }}
 secret = "the-secret-of-a-bench-0123456789"
 {more}

@@ -37,7 +37,7 @@ START_TIMEOUT_S = 120.0
 SLOW_S = 0.5
 PORTS = {"Accord": 8080, "Traefik": 8081}
 ACCORD_CONFIG = """\
-[node]
+[instance]
 workers = 1
 data_dir = "/var/lib/lb"
 [access_log]

@@ -60,7 +60,7 @@ def outside(seen: dict[int, float]) -> ReplicaCallbacks:
 
 async def open_replica(url: str, seen: dict[int, float], id_: int) -> JournalReplica:
     """Create a replica that reads the whole journal."""
-    journal = create_journal(Cluster(listen="127.0.0.1:1", store=url))
+    journal = create_journal(Cluster(address="127.0.0.1:1", store=url))
     await journal.open()
     replay = await read_snapshot(journal)
     if replay is None:

@@ -44,7 +44,7 @@ SILENT_BACKENDS, SILENT_NAMES, SERVICES, LARGE_NAMES, IDLE_CONNECTIONS = 2_000, 
 A, SRV = 1, 33
 FAILOVER_MAX_S = 20.0
 CONFIG = """
-[node]
+[instance]
 data_dir = "{directory}/data"
 workers = 1
 shutdown_delay = "0s"

@@ -51,7 +51,7 @@ ADDITIONS = 100
 ADD_MS_TARGET = 15.0  # With the names in the config file, a reload takes 500 times as long.
 
 ACCORD_CONFIG = """
-[node]
+[instance]
 workers = 1
 data_dir = "{directory}/data"
 [access_log]

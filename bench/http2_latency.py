@@ -45,7 +45,7 @@ http {{
 }}
 """
 ACCORD: Final = """
-[node]
+[instance]
 data_dir = "{directory}/state"
 workers = 1
 shutdown_delay = "0s"

@@ -61,7 +61,7 @@ http://:{plain} {{
   reverse_proxy 127.0.0.1:{backend}
 }}
 """
-ACCORD = """node = {{ workers = 1, data_dir = "state" }}
+ACCORD = """instance = {{ workers = 1, data_dir = "state" }}
 admin.address = "127.0.0.1:{admin}"
 listener.plain = {{ address = "127.0.0.1:{plain}", upstream = "app" }}
 upstream.app.backends = "127.0.0.1:{backend}"

@@ -241,7 +241,7 @@ async def accord(
     directory.mkdir()
     config = directory / "lb.toml"
     config.write_text(f"""
-[node]
+[instance]
 name = "{name}"
 data_dir = "state"
 workers = 2

@@ -87,7 +87,7 @@ class Instance:
     def write_config(self, status: int) -> None:
         """Write a config in which every route responds with `status`."""
         self.path.write_text(
-            f'[node]\nworkers = 1\ndata_dir = "{self.directory}/data"\n[access_log]\noutput = "off"\n'
+            f'[instance]\nworkers = 1\ndata_dir = "{self.directory}/data"\n[access_log]\noutput = "off"\n'
             f'[admin]\naddress = "unix:{self.directory}/admin"\n'
             + sites_config(self.directory, self.port, self.sites, self.sites * 5 // 2, status)
         )

@@ -255,7 +255,7 @@ upstream = "app"
 tls = {{ cert = "{pem}", key = "{pem}" }}
 """
     config.write_text(f"""
-[node]
+[instance]
 name = "bench"
 data_dir = "{workdir}/{name}-data"
 workers = 1

@@ -58,7 +58,7 @@ def config_of(kind: str, count: int, directory: Path, ports: tuple[int, int, int
         f"[upstream.{name}]\n{check}\nbackends = {json.dumps(each)}" for name, each in groups.items()
     )
     return f"""
-[node]
+[instance]
 data_dir = "{directory}/data"
 workers = {workers}
 shutdown_delay = "0s"

@@ -90,7 +90,7 @@ frontend names
 backend tls
   server a 127.0.0.1:{tls}
 """
-ACCORD = """node = {{ workers = 1, data_dir = "state" }}
+ACCORD = """instance = {{ workers = 1, data_dir = "state" }}
 admin.address = "127.0.0.1:{admin}"
 listener.plain = {{ address = "127.0.0.1:{plain_listener}", protocol = "tcp", upstream = "plain" }}
 listener.names = {{ address = "127.0.0.1:{sni_listener}", protocol = "tcp" }}

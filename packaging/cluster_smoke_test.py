@@ -27,7 +27,7 @@ from smoke_test import CONFIG, READY_TIMEOUT_S, STOP_TIMEOUT_S, Backend, free_po
 
 CLUSTER = """\
 [cluster]
-listen = "127.0.0.1:{peer}"
+address = "127.0.0.1:{peer}"
 members = {{ {members} }}
 secret = "a secret that only the cluster smoke test uses"
 """

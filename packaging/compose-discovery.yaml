@@ -12,7 +12,7 @@ services:
     ports: ["8080:8080"]
     volumes: ["state:/var/lib/lb"]
     configs: [{source: lb.toml, target: /etc/lb/lb.toml}]
-    stop_grace_period: 60s  # Must exceed node.shutdown_delay plus node.drain_timeout.
+    stop_grace_period: 60s  # Must exceed instance.shutdown_delay plus instance.drain_timeout.
     restart: unless-stopped
   # Only this container has the Docker socket. It has no network, so clients cannot reach it.
   agent:

@@ -11,7 +11,7 @@ services:
     ports: ["8080:8080"]
     volumes: ["state:/var/lib/lb"]
     configs: [{source: lb.toml, target: /etc/lb/lb.toml}]
-    stop_grace_period: 60s  # Must exceed node.shutdown_delay plus node.drain_timeout.
+    stop_grace_period: 60s  # Must exceed instance.shutdown_delay plus instance.drain_timeout.
   app:
     image: python:3.13-slim
     command: python -m http.server 80

@@ -8,14 +8,14 @@ metadata:
   name: lb
 data:
   lb.toml: |
-    [node]
+    [instance]
     watch = true  # A changed ConfigMap is applied within a minute or two.
 
     [admin]
     probe_address = "0.0.0.0:9902"
 
     [cluster]
-    listen = "${POD_IP}:9901"  # The address at which peers reach a fourth replica. Put an IPv6 address in brackets.
+    address = "${POD_IP}:9901"  # The address at which peers reach a fourth replica. Put an IPv6 address in brackets.
     members = { lb-0 = "lb-0.lb-cluster:9901", lb-1 = "lb-1.lb-cluster:9901", lb-2 = "lb-2.lb-cluster:9901" }
     secret = "${LB_CLUSTER_SECRET}"
 
@@ -66,7 +66,7 @@ spec:
     metadata:
       labels: {app: lb}
     spec:
-      terminationGracePeriodSeconds: 60  # Must exceed node.shutdown_delay plus node.drain_timeout.
+      terminationGracePeriodSeconds: 60  # Must exceed instance.shutdown_delay plus instance.drain_timeout.
       serviceAccountName: lb
       securityContext: {runAsUser: 900, fsGroup: 900}
       containers:

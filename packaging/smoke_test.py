@@ -40,7 +40,7 @@ REQUESTS = 10
 CONFIG_ERROR_STATUS = 3
 STATIC_FILE_BYTES = 4 << 20  # Large enough to be streamed rather than read at once.
 CONFIG = """\
-[node]
+[instance]
 name = "{name}"
 data_dir = "{directory}/{name}"
 workers = 1

@@ -91,9 +91,9 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             "Request header that passes the authenticated user name to the backend.", None
         )
         strip: bool = option("Remove the Authorization header before forwarding the request.", False)
-        allow: list[Network] = option("Client addresses or CIDR ranges that need no password.", [])
+        exempt: list[Network] = option("Client addresses or CIDR ranges that need no password.", [])
         cache_ttl: Duration = option("How long verified credentials are cached.", 300.0)
-        max_concurrent: int = option(
+        concurrent_max: int = option(
             "Maximum number of concurrent password checks per worker.",
             2,
             schema={"minimum": 1, "maximum": 64},
@@ -104,8 +104,8 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
                 raise ValueError("exactly one of `file` and `users` (or `users_file`) must be set")
             if _REALM.fullmatch(self.realm) is None:
                 raise ValueError("realm must have 1 to 255 printable ASCII characters")
-            if not 1 <= self.max_concurrent <= 64:
-                raise ValueError("max_concurrent must be between 1 and 64")
+            if not 1 <= self.concurrent_max <= 64:
+                raise ValueError("concurrent_max must be between 1 and 64")
             if self.user_header is not None:
                 check_writable_header(self.user_header)
             for name, hash_ in self.users.items():
@@ -115,16 +115,16 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         """Load the users and create the thread pool."""
         config = self.config
         self.identity_headers = (config.user_header,) if config.user_header is not None else ()
-        self._allowed = Networks(config.allow)
+        self._exempt_clients = Networks(config.exempt)
         self._key = secrets.token_bytes(32)
         self._cache: dict[bytes, tuple[str, float]] = {}
         # The time of the last successful verification in any worker, keyed by `_password_digest`.
         self._verified_at = self.ctx.table("right")
         self._running: dict[bytes, _Verification] = {}
         self._queue: AdmissionQueue[_Verification] = AdmissionQueue(QUEUE_MAX)
-        self._free_threads = config.max_concurrent
+        self._free_threads = config.concurrent_max
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
-        self._pool = ThreadPoolExecutor(config.max_concurrent, "lb-basic-auth")
+        self._pool = ThreadPoolExecutor(config.concurrent_max, "lb-basic-auth")
         self._verified = self.ctx.count("verified")
         self._refused = self.ctx.count("refused")
         self._busy = self.ctx.count("busy")
@@ -161,7 +161,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:
         """Accept cached credentials, return a challenge, or start an asynchronous verification."""
-        if req.client in self._allowed:
+        if req.client in self._exempt_clients:
             self._allow_request(req, None)
             return None
         header = req.headers.all("authorization")

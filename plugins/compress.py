@@ -81,7 +81,7 @@ class Compress(Plugin["Compress.Config"]):
         offload: bool = option(
             "Remove Accept-Encoding from requests, so that backends do not compress.", False
         )
-        max_concurrent: int = option(
+        concurrent_max: int = option(
             "Maximum number of responses that a worker compresses concurrently.",
             200,
             schema={"minimum": 1, "maximum": CONCURRENT_MAX},
@@ -101,8 +101,8 @@ class Compress(Plugin["Compress.Config"]):
                     raise ValueError(
                         f'{each} is not a valid MIME type pattern, such as "text/css", "text/*" or "*+json"'
                     )
-            if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
-                raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX:,}")
+            if not 1 <= self.concurrent_max <= CONCURRENT_MAX:
+                raise ValueError(f"concurrent_max must be between 1 and {CONCURRENT_MAX:,}")
             for name, highest in LEVELS_MAX.items():
                 lowest = 0 if name == "br" else 1
                 if not lowest <= getattr(self.levels, name) <= highest:
@@ -161,7 +161,7 @@ class Compress(Plugin["Compress.Config"]):
         coding = req.state.pop(self._state, "")
         if not coding or not res.has_body:
             return
-        if self._running >= self.config.max_concurrent:
+        if self._running >= self.config.concurrent_max:
             self._skipped()
             return
         self._running += 1

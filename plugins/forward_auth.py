@@ -83,7 +83,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             'Action if the service does not respond: "closed" returns 503, "open" allows the request.',
             "closed",
         )
-        max_concurrent: int = option(
+        concurrent_max: int = option(
             "Maximum number of concurrent authorization requests per worker.",
             200,
             schema={"minimum": 1, "maximum": CONCURRENT_MAX},
@@ -93,8 +93,8 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             check_url(self.url, "http://127.0.0.1:9091/verify")
             if not 0 < self.timeout <= TIMEOUT_MAX_S:
                 raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:g}s")
-            if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
-                raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX:,}")
+            if not 1 <= self.concurrent_max <= CONCURRENT_MAX:
+                raise ValueError(f"concurrent_max must be between 1 and {CONCURRENT_MAX:,}")
             for name in (*self.headers, *self.backend_headers):
                 check_writable_header(name)
             for name in self.headers:
@@ -102,7 +102,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
 
     def start(self) -> None:
         """Create the HTTP client and the counters. Connections are opened on first use."""
-        self._http = Web(self.config.max_concurrent, self.config.timeout)
+        self._http = Web(self.config.concurrent_max, self.config.timeout)
         sent = set(self.config.headers)  # These come from the client, like Authorization.
         self.identity_headers = tuple(name for name in self.config.backend_headers if name not in sent)
         # Such as Remote-User or X-Auth-Request-User.
@@ -129,7 +129,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         path, *others = req.path_readings
         if len(others) >= CALLS_MAX:
             return self._ambiguous  # Checking only some readings would let the others through.
-        if self._running >= self.config.max_concurrent:
+        if self._running >= self.config.concurrent_max:
             return self._on_service_failure(
                 req, f"{self._running} authorization requests are already in progress"
             )

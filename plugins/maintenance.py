@@ -53,7 +53,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
             schema={"minimum": 400, "maximum": 599},
         )
         retry_after: Duration = option("Value of the Retry-After header.", 60.0)
-        allow: list[Network] = option("Client addresses or CIDR ranges that bypass maintenance mode.", [])
+        exempt: list[Network] = option("Client addresses or CIDR ranges that bypass maintenance mode.", [])
         exempt_paths: list[UrlPath] = option("Path prefixes that stay available during maintenance.", [])
 
         def __post_init__(self) -> None:
@@ -75,7 +75,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
             follow(self, config.page, self._load_page, "the previous page")
         else:
             self._build_reply(config.body)
-        self._allowed = Networks(config.allow)
+        self._exempt_clients = Networks(config.exempt)
         self._exempt = [path.rstrip("/") for path in config.exempt_paths]
         self._enabled = config.flag_file is None
         if config.flag_file is not None:
@@ -100,7 +100,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
         """Return the maintenance response, unless the client or the path is exempt."""
         if not self._enabled or (self._exempt and self._is_exempt(req)):
             return None
-        if req.client in self._allowed:
+        if req.client in self._exempt_clients:
             return None
         return self._reply
 

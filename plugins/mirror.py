@@ -51,11 +51,11 @@ class Mirror(Plugin["Mirror.Config"]):
         """The settings of this plugin."""
 
         url: str = option("Destination of mirrored requests: http://HOST:PORT, with an optional path prefix.")
-        share: Share = option("Percentage of requests to mirror.", 1.0)
+        sample: Share = option("Percentage of requests to mirror.", 1.0)
         body_max: Size = option(
             "Maximum body size of a request to mirror. Larger requests are not mirrored.", 64 * 1024
         )
-        max_concurrent: int = option(
+        concurrent_max: int = option(
             "Maximum number of concurrent mirrored requests per worker.",
             100,
             schema={"minimum": 1, "maximum": CONCURRENT_MAX},
@@ -64,32 +64,32 @@ class Mirror(Plugin["Mirror.Config"]):
         host: Literal["keep", "url"] = option(
             "Whether a mirrored request uses the Host header of the original request or of `url`.", "keep"
         )
-        strip: list[HeaderName] = option(
+        strip_headers: list[HeaderName] = option(
             'Headers to remove from mirrored requests, such as "authorization" and "cookie".', []
         )
         marker_header: HeaderName = option('Header that is set to "1" in mirrored requests.', "x-mirrored")
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9009", "http://shadow/base", query=False)
-            if not 1 <= self.max_concurrent <= CONCURRENT_MAX:
-                raise ValueError(f"max_concurrent must be between 1 and {CONCURRENT_MAX}")
-            if self.max_concurrent * self.body_max > BUFFERED_BYTES_MAX:
+            if not 1 <= self.concurrent_max <= CONCURRENT_MAX:
+                raise ValueError(f"concurrent_max must be between 1 and {CONCURRENT_MAX}")
+            if self.concurrent_max * self.body_max > BUFFERED_BYTES_MAX:
                 raise ValueError(
-                    f"max_concurrent multiplied by body_max must be at most {BUFFERED_BYTES_MAX >> 20}MiB"
+                    f"concurrent_max multiplied by body_max must be at most {BUFFERED_BYTES_MAX >> 20}MiB"
                 )
             if not 0 < self.timeout <= 60:
                 raise ValueError("timeout must be greater than 0 and at most 60s")
-            for name in (self.marker_header, *self.strip):
+            for name in (self.marker_header, *self.strip_headers):
                 check_writable_header(name)
 
     def start(self) -> None:
         """Create the HTTP client and the counters. Connections are opened on first use."""
         config = self.config
-        self._http = Web(config.max_concurrent, config.timeout)
+        self._http = Web(config.concurrent_max, config.timeout)
         self._running = 0
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._base = config.url.rstrip("/")
-        self._stripped = {*config.strip, config.marker_header}
+        self._stripped = {*config.strip_headers, config.marker_header}
         self._state = f"mirror/{self.ctx.config_path}"
         self._sent, self._failed = self.ctx.count("sent"), self.ctx.count("failed")
         self._dropped = self.ctx.count("dropped")
@@ -102,14 +102,14 @@ class Mirror(Plugin["Mirror.Config"]):
     def on_request(self, req: Request) -> None:
         """Copy the request head. Send it now, or after the body has been collected."""
         config = self.config
-        if config.share < 1.0 and self.ctx.rng.random() >= config.share:
+        if config.sample < 1.0 and self.ctx.rng.random() >= config.sample:
             return
         if req.wants_upgrade or config.marker_header in req.headers or not req.target.startswith("/"):
             return
         if (req.content_length or 0) > config.body_max:
             self._too_large()
             return
-        if self._running >= config.max_concurrent:
+        if self._running >= config.concurrent_max:
             self._dropped()
             return
         self._running += 1

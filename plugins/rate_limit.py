@@ -44,7 +44,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
             None,
             schema={"minimum": 1, "maximum": BURST_MAX},
         )
-        key: str = option(
+        by: str = option(
             'What to count requests by: client_ip, header:NAME, cookie:NAME or "all".',
             "client_ip",
             schema={"anyOf": [{"enum": ["client_ip", "all"]}, {"pattern": "^(header|cookie):."}]},
@@ -55,7 +55,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
         send_headers: Literal["limited", "always"] = option(
             "Whether RateLimit headers are sent only with 429 responses or with all responses.", "limited"
         )
-        allow: list[Network] = option("Client addresses or CIDR ranges that are exempt from the limit.", [])
+        exempt: list[Network] = option("Client addresses or CIDR ranges that are exempt from the limit.", [])
         policy: str = option("Name of this limit in the RateLimit headers.", "default")
 
         def __post_init__(self) -> None:
@@ -63,12 +63,12 @@ class RateLimit(Plugin["RateLimit.Config"]):
                 raise ValueError(f"burst must be between 1 and {BURST_MAX:,}")
             if _POLICY.fullmatch(self.policy) is None:
                 raise ValueError("policy must have 1 to 64 printable ASCII characters, without quotes")
-            found = _KEY.fullmatch(self.key)
+            found = _KEY.fullmatch(self.by)
             if found is None:
-                raise ValueError('key must be "client_ip", "header:NAME", "cookie:NAME" or "all"')
+                raise ValueError('by must be "client_ip", "header:NAME", "cookie:NAME" or "all"')
             name = (found[3] or "").lower()
             if found[2] == "header" and (name.startswith("x-forwarded-") or name == "x-real-ip"):
-                raise ValueError(f'clients can forge the header {name}; use key = "client_ip" instead')
+                raise ValueError(f'clients can forge the header {name}; use by = "client_ip" instead')
             if found[2] == "header":
                 check_readable_header(name)
 
@@ -86,9 +86,9 @@ class RateLimit(Plugin["RateLimit.Config"]):
         self._state = f"rate_limit/{self.ctx.config_path}"
         table = self.ctx.table(self.ctx.config_path)
         self._get, self._put, self._now = table.get, table.put, self.ctx.now
-        self._key_of = _key_extractor(config.key)
+        self._key_of = _key_extractor(config.by)
         self._limited = self.ctx.count("limited")
-        self._allowed = Networks(config.allow)
+        self._exempt_clients = Networks(config.exempt)
         self._compute_instance_share()
         if config.scope == "cluster":
             self.ctx.every(SHARE_INTERVAL_S, self._compute_instance_share)
@@ -101,7 +101,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
 
     def on_request(self, req: Request) -> Reply | None:
         """Count the request, or return 429 if it exceeds the limit."""
-        if self._allowed and req.client in self._allowed:
+        if self._exempt_clients and req.client in self._exempt_clients:
             return None
         key = self._key_of(req)
         now = self._now()

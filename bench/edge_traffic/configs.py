@@ -201,7 +201,7 @@ upstream = "app"
 {tls}
 {_ACCORD_PLUGINS}"""
     return f"""
-[node]
+[instance]
 name = "edge"
 data_dir = "{setup.directory}/{name}-{ports.web}"
 workers = {workers}
@@ -227,7 +227,7 @@ listener = ["rpc"]
 path = "/push.Feed/"
 upstream = "feed"
 [upstream_defaults]
-keepalive = {{ idle = "60s", idle_max = 256 }}
+keepalive = {{ idle_timeout = "60s", idle_max = 256 }}
 timeouts = {{ connect = "60s", stall = "900s" }}
 [upstream.app]
 backends = ["127.0.0.1:{setup.backend_port}"]

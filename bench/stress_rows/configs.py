@@ -179,7 +179,7 @@ def accord(site: Site, features: Features) -> str:
     # The health row needs an idle worker, and the first request's backend connection would keep it ticking.
     keepalive_idle = "1s" if features.health_checks else "60s"
     text = f"""
-[node]
+[instance]
 name = "stress"
 data_dir = "{site.stem}.data"
 workers = 1
@@ -188,7 +188,7 @@ address = "127.0.0.1:{site.ports.admin}"
 [access_log]
 output = "{site.stem}.log"
 [upstream_defaults]
-keepalive.idle = "{keepalive_idle}"
+keepalive.idle_timeout = "{keepalive_idle}"
 timeouts.connect = "60s"
 [upstream.app]
 backends = ["127.0.0.1:{site.backend_port}"]

@@ -87,7 +87,7 @@ groups:
           summary: "Worker {{ $labels.worker }} of {{ $labels.instance }} keeps restarting"
           do: "Check the daemon log for the cause. If the worker crashed, please report the bug."
       - alert: LbDescriptors
-        expr: lb_worker_open_fds / lb_worker_max_fds > 0.8
+        expr: lb_worker_open_fds / lb_worker_open_fds_max > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -150,7 +150,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The disk that holds node.data_dir on {{ $labels.instance }} is full"
+          summary: "The disk that holds instance.data_dir on {{ $labels.instance }} is full"
           do: "Free some disk space. Until then, a restart would lose recent changes."
       - alert: LbDiskSlow
         expr: lb_alarm{alarm="disk-slow"} == 1

@@ -240,7 +240,7 @@ class ControllerApi(Protocol):
         ...
 
     def record_ready_probe(self) -> None:
-        """Record a readiness probe, so that a shutdown waits for `node.shutdown_delay`."""
+        """Record a readiness probe, so that a shutdown waits for `instance.shutdown_delay`."""
         ...
 
     def routed_revision(self) -> int:
@@ -268,7 +268,7 @@ class ControllerApi(Protocol):
         ...
 
     async def stop(self, drain: float | None) -> None:
-        """Request a graceful shutdown. `drain`, in seconds, overrides `node.drain_timeout`."""
+        """Request a graceful shutdown. `drain`, in seconds, overrides `instance.drain_timeout`."""
         ...
 
     async def upgrade(self) -> int:

@@ -412,7 +412,7 @@ class AcmeManager:
         if dns is None:
             return None
         settings = {key: getattr(dns, key) for key in msg.DnsSettings.__annotations__}
-        return cast("msg.DnsSettings", settings | {"resolver": dns.resolver or config.node.resolver})
+        return cast("msg.DnsSettings", settings | {"resolver": dns.resolver or config.instance.resolver})
 
     async def _place_order(self, name: str, account: AcmeAccount) -> None:
         acme, files = self._config().acme, self._managed.paths().get(name)

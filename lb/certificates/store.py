@@ -582,7 +582,7 @@ def _ensure_self_signed(files: Mapping[str, tuple[str, str]], *, lenient: bool) 
             reason = error.message if isinstance(error, OperatorError) else error_reason(error)
             message = f"cannot create a self-signed certificate for {name}: {reason}"
             if not lenient:
-                raise BadCertificateError(message, "make node.data_dir writable") from None
+                raise BadCertificateError(message, "make instance.data_dir writable") from None
             log.error("%s", message)
 
 

@@ -169,7 +169,7 @@ class ClusterMember:
         """
         Record a sole member under its new name, because the members that join later know it by that record.
 
-        A standalone instance often gets a new node.name when it becomes the first member of a cluster.
+        A standalone instance often gets a new instance.name when it becomes the first member of a cluster.
         """
         replica = self.replica
         if replica is None or not replica.is_ready_leader:
@@ -181,7 +181,7 @@ class ClusterMember:
         await self.active.save_salvaged(replica.registry)  # A crash must not lose the newest writes.
         backup_path = await asyncio.to_thread(self.files.move_log_aside, "renamed")
         log.info(
-            "node.name changed from %s to %s: the old log was moved to %s", *names, self.name, backup_path
+            "instance.name changed from %s to %s: the old log was moved to %s", *names, self.name, backup_path
         )
         await self.bootstrap.start_new_cluster(registry_for_new_cluster(replica.registry, self.wall()))
         await self._wait_for_self_election()
@@ -494,7 +494,7 @@ class ClusterMember:
     def address(self) -> str:
         """This instance's peer address. Empty for a standalone instance."""
         config = self.config()
-        return "" if config is None else config.members.get(self.name, config.listen)
+        return "" if config is None else config.members.get(self.name, config.address)
 
     @property
     def location(self) -> ClusterIdAndStore:

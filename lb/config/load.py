@@ -19,7 +19,7 @@ from lb.config.files.static_files import (
     with_never_served_paths,
 )
 from lb.config.plugins.discovery import validate_plugins, validate_plugins_of_invalid_config
-from lb.config.sections.schema import Certificate, Config, Node
+from lb.config.sections.schema import Certificate, Config, Instance
 from lb.config.source.diagnostics import ConfigErrors, Problem
 from lb.config.source.find_file import find_config, state_directory
 from lb.config.source.rollout import AppliedRollout, StoredRollout, shared_sections_digest
@@ -253,8 +253,8 @@ def _check_rollout_and_read_secrets(config: Config, files: ConfigFiles) -> Secre
     named = files_named_by_rollout(config)
     if findings := [*find_protected_files(named, ProtectedFiles(paths)), *find_served_variables(files)]:
         raise build_config_errors(files, findings)
-    node = config.node.model_copy(update={"protected": paths})
-    return read_secrets(config.model_copy(update={"node": node}), files.tree)
+    own = config.instance.model_copy(update={"protected": paths})
+    return read_secrets(config.model_copy(update={"instance": own}), files.tree)
 
 
 def _find_plugin_errors(files: ConfigFiles, directory: str) -> list[ConfigErrorAtKey]:
@@ -269,12 +269,12 @@ def _find_plugin_errors(files: ConfigFiles, directory: str) -> list[ConfigErrorA
 
 def _resolve_data_dir(tree: Mapping[str, Any], directory: str, environ: Mapping[str, str]) -> str:
     """Return the data directory from a tree that has not been validated yet."""
-    node = tree.get("node")
-    data_dir = node.get("data_dir") if isinstance(node, dict) else None
+    own = tree.get("instance")
+    data_dir = own.get("data_dir") if isinstance(own, dict) else None
     if not isinstance(data_dir, str):
         # systemd may list several directories, separated by colons. Use the first.
         data_dir = environ.get("STATE_DIRECTORY", "").split(":", maxsplit=1)[0]
-    return os.path.join(directory, data_dir or Node.model_fields["data_dir"].default)
+    return os.path.join(directory, data_dir or Instance.model_fields["data_dir"].default)
 
 
 def _with_data_dir(config: Config, data_dir: str) -> Config:
@@ -290,5 +290,5 @@ def _with_data_dir(config: Config, data_dir: str) -> Config:
     for name, listener in config.listener.items():
         pairs = list(map(with_directory, listener.tls))
         listeners[name] = listener.model_copy(update={"tls": pairs})
-    node = config.node.model_copy(update={"data_dir": data_dir})
-    return config.model_copy(update={"node": node, "listener": listeners})
+    own = config.instance.model_copy(update={"data_dir": data_dir})
+    return config.model_copy(update={"instance": own, "listener": listeners})

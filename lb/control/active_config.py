@@ -98,10 +98,12 @@ class ActiveConfig:
 
     def with_worker_count(self, count: int) -> ActiveConfig:
         """Return this config with the actual worker count, which an upgrade may change."""
-        node = self.loaded.config.node
-        if count in (0, node.worker_count()):
+        settings = self.loaded.config.instance
+        if count in (0, settings.worker_count()):
             return self
-        config = self.loaded.config.model_copy(update={"node": node.model_copy(update={"workers": count})})
+        config = self.loaded.config.model_copy(
+            update={"instance": settings.model_copy(update={"workers": count})}
+        )
         return replace(self, loaded=replace(self.loaded, config=config))
 
     @classmethod

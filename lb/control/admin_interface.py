@@ -145,8 +145,8 @@ class AdminInterface:
         active = components.current.active
         own = active.loaded.rollout
         own = own and (components.watcher.rollout or own)
-        # An upgrade keeps the name of an instance whose previous version ignored `node.name`.
-        renamed = ["node.name"] if self.config.node.is_renamed_from(self.name) else []
+        # An upgrade keeps the name of an instance whose previous version ignored `instance.name`.
+        renamed = ["instance.name"] if self.config.instance.is_renamed_from(self.name) else []
         return InstanceStatus(
             name=self.name,
             pid=self._state.pid,

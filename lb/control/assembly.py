@@ -167,13 +167,13 @@ async def build_components(
 
 async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool) -> StorageComponents:
     """Lock the data_dir and load what it holds. The lock is taken first, so it is released last."""
-    node = deps.current.get().node
-    directory = node.data_dir
+    settings = deps.current.get().instance
+    directory = settings.data_dir
     lock = await asyncio.to_thread(lock_data_dir, directory, serving=serving)
     deps.resources.callback(lock.release)
-    stored = load_or_store_name(directory, node.name)
+    stored = load_or_store_name(directory, settings.name)
     # Only a start can rename the instance. An upgrade or a new controller continues its work.
-    name = node.name if deps.saved is None and node.is_renamed_from(stored) else stored
+    name = settings.name if deps.saved is None and settings.is_renamed_from(stored) else stored
     reset_key = await asyncio.to_thread(load_reset_key, directory)
     member = ClusterMember(directory, name, lambda: deps.current.get().cluster, wall_time)
     operations = ClusterOperations(member)
@@ -183,8 +183,10 @@ async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool)
         if await member.is_member_under_another_name():
             raise StartError(*describe_refused_rename(stored, name))
         store_name(directory, name)
-    elif name != node.name:
-        log.warning('this instance keeps the name "%s" that its data_dir records, not "%s"', name, node.name)
+    elif name != settings.name:
+        log.warning(
+            'this instance keeps the name "%s" that its data_dir records, not "%s"', name, settings.name
+        )
     changes = ChangeHistory(directory, member.registry, wall_time)
     await asyncio.to_thread(changes.load)
     deps.resources.push_async_callback(changes.close)
@@ -248,13 +250,13 @@ def _build_host_orders(
 
     host_deps = HostDeps(
         cluster=member,
-        files=HostFiles(acme_directory_in(config().node.data_dir)),
+        files=HostFiles(acme_directory_in(config().instance.data_dir)),
         holds=tls.acme.holds,
         policy=CurrentPolicy(settings),
         account=lambda: tls.certificates.account,
         wait_routed=publisher.wait_routed,
         run_order=tls.acme.orders.run,
-        lookup=lambda name: lookup_uncached(name, config().node.resolver),
+        lookup=lambda name: lookup_uncached(name, config().instance.resolver),
         wall=wall_time,
     )
     return HostOrders(host_deps)

@@ -175,7 +175,7 @@ class Controller:
         addresses = listener_addresses(config)
         await self._supervisor.bind_listeners(addresses)
         own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
-        listen = [config.cluster.listen] if config.cluster else []
+        listen = [config.cluster.address] if config.cluster else []
         socks = await self._supervisor.bind_controller_addresses([*own, *listen])
         self._supervisor.unbind(set(init.listeners) - set(addresses))
         components.rules.start()
@@ -381,8 +381,8 @@ class Controller:
     # Reloads that have no caller
 
     async def _on_file_change(self) -> None:
-        """Reload if `node.watch` is enabled. Errors propagate so that the watcher retries."""
-        if self._components.config.node.watch and self._components.watcher.on_disk == CHANGED:
+        """Reload if `instance.watch` is enabled. Errors propagate so that the watcher retries."""
+        if self._components.config.instance.watch and self._components.watcher.on_disk == CHANGED:
             with suppress(RefusedError):  # A rollout stays active until it is released.
                 await self._reload_once_files_settle("watch")
 

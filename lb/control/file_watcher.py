@@ -59,7 +59,7 @@ class FileWatcher:
     Args:
         parse: Parses the files as they are now.
         on_change: Called after each `changed` or `invalid` result, except for files that an
-            operator rolled back. `node.watch` reloads from it. If it fails, for example because a
+            operator rolled back. `instance.watch` reloads from it. If it fails, for example because a
             port is in use, the check is repeated later.
         wait_for_reloads: Returns when the reloads that have been requested so far have ended.
         wall: Returns Unix time, the clock of file timestamps.

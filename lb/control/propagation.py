@@ -37,7 +37,7 @@ class ChangePropagator:
         config = active.loaded.config
         components.supervisor.send_settings(config, components.storage.quic_reset_key)
         components.storage.member.apply_config()
-        components.backends.dns.set_servers(config.node.resolver)
+        components.backends.dns.set_servers(config.instance.resolver)
         components.backends.kubernetes.configure(config.kubernetes)
         components.watcher.set_active_config(active.loaded, active.rolled_back_digest)
         components.tls.certificates.activate(config)

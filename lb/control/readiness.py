@@ -1,7 +1,7 @@
 """
 Marks an instance as not ready if it can reach no backend while another member can.
 
-If no member can reach a backend, all of them stay ready (unless `node.needs_backends` is set), so
+If no member can reach a backend, all of them stay ready (unless `instance.needs_backends` is set), so
 that they never all withdraw automatically. A member that reaches only some backends also stays
 ready. Otherwise one failing upstream could shift the whole load to the last member to notice.
 """
@@ -49,7 +49,7 @@ class IsolationDetector:
         """Check periodically, until cancelled."""
         while True:
             config = self._instance.config
-            if config.cluster is not None or config.node.needs_backends or self._since is not None:
+            if config.cluster is not None or config.instance.needs_backends or self._since is not None:
                 self.check(monotonic())
             await sleep_aligned(POLL_S)
 
@@ -60,7 +60,7 @@ class IsolationDetector:
         able = sorted(
             name for name, status in self._peer_statuses().items() if status.instance.can_reach_backends
         )
-        if self.can_reach or not (able or self._instance.config.node.needs_backends):
+        if self.can_reach or not (able or self._instance.config.instance.needs_backends):
             self._since = None
         else:
             self._since = now if self._since is None else self._since

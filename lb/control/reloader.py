@@ -162,11 +162,15 @@ class Reloader:
             )
 
     def _refuse_rename(self, wanted: Config) -> None:
-        """Raise RefusedError for a new `node.name` with which the next start would fail."""
+        """Raise RefusedError for a new `instance.name` with which the next start would fail."""
         name, running = self._deps.member, self._active.loaded.config
         is_shared = len(self._deps.store.registry.members) > 1 or (running.cluster and running.cluster.store)
-        if is_shared and wanted.node.is_renamed_from(name) and wanted.node.name != running.node.name:
-            raise RefusedError("conflict", *describe_refused_rename(name, wanted.node.name))
+        if (
+            is_shared
+            and wanted.instance.is_renamed_from(name)
+            and wanted.instance.name != running.instance.name
+        ):
+            raise RefusedError("conflict", *describe_refused_rename(name, wanted.instance.name))
 
     async def _diff_with_active(self, wanted: Config) -> tuple[ConfigDiff, Config]:
         """
@@ -432,11 +436,11 @@ class Reloader:
 
 
 def describe_refused_rename(old: str, new: str) -> tuple[str, str]:
-    """Return the message and the hint for a `node.name` that differs from a cluster member's name."""
+    """Return the message and the hint for a `instance.name` that differs from a cluster member's name."""
     return (
-        f'node.name cannot change to "{new}", because the cluster knows this instance as "{old}"',
-        f'set node.name = "{old}"; to rename the instance, stop it, run `lb cluster remove {old}` on another'
-        " member, remove raft/ and member.json from its data_dir, and start it with the new name",
+        f'instance.name cannot change to "{new}", because the cluster knows this instance as "{old}"',
+        f'set instance.name = "{old}"; to rename the instance, stop it, run `lb cluster remove {old}`'
+        " on another member, remove raft/ and member.json from its data_dir, and start it with the new name",
     )
 
 

@@ -111,7 +111,7 @@ class RolloutManager:
         self._cluster = cluster
         self._reloader = reloader
         self._parser = parser
-        self._data_dir = Path(reloader.active.loaded.config.node.data_dir)
+        self._data_dir = Path(reloader.active.loaded.config.instance.data_dir)
         self._wall_clock = wall
         self._record_change = record_change
         self._loop = asyncio.get_running_loop()

@@ -138,9 +138,9 @@ class SupervisorClient:
 
     def send_settings(self, config: Config, quic_reset_key: str) -> None:
         """Send the config settings that the supervisor uses, and the result of `load_reset_key`."""
-        node, log = config.node, log_settings(config)
+        own, log = config.instance, log_settings(config)
         settings = msg.Settings(
-            node.worker_count(), node.shutdown_delay, node.drain_timeout, log, quic_reset_key
+            own.worker_count(), own.shutdown_delay, own.drain_timeout, log, quic_reset_key
         )
         self._channel.send(settings)
 

@@ -138,7 +138,7 @@ def _control_addresses(config: Config, admins: Iterable[str], members: Iterable[
         yield config.admin.address
     yield from (each for each in admins if each.startswith(UNIX_PREFIX))  # Members may share a machine.
     if config.cluster is not None and config.cluster.security == "none":
-        yield config.cluster.listen
+        yield config.cluster.address
         yield from filter(_is_valid_listen_address, members)
 
 

@@ -325,7 +325,7 @@ class EndpointGuard:
             for address in listener.address:
                 collector.reserve_listener(address, OWN_LISTENER)
         if config.cluster is not None:
-            collector.reserve_listener(config.cluster.listen, CLUSTER_PORT)
+            collector.reserve_listener(config.cluster.address, CLUSTER_PORT)
         return uses
 
     def _index_reservations(self, before: Mapping[str, _Uses]) -> None:

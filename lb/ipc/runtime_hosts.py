@@ -49,7 +49,7 @@ def build_runtime_host_config(
         tuple(sites),
         tuple(dict.fromkeys(routed)),
         tuple(dict.fromkeys(reserved)),
-        acme_directory_in(config.node.data_dir),
+        acme_directory_in(config.instance.data_dir),
     )
 
 

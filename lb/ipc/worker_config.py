@@ -34,6 +34,18 @@ Shares = tuple[tuple[str, float], ...]  # The upstreams of a traffic split, with
 ErrorPages = tuple[tuple[int, str], ...]  # Pairs of a status and the digest of a page.
 
 _SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
+# The config keys of the fields that have another name. A field cannot be renamed, because the
+# workers of a new version start with the previous version's snapshot.
+_KEYS_OF_FIELDS: Final[Mapping[type, Mapping[str, str]]] = {
+    model.ListenerLimits: {
+        "headers": "header_count",
+        "request_line": "request_line_size",
+        "body_rate": "body_rate_min",
+    },
+    model.Upstream: {"hash_key": "hash_by"},
+    model.Keepalive: {"idle": "idle_timeout"},
+    model.Drain: {"soft": "soft_timeout", "force": "timeout"},
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +100,8 @@ def build_config_without_tables(
         acme_hosts=tuple(acme_cert_paths(config)),
         acme_thumbprint=certificates.thumbprint,
         isolated=isolated,
-        private=tuple(config.node.private),
-        protected=tuple(config.node.protected),
+        private=tuple(config.instance.private),
+        protected=tuple(config.instance.protected),
         public_only=tuple(config.plugins.public_only),
         cache_memory=config.cache.memory if any(each.cache for each in config.route.values()) else 0,
         shared_backends=_upstreams_that_share_backends(config) if config.plugins.code else (),
@@ -109,10 +121,10 @@ def route_inputs(
     config: schema.Config, splits: Mapping[str, Split]
 ) -> Iterator[tuple[schema.Route, str, model.Files | None, Shares, ErrorPages]]:
     """Yield the arguments of `build_route` for each route, with all that it needs from other tables."""
-    known = config.node.route_pages
+    known = config.instance.route_pages
     internal = [each.files for each in config.route.values() if each.internal and each.files is not None]
     for name, route in config.route.items():
-        files = _build_static_files(route, config.node, internal)
+        files = _build_static_files(route, config.instance, internal)
         shares = runtime_split_shares(name, find_runtime_split(name, route, splits), config)
         pages = tuple((int(code), known[file]["digest"]) for code, file in route.error_pages.items())
         yield route, name, files, shares, pages
@@ -138,7 +150,7 @@ def plugins_and_pages_by_digest(config: schema.Config) -> dict[str, bytes]:
     found = {each["digest"]: each["source"].encode() for each in code if "source" in each}
     for listener in config.listener.values():
         found |= {page["digest"]: page["text"].encode() for page in listener.pages.values()}
-    return found | {page["digest"]: page["text"].encode() for page in config.node.route_pages.values()}
+    return found | {page["digest"]: page["text"].encode() for page in config.instance.route_pages.values()}
 
 
 def _build_plugin_entries(
@@ -168,12 +180,13 @@ def _to_model(section: Any, **values: Any) -> Any:
     """
     Convert a config section to the `lb.model` class with the same name.
 
-    Each field is copied from the key with the same name, unless `values` overrides it.
+    Each field is copied from its key (see `_KEYS_OF_FIELDS`), unless `values` overrides it.
     """
     kind = getattr(model, type(section).__name__)
+    keys = _KEYS_OF_FIELDS.get(kind, {})
     for name in kind.__slots__:
         if name not in values:
-            value = getattr(section, name)
+            value = getattr(section, keys.get(name, name))
             if type(value) not in _SCALAR_TYPES:
                 value = tuple(value) if isinstance(value, list) else _to_model(value)
             values[name] = value
@@ -227,7 +240,7 @@ def _site_certificates(listener: schema.Listener) -> Iterator[tuple[FilePair, st
             yield (entry.cert, entry.key), host
 
 
-def _build_static_files(route: schema.Route, node: schema.Node, internal: list[str]) -> model.Files | None:
+def _build_static_files(route: schema.Route, own: schema.Instance, internal: list[str]) -> model.Files | None:
     if route.files is None:
         return None
     return model.Files(
@@ -236,10 +249,10 @@ def _build_static_files(route: schema.Route, node: schema.Node, internal: list[s
         route.cache_control or "",
         tuple(route.types.items()),
         route.external_symlinks,
-        node.public_files,
-        node.served_directories.get(route.files, ""),
+        own.public_files,
+        own.served_directories.get(route.files, ""),
         tuple(route.allow_dotfiles),
-        () if route.internal else _internal_directories(route.files, internal, node.served_directories),
+        () if route.internal else _internal_directories(route.files, internal, own.served_directories),
     )
 
 

@@ -30,7 +30,7 @@ class AccessRecord(TypedDict):
 
     ts: str
     id: str
-    node: str
+    instance: str
     worker: int
     listener: str
     client: str

@@ -38,7 +38,7 @@ class AccessLogWriter:
     `wants_response_head`.
     """
 
-    def __init__(self, settings: AccessLog, node: str, worker: int, meters: MetricsWriter) -> None:
+    def __init__(self, settings: AccessLog, instance: str, worker: int, meters: MetricsWriter) -> None:
         self.records: list[Record] = []
         self.append = self.records.append
         self.recent = RecentRequests()
@@ -52,11 +52,11 @@ class AccessLogWriter:
         self._flushed_at = 0.0
         self._lost = 0  # Lines lost by the current writer that the metrics already include.
         self._log_throttle = LogThrottle(WARN_INTERVAL_S)  # For warnings about lost lines.
-        self._apply_settings(settings, node)
+        self._apply_settings(settings, instance)
 
-    def configure(self, settings: AccessLog, node: str) -> None:
+    def configure(self, settings: AccessLog, instance: str) -> None:
         """Apply new settings. Pending records are first written with the old settings."""
-        if (settings, node) == self._settings:
+        if (settings, instance) == self._settings:
             return
         self.flush()
         if Redaction(settings.redact).query and not Redaction(self._settings[0].redact).query:
@@ -66,7 +66,7 @@ class AccessLogWriter:
             writer.close(wait=0.0)
             self._count_lost_lines(writer)
             self._writer = None
-        self._apply_settings(settings, node)
+        self._apply_settings(settings, instance)
 
     def has_full_batch(self) -> bool:
         """Whether enough records are pending to flush before the next tick."""
@@ -133,10 +133,10 @@ class AccessLogWriter:
             self._writer = None
         self.enabled = False
 
-    def _apply_settings(self, settings: AccessLog, node: str) -> None:
-        self._settings = settings, node
-        self._format = make_log_formatter(settings, node, self._worker)
-        self._json_format = JsonFormat(Redaction(settings.redact), node, self._worker)
+    def _apply_settings(self, settings: AccessLog, instance: str) -> None:
+        self._settings = settings, instance
+        self._format = make_log_formatter(settings, instance, self._worker)
+        self._json_format = JsonFormat(Redaction(settings.redact), instance, self._worker)
         self.enabled = settings.output != "off"
         self.wants_head = self.enabled and self._format.needs_headers
         self.wants_response_head = self.enabled and self._format.needs_response_headers

@@ -1055,7 +1055,7 @@ class Exchange(FilterExchange):
         self._client.close_after_response()
 
     def on_force_drain(self) -> None:
-        self.end_early(Reply(503, "shutdown", "the upstream's drain.force expired"))
+        self.end_early(Reply(503, "shutdown", "the upstream's drain.timeout expired"))
 
     def end_grpc_health_watch(self) -> None:
         self.end_early(Reply(503, "shutdown", "the backend is not accepting new requests"))

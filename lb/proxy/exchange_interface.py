@@ -159,11 +159,11 @@ class ClientExchange(ExchangeBase):
 
     @abstractmethod
     def on_soft_drain(self) -> None:
-        """Close the client connection after this request, because `drain.soft` has expired."""
+        """Close the client connection after this request, because `drain.soft_timeout` has expired."""
 
     @abstractmethod
     def on_force_drain(self) -> None:
-        """Abort the request, because `drain.force` has expired for its backend."""
+        """Abort the request, because `drain.timeout` has expired for its backend."""
 
     @abstractmethod
     def end_grpc_health_watch(self) -> None:

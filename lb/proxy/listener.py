@@ -146,7 +146,7 @@ class Listeners:
         # If no worker takes over, waiting for idle connections would only prolong the outage.
         idle = seconds if has_successor else min(seconds, IDLE_GRACE_S)
         await self._drain_client_connections(seconds, idle)
-        await self.abort_all_clients("node.drain_timeout expired")
+        await self.abort_all_clients("instance.drain_timeout expired")
 
     def start_closing_clients(self, seconds: float) -> None:
         """Keep accepting, but close client connections gracefully over the next `seconds`."""

@@ -667,9 +667,9 @@ class LiveConfig:
         End requests on endpoints that are draining or no longer usable.
 
         Args:
-            force_drained: Endpoints past `drain.force`. Their requests are aborted.
-            soft_drained: Endpoints past `drain.soft`. Their clients' connections close gracefully, and
-                their tunnels, event streams and TCP connections are closed one by one.
+            force_drained: Endpoints past `drain.timeout`. Their requests are aborted.
+            soft_drained: Endpoints past `drain.soft_timeout`. Their clients' connections close gracefully,
+                and their tunnels, event streams and TCP connections are closed one by one.
             unavailable: Endpoints that take no new requests. Their gRPC health Watch calls are
                 ended.
         """
@@ -714,5 +714,5 @@ class LiveConfig:
 
 
 def hash_key_setting(policy: Upstream) -> str:
-    """Return an upstream's `hash_key`, or "" if it does not use hash load balancing."""
+    """Return an upstream's `hash_by`, or "" if it does not use hash load balancing."""
     return policy.hash_key if policy.balance == "hash" else ""

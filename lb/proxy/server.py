@@ -533,7 +533,7 @@ class ProxyServer(AdmissionServer):
         return deploy.key_for(client or subscriber_network(info.address).encode(), key)
 
     def _hash_key(self, source: str, info: ClientInfo, target: bytes, fields: RequestFields) -> bytes:
-        """Return the request's value for `source`, which is a `split_by` or `hash_key` setting."""
+        """Return the request's value for `source`, which is a `split_by` or `hash_by` setting."""
         kind, _, name = source.partition(":")
         if kind == "header":
             return b",".join(header_values(fields.block, name.encode()))

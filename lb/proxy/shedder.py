@@ -350,7 +350,7 @@ class LoadShedder:
             self._is_logged = True
             log.warning(
                 "overloaded: this worker cannot keep up, so it rejects some new connections and "
-                "requests; add workers (node.workers), CPU time or instances"
+                "requests; add workers (instance.workers), CPU time or instances"
             )
 
 

@@ -89,7 +89,7 @@ def lock_data_dir(path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bo
             os.close(fd)
             raise StartError(
                 f"data_dir {directory} is in use by process {holder or 'unknown'}",
-                "stop that process, or give this instance its own node.data_dir",
+                "stop that process, or give this instance its own instance.data_dir",
             ) from None
         except OSError as error:
             os.close(fd)
@@ -127,7 +127,7 @@ def _require_supported_format(directory: Path) -> None:
             version, _ = decode_checksummed((directory / name).read_bytes())
         except (OSError, CorruptFileError):
             continue  # The file's owner creates it, or reports the damage with its own hint.
-        require_data_format(version, f"data_dir {directory}", "set node.data_dir to an empty directory")
+        require_data_format(version, f"data_dir {directory}", "set instance.data_dir to an empty directory")
 
 
 def _read_stored_name(path: Path, disk: AtomicFileIo) -> str | None:
@@ -139,7 +139,7 @@ def _read_stored_name(path: Path, disk: AtomicFileIo) -> str | None:
         return str(body["name"])
     except (CorruptFileError, KeyError, TypeError) as error:
         raise StartError(
-            f"cannot load {path}: {error}", "remove the file; the name is then taken from node.name"
+            f"cannot load {path}: {error}", "remove the file; the name is then taken from instance.name"
         ) from error
 
 
@@ -170,4 +170,4 @@ def _unusable_dir_error(directory: Path, error: Exception) -> StartError:
     return StartError(f"data_dir {directory} cannot be used: {error_reason(error)}", _HINT)
 
 
-_HINT = "set node.data_dir to a directory that this user can write to"
+_HINT = "set instance.data_dir to a directory that this user can write to"

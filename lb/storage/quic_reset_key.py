@@ -36,7 +36,7 @@ def load_reset_key(data_dir: str | Path) -> str:
     except OSError as error:
         log.warning(
             "cannot use %s: %s; after a crash, HTTP/3 clients will wait for a timeout before they reconnect;"
-            " check the disk that holds node.data_dir",
+            " check the disk that holds instance.data_dir",
             path,
             error_reason(error),
         )

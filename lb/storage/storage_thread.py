@@ -120,12 +120,12 @@ class StorageThread:
         self._logged_problem = problem
         if problem:
             log.error(
-                "the disk of node.data_dir %s: this instance cannot apply changes until the disk "
+                "the disk of instance.data_dir %s: this instance cannot apply changes until the disk "
                 "recovers; traffic is still served with the last known backend list",
                 problem,
             )
         else:
-            log.warning("the disk of node.data_dir accepts writes again")
+            log.warning("the disk of instance.data_dir accepts writes again")
 
     @property
     def queued(self) -> int:

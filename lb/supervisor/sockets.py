@@ -389,7 +389,7 @@ def _bind_error(address: str, error: OSError) -> StartError:
             hint = f"find it with `ss {options} 'sport = :{port}'`, or choose another address"
         case errno.ENOPROTOOPT if address.startswith(UDP_PREFIX):
             reason = "this kernel or emulator cannot deliver HTTP/3 packets to the right worker"
-            hint = "remove http3, or set node.workers = 1 and restart instead of upgrading"
+            hint = "remove http3, or set instance.workers = 1 and restart instead of upgrading"
         case errno.EACCES | errno.EPERM if not unix:
             reason = "permission denied"
             hint = "ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or choose a higher port"

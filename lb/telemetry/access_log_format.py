@@ -88,22 +88,22 @@ class LogFormat(Protocol):
         """Return a line with client-supplied fields truncated to fit `max_bytes` bytes."""
 
 
-def make_log_formatter(settings: AccessLog, node: str, worker: int) -> LogFormat:
+def make_log_formatter(settings: AccessLog, instance: str, worker: int) -> LogFormat:
     """Return the formatter for `access_log.format` and `access_log.fields`."""
     redaction = Redaction(settings.redact, settings.reveal)
     selected = [field for field in settings.fields if field != DEFAULT_FIELDS]
     match settings.format:
         case "json" if selected:
-            base = JsonFormat(redaction, node, worker) if DEFAULT_FIELDS in settings.fields else None
-            return JsonTemplateFormat(fields_as_template(selected), redaction, node, worker, base)
+            base = JsonFormat(redaction, instance, worker) if DEFAULT_FIELDS in settings.fields else None
+            return JsonTemplateFormat(fields_as_template(selected), redaction, instance, worker, base)
         case "json":
-            return JsonFormat(redaction, node, worker)
+            return JsonFormat(redaction, instance, worker)
         case "combined":
-            return CombinedFormat(redaction, node, worker)
+            return CombinedFormat(redaction, instance, worker)
         case template if is_json_template(template):
-            return JsonTemplateFormat(template, redaction, node, worker)
+            return JsonTemplateFormat(template, redaction, instance, worker)
         case template:
-            return TemplateFormat(template, redaction, node, worker)
+            return TemplateFormat(template, redaction, instance, worker)
 
 
 class Redaction:
@@ -169,11 +169,11 @@ class JsonFormat:
     needs_headers = False
     needs_response_headers = False
 
-    def __init__(self, redaction: Redaction, node: str, worker: int) -> None:
+    def __init__(self, redaction: Redaction, instance: str, worker: int) -> None:
         self._redaction = redaction
-        self._node = node
+        self._instance = instance
         self._worker = worker
-        self._fast = FastJsonFormatter(node, worker, redact_query=redaction.query)
+        self._fast = FastJsonFormatter(instance, worker, redact_query=redaction.query)
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         lines = self._fast.lines(records)
@@ -190,7 +190,7 @@ class JsonFormat:
 
     def _format_line_slow_path(self, record: Record) -> bytes:
         entry = {name: FIELDS[name](record) for name in JSON_FIELDS}
-        entry["node"], entry["worker"] = self._node, self._worker
+        entry["instance"], entry["worker"] = self._instance, self._worker
         if record.plugin:
             entry["plugin"] = record.plugin
         if record.cache:
@@ -209,18 +209,18 @@ class JsonFormat:
 class TemplateFormat:
     """Fills in a template."""
 
-    def __init__(self, template: str, redaction: Redaction, node: str, worker: int) -> None:
+    def __init__(self, template: str, redaction: Redaction, instance: str, worker: int) -> None:
         self._redaction = redaction
         self._getters: list[Callable[[Record], bytes]] = []
         self._request = HeaderReader(redaction)
         self._response = HeaderReader(redaction)
-        self._template = self._compile(parse_template(template), node, worker)
+        self._template = self._compile(parse_template(template), instance, worker)
         self.needs_headers = bool(self._request.names)
         self.needs_response_headers = bool(self._response.names)
 
-    def _compile(self, pieces: Sequence[tuple[str, str, str]], node: str, worker: int) -> bytes:
+    def _compile(self, pieces: Sequence[tuple[str, str, str]], instance: str, worker: int) -> bytes:
         """Return a format string with `%b` for each field that varies, and append the fields' getters."""
-        fixed = {"": b"", "node": node.encode(), "worker": b"%d" % worker}
+        fixed = {"": b"", "instance": instance.encode(), "worker": b"%d" % worker}
         text = []
         for literal, name, header in pieces:
             text.append(literal.encode().replace(b"%", b"%%"))
@@ -278,17 +278,17 @@ class JsonTemplateFormat(TemplateFormat):
     """Fills in a template that is a JSON object. With a `base`, it extends that format's lines."""
 
     def __init__(
-        self, template: str, redaction: Redaction, node: str, worker: int, base: JsonFormat | None = None
+        self, template: str, redaction: Redaction, instance: str, worker: int, base: JsonFormat | None = None
     ) -> None:
-        super().__init__(template, redaction, node, worker)
+        super().__init__(template, redaction, instance, worker)
         self._base = base
 
-    def _compile(self, pieces: Sequence[tuple[str, str, str]], node: str, worker: int) -> bytes:
+    def _compile(self, pieces: Sequence[tuple[str, str, str]], instance: str, worker: int) -> bytes:
         text = []
         for (literal, name, header), is_quoted in zip(pieces, find_quoted_fields(pieces), strict=True):
             text.append(literal.encode().replace(b"%", b"%%"))
-            if name in ("node", "worker"):
-                value: object = node if name == "node" else worker
+            if name in ("instance", "worker"):
+                value: object = instance if name == "instance" else worker
                 encoded = orjson.dumps(str(value))[1:-1] if is_quoted else orjson.dumps(value)
                 text.append(encoded.replace(b"%", b"%%"))
             elif name:
@@ -350,8 +350,8 @@ HEADER_FIELDS = {"user_agent": "user-agent", "referer": "referer"}
 class CombinedFormat(TemplateFormat):
     """Writes the same lines as the template `COMBINED`, but without a call for each field."""
 
-    def __init__(self, redaction: Redaction, node: str, worker: int) -> None:
-        super().__init__(COMBINED, redaction, node, worker)
+    def __init__(self, redaction: Redaction, instance: str, worker: int) -> None:
+        super().__init__(COMBINED, redaction, instance, worker)
 
     def _format_line(self, record: Record) -> bytes:
         target = record.target
@@ -504,11 +504,11 @@ def _last_attempt_address(record: Record) -> bytes:
 
 
 # The value of each field, except on the fast path (`FastJsonFormatter`). The formatter fills in
-# `node` and `worker`.
+# `instance` and `worker`.
 FIELDS: dict[str, Callable[[Record], Any]] = {
     "ts": lambda r: _iso_timestamp(r.ended),
     "id": lambda r: _escape_non_ascii(r.request_id),
-    "node": lambda _: None,
+    "instance": lambda _: None,
     "worker": lambda _: None,
     "listener": lambda r: r.listener_name,
     "client": lambda r: r.client_address,
@@ -570,7 +570,7 @@ TEMPLATE_FIELDS = (
 FIELD_DESCRIPTIONS: Final = {
     "ts": "Time at which the request ended, in UTC: `2026-02-03T23:30:05.250Z`.",
     "id": "Request ID. Pass it to `lb explain` to see how the request was routed.",
-    "node": "Name of the instance (`node.name`).",
+    "instance": "Name of the instance (`instance.name`).",
     "worker": "Number of the worker process that handled the request.",
     "listener": "Name of the listener that received the request.",
     "client": "Client IP address. Behind a trusted proxy, this is the address that the proxy reports.",

@@ -27,7 +27,7 @@ WORKER_PROCESS_METRICS: Final = {  # the process metrics exported for each worke
     "process_cpu_seconds_total": "lb_worker_cpu_seconds_total",
     "process_resident_memory_bytes": "lb_worker_memory_bytes",
     "process_open_fds": "lb_worker_open_fds",
-    "process_max_fds": "lb_worker_max_fds",
+    "process_max_fds": "lb_worker_open_fds_max",
 }
 
 

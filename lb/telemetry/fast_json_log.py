@@ -83,10 +83,10 @@ def _prefix_with_earlier_attempts(fragment: CachedRouteJson, record: Record) -> 
 class FastJsonFormatter:
     """Formats records that no plugin has answered and that have no client data that needs escaping."""
 
-    __slots__ = ("_clients", "_fragments", "_last", "_listeners", "_node", "_redact_query", "_worker")
+    __slots__ = ("_clients", "_fragments", "_instance", "_last", "_listeners", "_redact_query", "_worker")
 
-    def __init__(self, node: str, worker: int, *, redact_query: bool) -> None:
-        self._node = node
+    def __init__(self, instance: str, worker: int, *, redact_query: bool) -> None:
+        self._instance = instance
         self._worker = worker
         self._redact_query = redact_query
         self._listeners: dict[str, bytes] = {}
@@ -157,7 +157,7 @@ class FastJsonFormatter:
         )  # fmt: skip
 
     def _cache_listener_json(self, record: Record) -> bytes:
-        data = {"node": self._node, "worker": self._worker, "listener": record.listener_name}
+        data = {"instance": self._instance, "worker": self._worker, "listener": record.listener_name}
         listener = self._listeners[record.listener_name] = b'",%b' % orjson.dumps(data)[1:-1]
         return listener
 

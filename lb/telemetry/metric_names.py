@@ -253,7 +253,7 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_worker_cpu_seconds_total": _counter("worker", "User and system CPU time used by the worker."),
     "lb_worker_memory_bytes": _gauge("worker", "Resident memory of the worker."),
     "lb_worker_open_fds": _gauge("worker", "File descriptors that the worker has open."),
-    "lb_worker_max_fds": _gauge("worker", "The worker's limit on open file descriptors."),
+    "lb_worker_open_fds_max": _gauge("worker", "The worker's limit on open file descriptors."),
     "lb_worker_shed_ratio": _gauge(
         "worker",
         "Fraction of new requests or connections that the worker rejects because it is overloaded (load"

@@ -31,7 +31,7 @@ OUTCOME_DESCRIPTIONS: Final = {
         " appears if the backend aborted the request because a deadline set by the client expired, as in"
         " gRPC."
     ),
-    "client_slow": "The request body arrived more slowly than `limits.body_rate` (408).",
+    "client_slow": "The request body arrived more slowly than `limits.body_rate_min` (408).",
     "client_limited": "The client exceeded `connections_per_client` (429).",
     "client_error": (
         "The request was malformed or not supported (usually 400), or it was caught in a proxy loop (508)."

@@ -344,7 +344,7 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
     return {
         "ts": at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "id": f"9f3c21aa5d0e7b81c400{int(seconds_ago * 7919):012x}",
-        "node": "lb-1",
+        "instance": "lb-1",
         "worker": 2,
         "listener": "secure",
         "client": "203.0.113.9",

@@ -134,7 +134,7 @@ def test_full_disk_is_reported(admin_api: AdminHarness, monkeypatch: pytest.Monk
     full = SimpleNamespace(f_bavail=3, f_frsize=4096, f_files=9, f_favail=9)
     monkeypatch.setattr(os, "statvfs", lambda path: full)
 
-    assert "the disk that holds node.data_dir is full" in run("status", admin_api=admin_api).stdout
+    assert "the disk that holds instance.data_dir is full" in run("status", admin_api=admin_api).stdout
 
 
 def test_usual_error_rate_raises_no_alarm(admin_api: AdminHarness) -> None:

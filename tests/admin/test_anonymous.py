@@ -52,7 +52,7 @@ PRIVILEGED = [
     'plugins.use = ["request_id", { use = "maintenance", page = "/a" }]',
     'route.plugins.plugins = { use = "maintenance", flag_file = "/a" }',
     'listener.a.address = "${WHERE}:80"',
-    'upstream.a.keepalive.idle = "${IDLE}"',
+    'upstream.a.keepalive.idle_timeout = "${IDLE}"',
     'serial = "${PIN:-1}"',
     'upstream.a.backends = ["${KEY}:80"]',
     'route.a.path = "/\\u0024{KEY}"',

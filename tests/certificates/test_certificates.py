@@ -469,7 +469,9 @@ async def test_only_the_newest_unused_self_signed_certificates_are_retained(
     directory = tmp_path / "data/self-signed"
 
     for number, name in enumerate(["active", "oldest", "newer", "candidate"]):
-        path.write_text(f'[node]\ndata_dir = "data"\n[site.a]\nhost = "{name}.localhost"\nbackends = "a:1"\n')
+        path.write_text(
+            f'[instance]\ndata_dir = "data"\n[site.a]\nhost = "{name}.localhost"\nbackends = "a:1"\n'
+        )
         config = load(str(path), {}).config
         await store.preload(config)
         os.utime(directory / f"{name}.localhost.pem", (number, number))

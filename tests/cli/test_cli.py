@@ -551,7 +551,7 @@ def test_config_can_be_shown_and_explained(admin_api: AdminHarness) -> None:
     shown = run("config", "show", "-c", path).stdout
 
     assert tomllib.loads(shown)["upstream"]["app"]["panic_threshold"] == "30%"
-    assert json_of(run("config", "show", "-c", path, "-o", "json"))["node"]["name"] == "a"
+    assert json_of(run("config", "show", "-c", path, "-o", "json"))["instance"]["name"] == "a"
     assert "75s" in run("config", "doc", "listener.timeouts.idle").stdout
     assert "75s" in json_of(run("config", "doc", "listener.timeouts.idle", "-o", "json"))["text"]
     assert "dirs" in run("config", "doc", "plugins").stdout

@@ -28,7 +28,7 @@ def site_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ('include = "sites/*.toml"', "lb.toml", False),
         ('include = "sites/a.toml"', "sites/b.toml", False),
         ('include = "sites/a.toml"\n[listener.web]\naddress = ":80"', "sites/a.toml", True),
-        ('include = "sites/a.toml"\n[node]\nname = "a"', "sites/a.toml", False),
+        ('include = "sites/a.toml"\n[instance]\nname = "a"', "sites/a.toml", False),
         ('include = "sites/all.conf"', "sites/a.toml", True),
         ('include = "sites/all.conf"', "sites/all.conf", False),
         ('include = "missing.toml"', "sites/a.toml", False),

@@ -32,7 +32,7 @@ def test_run_without_a_config_file_generates_one(tmp_path: Path) -> None:
     assert backends is not None
     assert [backend.address for backend in backends] == ["127.0.0.1:9001", "b.example:80"]
     assert config.admin.address == "127.0.0.1:9901"
-    assert config.node.data_dir == str(tmp_path / "state")
+    assert config.instance.data_dir == str(tmp_path / "state")
     with pytest.raises(UsageError):
         render_config((":8080",), ("a",), None)
 
@@ -140,8 +140,8 @@ def test_demo_config_is_valid(tmp_path: Path) -> None:
     loaded = load(str(path), {})
 
     assert not loaded.warnings
-    assert loaded.config.node.shutdown_delay == 0
-    assert loaded.config.node.workers == 1  # With one worker, a, b and c respond in order.
+    assert loaded.config.instance.shutdown_delay == 0
+    assert loaded.config.instance.workers == 1  # With one worker, a, b and c respond in order.
 
 
 def test_free_ports_are_below_or_refused() -> None:

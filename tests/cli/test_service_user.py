@@ -20,7 +20,7 @@ pytestmark = pytest.mark.needs("root")
 
 USER = "nobody"
 CONFIG = """\
-[node]
+[instance]
 data_dir = "data"
 [listener.web]
 address = "127.0.0.1:1"
@@ -29,7 +29,7 @@ tls = { cert = "keys/a.pem", key = "${CREDENTIALS_DIRECTORY:-keys}/a.key" }
 backends = ["127.0.0.1:2"]
 """
 SITE = """\
-[node]
+[instance]
 data_dir = "data"
 [listener.web]
 address = "127.0.0.1:1"

@@ -12,7 +12,7 @@ import pytest
 from lb.ipc.build_id import BUILD_ID
 
 VALID = """
-[node]
+[instance]
 workers = 3
 [listener.web]
 address = "127.0.0.1:8080"

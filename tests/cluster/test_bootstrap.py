@@ -24,7 +24,7 @@ from lb.config.sections.cluster import Cluster as ClusterConfig
 from lb.errors import StartError
 
 CONFIG = ClusterConfig.model_validate(
-    {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}}
+    {"address": "127.0.0.1:1", "members": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}}
 )
 
 
@@ -171,7 +171,7 @@ async def test_cluster_keeps_its_initial_election_algorithm(
     async def rule_with(expected: str | None) -> str:
         """Start with a configured algorithm, and return the effective one from the registry."""
         address = "127.0.0.1:1"
-        settings = {"listen": address, "members": {"a": address}, "election": expected}
+        settings = {"address": address, "members": {"a": address}, "election": expected}
         config = ClusterConfig.model_validate(settings)
         member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
         await member.open()

@@ -192,7 +192,7 @@ async def test_restart_without_a_quorum_is_logged(
 
 async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) -> None:
     members = {"a": "127.0.0.1:9", "b": "127.0.0.2:9"}
-    config = ClusterConfig(listen="127.0.0.1:9", members=members)
+    config = ClusterConfig(address="127.0.0.1:9", members=members)
     directory = tmp_path / "d"
     directory.mkdir()
     member = ClusterMember(directory, "a", lambda: config, lambda: 1_000.0)
@@ -244,7 +244,7 @@ async def test_leader_continues_above_the_revisions_of_all_members(
 
 async def test_election_algorithm_changes_once_all_members_configure_it(tmp_path: Path) -> None:
     address = "127.0.0.1:1"
-    config = ClusterConfig.model_validate({"listen": address, "members": {"a": address}, "election": "raft"})
+    config = ClusterConfig.model_validate({"address": address, "members": {"a": address}, "election": "raft"})
     async with alone(tmp_path) as member:
         member.config = lambda: config
         assert isinstance(member.replica, RaftReplica)
@@ -481,7 +481,7 @@ async def test_consecutive_reloads_connect_to_a_new_store_once(
         async def close(self) -> None:
             await self.closed.wait()
 
-    config = ClusterConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
+    config = ClusterConfig(address="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
     member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await member.open()
     await member.serve(socket.create_server(("127.0.0.1", 0)), [])
@@ -505,7 +505,7 @@ async def test_serving_instance_waits_for_unreadable_certificates(
     files = Files(tmp_path, "a")
     files.key.rename(tmp_path / "away")
     tls = {"cert": str(files.cert), "key": str(files.key), "ca": str(files.ca)}
-    own = {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1"}}
+    own = {"address": "127.0.0.1:1", "members": {"a": "127.0.0.1:1"}}
     config = ClusterConfig.model_validate({**own, "tls": tls})
     member = ClusterMember(tmp_path / "d", "a", lambda: config, lambda: 1_000.0)
     (tmp_path / "d").mkdir()
@@ -537,7 +537,7 @@ async def test_no_task_starts_after_close(tmp_path: Path) -> None:
 async def test_store_removed_by_a_reload_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store()
     monkeypatch.setattr(store_bootstrap, "create_journal", lambda _: MemoryJournal(store))
-    config = ClusterConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
+    config = ClusterConfig(address="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
     member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await member.open()
     settle = member.files.switch_to_store
@@ -555,7 +555,7 @@ async def test_store_removed_by_a_reload_is_not_used(tmp_path: Path, monkeypatch
 async def test_no_bootstrap_after_a_reload_configures_a_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = ClusterConfig(listen="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
+    config = ClusterConfig(address="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
     member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await member.open()
 

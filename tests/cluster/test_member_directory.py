@@ -63,7 +63,7 @@ class Machine:
     async def start(self, *, without: type | None = None, **settings: Any) -> None:
         """Start with `settings` in [cluster]. It does not serve the call `without`."""
         tls = {"cert": str(self.files.cert), "key": str(self.files.key), "ca": str(self.files.ca)}
-        config = ClusterConfig.model_validate({"listen": self.address, "tls": tls, **settings})
+        config = ClusterConfig.model_validate({"address": self.address, "tls": tls, **settings})
         self.member = ClusterMember(self.data_dir, self.name, lambda: config, lambda: 1_000.0)
         self.operations, self.is_running = ClusterOperations(self.member), True
         await self.member.open()

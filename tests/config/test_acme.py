@@ -11,7 +11,7 @@ from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.source.rollout import StoredRollout
 
 PLAIN = '[listener.plain]\naddress = ":80"\nupstream = "app"\n'
-GROUP = '[cluster]\nlisten = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'
+GROUP = '[cluster]\naddress = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'
 
 
 def ordering(tls: str = '{ acme = "a.example" }', more: str = PLAIN) -> str:

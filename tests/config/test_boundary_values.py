@@ -66,7 +66,7 @@ BASE: dict[str, Any] = {
     "route": {"x": {"upstream": "x"}},
     "upstream": {"x": {"backends": {"address": "127.0.0.1:1"}}},
 }
-CLUSTER = {"listen": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}, "secret": "s" * 16}
+CLUSTER = {"address": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}, "secret": "s" * 16}
 TOKEN = {"name": "a", "role": "register", "upstreams": "x", "sites": "y"}
 RFC2136 = {"provider": "rfc2136", "server": "127.0.0.1:1", "key_name": "a"}
 HTTPS = {"backends": "https://127.0.0.1:1", "health": {"path": "/"}}
@@ -80,7 +80,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "admin.tls": {"admin": {"tls": PAIR}},
     "admin.client_ca": {"admin": {"tls": PAIR}},
     "cluster": {"cluster": CLUSTER},
-    "cluster.listen": {"cluster": CLUSTER, "node": {"name": "a"}},
+    "cluster.address": {"cluster": CLUSTER, "instance": {"name": "a"}},
     "cluster.secret_file": {"cluster": CLUSTER | {"secret": None}},
     "cluster.tls": {"cluster": CLUSTER | {"tls": PAIR | {"ca": "a.pem"}}},
     "cluster.store_tls": {"cluster": CLUSTER | {"store": "redis://a", "store_tls": PAIR}},
@@ -113,7 +113,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "listener.http3_port": {"listener": {"x": {"tls": PAIR, "http3": True}}},
     "listener.proxy_protocol": {"listener": {"x": {"trusted_proxies": "127.0.0.1"}}},
     "listener.replace_errors": {"listener": {"x": {"error_pages": {"400": "a", "599": "a"}}}},
-    "listener.limits.request_line": {"listener": {"x": {"limits": {"header_size": "1MiB"}}}},
+    "listener.limits.request_line_size": {"listener": {"x": {"limits": {"header_size": "1MiB"}}}},
     "route.respond": {"route": {"x": {"upstream": None, "respond": {"status": 200}}}},
     **{
         f"route.{key}": {"route": {"x": {"upstream": None, "files": "."}}}
@@ -125,7 +125,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "site.tls": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": PAIR}}},
     "site.tls.acme": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": {}}}},
     "site.tls.self_signed": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": {}}}},
-    "upstream.hash_key": {"upstream": {"x": {"balance": "hash"}}},
+    "upstream.hash_by": {"upstream": {"x": {"balance": "hash"}}},
     "upstream.health": {"upstream": {"x": {"health": {"path": "/"}}}},
     "upstream.health.service": {"upstream": {"x": {"health": {"type": "grpc"}}}},
     "upstream.health.send": {"upstream": {"x": {"health": {"type": "tcp"}}}},

@@ -16,8 +16,8 @@ from lb.control.reloader import keep_restart_only_settings
 
 MEMBERS = 'members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901", c = "lb-c.example:9901" }\n'
 LONG = "0123456789abcdef0123456789abcdef"
-GROUP = f'[cluster]\nlisten = "10.0.0.1:9901"\n{MEMBERS}'
-NODE = '[node]\nname = "a"\n'
+GROUP = f'[cluster]\naddress = "10.0.0.1:9901"\n{MEMBERS}'
+NODE = '[instance]\nname = "a"\n'
 
 
 def certificate(workdir: Path, *names: str) -> None:
@@ -36,9 +36,9 @@ def test_valid_cluster_section(workdir: ConfigDir) -> None:
     cluster = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
 
     assert cluster is not None
-    assert cluster.listen == "10.0.0.1:9901"
+    assert cluster.address == "10.0.0.1:9901"
     assert list(cluster.members) == ["a", "b", "c"]
-    assert (cluster.join, cluster.voter, cluster.voters) == ([], "auto", 3)
+    assert (cluster.join, cluster.role, cluster.voters) == ([], "auto", 3)
     assert (cluster.security, cluster.secret) == ("secret", (LONG,))
     assert LONG not in repr(cluster)
 
@@ -50,17 +50,17 @@ def test_default_is_a_single_member_cluster(workdir: ConfigDir) -> None:
 @pytest.mark.parametrize(
     ("text", "messages"),
     [
-        ("[cluster]", ["1:2 [cluster] requires listen"]),
+        ("[cluster]", ["1:2 [cluster] requires address"]),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"',
+            '[cluster]\naddress = "127.0.0.1:1"',
             ["1:2 [cluster] requires members, join or store to find the other members"],
         ),
         (
-            '[cluster]\nlisten = "unix:/run/g.sock"\njoin = "127.0.0.1:2"',
-            ["2:10 the cluster address must be a TCP address, not a Unix socket"],
+            '[cluster]\naddress = "unix:/run/g.sock"\njoin = "127.0.0.1:2"',
+            ["2:11 the cluster address must be a TCP address, not a Unix socket"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = ["unix:/x", "https://b:1", "b", 7]',
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = ["unix:/x", "https://b:1", "b", 7]',
             [
                 '3:9 "unix:/x" is not a valid member address',
                 '3:20 "https://b:1" is not a valid member address',
@@ -69,67 +69,67 @@ def test_default_is_a_single_member_cluster(workdir: ConfigDir) -> None:
             ],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\nmembers = { a = "[::1]:1", c = "[::1]:1" }',
+            '[cluster]\naddress = "127.0.0.1:1"\nmembers = { a = "[::1]:1", c = "[::1]:1" }',
             ['3:32 "[::1]:1" is already the address of member a'],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "maybe"\nvoters = 99',
-            ['4:9 "maybe" is not true, false or "auto"', "5:10 99 is out of range"],
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nrole = "maybe"\nvoters = 99',
+            ['4:8 "maybe" is not one of auto, voter, learner', "5:10 99 is out of range"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "***"',
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "***"',
             ["4:10 *** is the placeholder for a redacted secret"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = """a\nb\nc"""',
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = """a\nb\nc"""',
             ["4:10 too many secrets: 3"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "x"\nsecret_file = "x"',
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "x"\nsecret_file = "x"',
             ["5:15 the secret must be set either inline or in a file, not both"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://lb@127.0.0.1"\nstore_password = "x"\n'
+            '[cluster]\naddress = "127.0.0.1:1"\nstore = "etcd://lb@127.0.0.1"\nstore_password = "x"\n'
             'store_password_file = "x"',
             ["5:23 the password must be set either inline or in a file, not both"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\nstore_tls = { cert = "a.pem" }',
+            '[cluster]\naddress = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\nstore_tls = { cert = "a.pem" }',
             ["4:22 cert requires key"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret_file = "x"',
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret_file = "x"',
             ["4:15 {directory}/x: no such file"],
         ),
         # Addresses reachable from other machines.
         (
-            f'[cluster]\nlisten = "10.0.0.1:1"\n{MEMBERS}',
-            ["2:10 a cluster that other machines can reach requires tls or a secret to authenticate members"],
+            f'[cluster]\naddress = "10.0.0.1:1"\n{MEMBERS}',
+            ["2:11 a cluster that other machines can reach requires tls or a secret to authenticate members"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "10.0.0.2:1"',
-            ["2:10 a cluster that other machines can reach requires tls or a secret to authenticate members"],
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = "10.0.0.2:1"',
+            ["2:11 a cluster that other machines can reach requires tls or a secret to authenticate members"],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "lb-b.example:1"',
-            ["2:10 a cluster that other machines can reach requires tls or a secret to authenticate members"],
+            '[cluster]\naddress = "127.0.0.1:1"\njoin = "lb-b.example:1"',
+            ["2:11 a cluster that other machines can reach requires tls or a secret to authenticate members"],
         ),
         (
-            f'[cluster]\nlisten = ":1"\njoin = "10.0.0.2:1"\nsecret = "{LONG}"',
-            ['2:10 other members cannot determine the address of "me"'],
+            f'[cluster]\naddress = ":1"\njoin = "10.0.0.2:1"\nsecret = "{LONG}"',
+            ['2:11 other members cannot determine the address of "me"'],
         ),
         (
-            '[cluster]\nlisten = "127.0.0.1:9900"\njoin = "127.0.0.1:2"',
-            ["2:10 127.0.0.1:9900 is already used by [admin]"],
+            '[cluster]\naddress = "127.0.0.1:9900"\njoin = "127.0.0.1:2"',
+            ["2:11 127.0.0.1:9900 is already used by [admin]"],
         ),
         (
-            f'[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\n{TLS}',
+            f'[cluster]\naddress = "127.0.0.1:1"\njoin = "127.0.0.1:2"\n{TLS}',
             ["4:16 {directory}/a.pem: no such file"],
         ),
     ],
 )
 def test_invalid_cluster_sections_are_rejected(workdir: ConfigDir, text: str, messages: list[str]) -> None:
-    found = workdir.messages(f'{text}\n[node]\nname = "me"\n{SMALLEST}')
+    found = workdir.messages(f'{text}\n[instance]\nname = "me"\n{SMALLEST}')
 
     assert found == [each.replace("{directory}", str(workdir.path)) for each in messages]
 
@@ -137,11 +137,11 @@ def test_invalid_cluster_sections_are_rejected(workdir: ConfigDir, text: str, me
 @pytest.mark.parametrize(
     "text",
     [
-        'listen = "127.0.0.1:1"\njoin = "127.0.0.1:2"',
-        'listen = "[::1]:1"\njoin = ["localhost:2", "[::1]:3"]',
-        'listen = "127.0.0.1:1"\nmembers = { a = "127.0.0.1:1", b = "127.0.0.1:2" }',
-        'listen = "127.0.0.1:1"\nmembers = { a = "127.0.0.1:1" }\njoin = "127.0.0.1:2"',
-        'listen = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "${V:-false}"',
+        'address = "127.0.0.1:1"\njoin = "127.0.0.1:2"',
+        'address = "[::1]:1"\njoin = ["localhost:2", "[::1]:3"]',
+        'address = "127.0.0.1:1"\nmembers = { a = "127.0.0.1:1", b = "127.0.0.1:2" }',
+        'address = "127.0.0.1:1"\nmembers = { a = "127.0.0.1:1" }\njoin = "127.0.0.1:2"',
+        'address = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nrole = "${V:-learner}"',
     ],
 )
 def test_local_cluster_needs_no_authentication(workdir: ConfigDir, text: str) -> None:
@@ -185,7 +185,7 @@ def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
 
 
 def test_instance_not_listed_in_members_can_only_join(workdir: ConfigDir) -> None:
-    text = f'{SMALLEST}[node]\nname = "d"\n{GROUP}secret = "{LONG}"\n'
+    text = f'{SMALLEST}[instance]\nname = "d"\n{GROUP}secret = "{LONG}"\n'
 
     assert any("can join the cluster but not bootstrap it" in each for each in workdir.load(text).warnings)
     joins = workdir.load(f'{text}join = "10.0.0.1:9901"').warnings
@@ -290,9 +290,9 @@ def test_secrets_survive_serialization_between_processes(workdir: ConfigDir) -> 
         ),
         (
             GROUP + f'secret = "{LONG}"',
-            '[cluster]\nlisten = "127.0.0.1:9901"\njoin = "127.0.0.1:2"',
+            '[cluster]\naddress = "127.0.0.1:9901"\njoin = "127.0.0.1:2"',
             [],
-            ["cluster.listen ", "cluster.members.a no", "cluster.members.b no",
+            ["cluster.address ", "cluster.members.a no", "cluster.members.b no",
              "cluster.members.c no", "cluster.join ", "cluster.secret "],
         ),
     ],
@@ -312,7 +312,7 @@ def test_cluster_changes_report_what_they_require(
     kept = keep_restart_only_settings(old, new)
     assert (kept.cluster is None) is (old.cluster is None)
     if kept.cluster is not None and old.cluster is not None:
-        assert kept.cluster.listen == old.cluster.listen
+        assert kept.cluster.address == old.cluster.address
         assert kept.cluster.members == old.cluster.members
         assert kept.cluster.security == old.cluster.security == "secret"
     if changed and new.cluster is not None:
@@ -327,7 +327,7 @@ def test_cluster_keys_state_whether_they_need_a_restart() -> None:
 # --- External store ---
 
 
-STORE = f'{SMALLEST}{NODE}[cluster]\nlisten = "10.0.0.1:9901"\nsecret = "{LONG}"\n'
+STORE = f'{SMALLEST}{NODE}[cluster]\naddress = "10.0.0.1:9901"\nsecret = "{LONG}"\n'
 
 
 def test_external_store_supplies_the_members(workdir: ConfigDir) -> None:

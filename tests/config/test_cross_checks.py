@@ -68,7 +68,10 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             '[upstream.a]\nbackends = [{ address = "a:1", name = "x" }, { address = "b:1", name = "x" }]',
             ['2:46 "x" is listed twice'],
         ),
-        ('[upstream.a]\ndrain = { soft = "10m" }', ["2:9 drain.force must not be shorter than drain.soft"]),
+        (
+            '[upstream.a]\ndrain = { soft_timeout = "10m" }',
+            ["2:9 drain.timeout must not be shorter than drain.soft_timeout"],
+        ),
         (
             '[upstream.a]\nprotocol = "h2"\ntls = { server_name = "host" }',
             [
@@ -76,7 +79,10 @@ TWO = "[upstream.a]\n[upstream.b]\n"
                 " for different hosts share a connection"
             ],
         ),
-        ("[upstream.a]\ndrain.force = '1s'", ["2:15 drain.force must not be shorter than drain.soft"]),
+        (
+            "[upstream.a]\ndrain.timeout = '1s'",
+            ["2:17 drain.timeout must not be shorter than drain.soft_timeout"],
+        ),
         (
             '[route.a]\nheader = { X-A = "1", x-a = "2" }\nupstream = "a"\n' + TWO,
             ['2:29 "x-a" is listed twice'],
@@ -124,7 +130,7 @@ def test_errors_across_tables(workdir: ConfigDir, text: str, messages: list[str]
         (SMALLEST + "[access_log]\noutput = 'no/a.log'", "access_log.output: directory "),
         (SMALLEST + "[upstream_defaults]\nhealth.fall = 1", "upstream.app.health has neither path nor type"),
         (
-            SMALLEST.replace("[upstream", "limits.connections = 3\n[upstream") + "[node]\nworkers = 4",
+            SMALLEST.replace("[upstream", "limits.connections = 3\n[upstream") + "[instance]\nworkers = 4",
             "listener.web.limits.connections is 3, less than the 4 workers",
         ),
     ],

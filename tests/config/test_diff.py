@@ -45,7 +45,7 @@ ROUTE = '[route.a]\nupstream = "app"\n'
             ["upstream.b.backends no longer set: the config file no longer manages these backends"],
         ),
         ("[upstream.b]", "[upstream.b]\nbackends = []", ["upstream.b.backends set: 0 listed"]),
-        ("", "[node]\nshutdown_delay = '1s'", ['node.shutdown_delay "5s" -> "1s"']),
+        ("", "[instance]\nshutdown_delay = '1s'", ['instance.shutdown_delay "5s" -> "1s"']),
     ],
 )
 def test_changes_are_described(
@@ -68,19 +68,19 @@ def test_a_version(workdir: ConfigDir) -> None:
 
 
 def test_changes_that_need_a_restart(workdir: ConfigDir) -> None:
-    old = workdir.load("[node]\nname = 'a'\n" + SMALLEST).config
+    old = workdir.load("[instance]\nname = 'a'\n" + SMALLEST).config
     new = workdir.load(
-        "[node]\nname = 'b'\nworkers = 2\ndata_dir = '/x'\ndrain_timeout = '1s'\n"
+        "[instance]\nname = 'b'\nworkers = 2\ndata_dir = '/x'\ndrain_timeout = '1s'\n"
         "[admin]\naddress = '127.0.0.1:99'\n" + SMALLEST
     ).config
     changes = diff(old, new)
 
     assert changes.to_dict() == {
-        "changed": ['node.drain_timeout "30s" -> "1s"'],
+        "changed": ['instance.drain_timeout "30s" -> "1s"'],
         "needs_restart": [
-            'node.name "a" -> "b"',
-            f'node.data_dir "{workdir.path}/lb-data" -> "/x"',
-            'node.workers "auto" -> 2',
+            'instance.name "a" -> "b"',
+            f'instance.data_dir "{workdir.path}/lb-data" -> "/x"',
+            'instance.workers "auto" -> 2',
             'admin.address "127.0.0.1:9900" -> "127.0.0.1:99"',
         ],
     }

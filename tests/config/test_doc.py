@@ -22,7 +22,7 @@ from lb.errors import OperatorError
 FULL = (
     SMALLEST
     + """
-    [node]
+    [instance]
     name = "a"
     workers = 2
     data_dir = "/var/lib/lb"
@@ -63,7 +63,7 @@ def test_description_of_a_key() -> None:
     assert describe_key("listener.web.timeouts.idle") == describe_key("listener.timeouts.idle")
     assert describe_key("listener.web.timeouts") == describe_key("listener.timeouts")
     assert "Not yet supported" in describe_key("upstream.api.backends.ttl")
-    assert "Changing this key requires a restart." in describe_key("node.workers")
+    assert "Changing this key requires a restart." in describe_key("instance.workers")
     assert "listener" in describe_key("")
 
 
@@ -104,8 +104,8 @@ def test_the_json_schema() -> None:
     assert "include" in schema["properties"]
 
 
-def test_only_the_node_name_defaults_to_the_host_name() -> None:
-    assert "the host name" in describe_key("node.name")
+def test_only_the_instance_name_defaults_to_the_host_name() -> None:
+    assert "the host name" in describe_key("instance.name")
     assert "the host name" not in describe_key("route.cache.ignore_query")
 
 

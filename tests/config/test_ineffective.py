@@ -14,7 +14,7 @@ BASE = {
 }
 FIXED = "route.f.path = '/f'; route.f.respond.status = 404; "
 UNIX = "listener.web.address = 'unix:/run/a.sock'; "
-CLUSTER = "cluster.listen = '127.0.0.1:9901'; "
+CLUSTER = "cluster.address = '127.0.0.1:9901'; "
 SECRET = f"'{'s' * 32}'"
 OIDC = f"use = 'oidc', issuer = 'https://a.example', client_id = 'a', cookie_secret = {SECRET}"
 STRIP = "route.r.plugins = { use = 'rewrite', strip_prefix = '/api/' }; route.r.path = "
@@ -31,7 +31,7 @@ def config_with(settings: str) -> str:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ("u.hash_key = 'path'", "hash_key has no effect"),
+        ("u.hash_by = 'path'", "hash_by has no effect"),
         ("u.balance = 'hash'; u.slow_start = '5s'", "slow_start has no effect"),
         ("upstream_defaults.balance = 'hash'; u.slow_start = '5s'", "slow_start has no effect"),
         ("u.limits = { wait_for_backend = true, queue = 0 }", "limits.wait_for_backend has no effect"),
@@ -66,7 +66,7 @@ def config_with(settings: str) -> str:
         (STRIP + "'/ap'", "strip_prefix has no effect"),
         (STRIP + "'=/'", "strip_prefix has no effect"),
         (STRIP + "'~^/v[12]/api'", "strip_prefix has no effect"),
-        ("listener.web.limits.request_line = '64KiB'", "above limits.header_size"),
+        ("listener.web.limits.request_line_size = '64KiB'", "above limits.header_size"),
         (UNIX + "listener.web.limits.connections_per_client = 5", "on a Unix socket"),
         (UNIX + "listener.web.proxy_protocol = true; listener.web.trusted_proxies = '::1'", "rejects every"),
         ("access_log.redact = 'client'", "is a field of the access log"),
@@ -104,8 +104,8 @@ def config_with(settings: str) -> str:
         ("acme.directory = 'https://'", "is not an https:// URL"),
         (CLUSTER + "cluster.join = 'srv://_lb._tcp.example'", "not a valid member address"),
         # Fields that only Accord's own processes exchange.
-        ("node.'*public_files' = true", "is not a valid key"),
-        ("node.'*private' = []", "is not a valid key"),
+        ("instance.'*public_files' = true", "is not a valid key"),
+        ("instance.'*private' = []", "is not a valid key"),
         ("listener.web.'*pages' = {}", "is not a valid key"),
         ("listener.web.tls = { acme = 'a.example', '*directory' = '/' }", "is not a valid key"),
         ("plugins.'*code' = {}", "is not a valid key"),
@@ -146,7 +146,7 @@ def test_setting_without_effect_is_rejected(workdir: ConfigDir, settings: str, m
         (OIDC + ", logout = '/-/login'", "must be different"),
         (OIDC + ", callback = '/a//b'", 'write "/a/b"'),
         (OIDC + ", allow.groups = []", "no user could log in"),
-        ("use = 'rate_limit', rate = '1/s', key = 'header:api_key'", "underscore"),
+        ("use = 'rate_limit', rate = '1/s', by = 'header:api_key'", "underscore"),
         ("use = 'redirect', match = '(.*)', to = '/new$1'", "$1 is not replaced"),
         ("use = 'rewrite', match = '(.*)', to = '/new$1'", "$1 is not replaced"),
         ("use = 'rewrite', match = '(.*)', to = '/a b'", "%20"),
@@ -164,8 +164,8 @@ def test_plugin_setting_without_effect_is_rejected(workdir: ConfigDir, entry: st
 @pytest.mark.parametrize(
     "settings",
     [
-        "u.hash_key = 'client_ip'; u.limits.queue = 100",
-        "upstream_defaults = { hash_key = 'path', limits.queue = 5 }",
+        "u.hash_by = 'client_ip'; u.limits.queue = 100",
+        "upstream_defaults = { hash_by = 'path', limits.queue = 5 }",
         "upstream_defaults.keepalive.idle_max = 1; u.protocol = 'h2'",
         "upstream_defaults.slow_start = '5s'; u.balance = 'hash'",
         "upstream_defaults.health = { path = '/', body = 'ok' }; u.health.type = 'tcp'",

@@ -28,7 +28,7 @@ def test_the_smallest_file(workdir: ConfigDir) -> None:
     assert [each.key for each in backends] == ["127.0.0.1:9001", "127.0.0.1:9002"]
     assert loaded.files == (str(workdir.path / "lb.toml"),)
     assert loaded.warnings == ()
-    assert loaded.config.node.data_dir == str(workdir.path / "lb-data")
+    assert loaded.config.instance.data_dir == str(workdir.path / "lb-data")
 
 
 def test_error_format(workdir: ConfigDir) -> None:
@@ -63,7 +63,7 @@ def test_one_run_reports_all_errors(workdir: ConfigDir) -> None:
     found = workdir.messages(
         """
         versoin = 2
-        [node]
+        [instance]
         shutdown_delay = 5
         [listener.web]
         limits = { conections = 1, connections_per_client = -3 }
@@ -266,7 +266,7 @@ def test_size_limit_of_all_files(workdir: ConfigDir) -> None:
 
 
 def test_includes(workdir: ConfigDir) -> None:
-    workdir.write('include = ["conf.d/*.toml"]\n[node]\nshutdown_delay = "1s"\n', "etc/lb.toml")
+    workdir.write('include = ["conf.d/*.toml"]\n[instance]\nshutdown_delay = "1s"\n', "etc/lb.toml")
     workdir.write('include = "more/c.toml"\n[listener.web]\naddress = ":80"\n', "etc/conf.d/b.toml")
     workdir.write("[upstream.a]\n", "etc/conf.d/a.toml")
     workdir.write("[upstream.c]\n[route.c]\nupstream = 'c'\n", "etc/conf.d/more/c.toml")
@@ -274,7 +274,7 @@ def test_includes(workdir: ConfigDir) -> None:
     loaded = load("etc/lb.toml", {})
 
     assert list(loaded.config.upstream) == ["a", "c"]
-    assert loaded.config.node.shutdown_delay == 1
+    assert loaded.config.instance.shutdown_delay == 1
     names = ["lb.toml", "conf.d/a.toml", "conf.d/b.toml", "conf.d/more/c.toml"]
     assert loaded.files == tuple(str(workdir.path / "etc" / name) for name in names)
 
@@ -328,12 +328,12 @@ def test_errors_name_the_included_file(workdir: ConfigDir) -> None:
 
 
 def test_a_table_in_two_files(workdir: ConfigDir) -> None:
-    workdir.write("[upstream.a]\n[upstream.b]\n[node]\n", "one.toml")
-    problems = workdir.errors('include = "one.toml"\nserial = 1\n[node]\n[upstream.b]\n')
+    workdir.write("[upstream.a]\n[upstream.b]\n[instance]\n", "one.toml")
+    problems = workdir.errors('include = "one.toml"\nserial = 1\n[instance]\n[upstream.b]\n')
 
     assert [(str(each).split("\n")[0], each.hint) for each in problems] == [
         ("one.toml:2:11: error: [upstream.b] is defined twice", "first defined in lb.toml:4"),
-        ("one.toml:3:2: error: [node] is defined twice", "first defined in lb.toml:3"),
+        ("one.toml:3:2: error: [instance] is defined twice", "first defined in lb.toml:3"),
     ]
 
 
@@ -375,7 +375,7 @@ def test_variables(workdir: ConfigDir) -> None:
     loaded = workdir.load(
         """
         include = "${NONE:-conf.d}/*.toml"
-        [node]
+        [instance]
         workers = "${COUNT}"
         shutdown_delay = "${EMPTY:-2s}"
         [listener.web]
@@ -390,8 +390,8 @@ def test_variables(workdir: ConfigDir) -> None:
         environ,
     ).config
 
-    assert loaded.node.workers == 3
-    assert loaded.node.shutdown_delay == 2
+    assert loaded.instance.workers == 3
+    assert loaded.instance.shutdown_delay == 2
     assert loaded.listener["web"].address == ["10.0.0.1:8080", "unix:/run/x"]
     assert loaded.route["a"].header == {"x-host": "${HOST} $5 $", "b": ""}
     assert loaded.route["a"].path == ["~^/a$"]
@@ -419,11 +419,11 @@ def test_invalid_variable_references(workdir: ConfigDir, written: str, message: 
 
 
 def test_paths_are_relative_to_the_config_file(workdir: ConfigDir) -> None:
-    text = '[node]\ndata_dir = "d"\n[log]\noutput = "l"\n[access_log]\noutput = "/a"\n'
+    text = '[instance]\ndata_dir = "d"\n[log]\noutput = "l"\n[access_log]\noutput = "/a"\n'
     workdir.write(SMALLEST + text, "etc/lb.toml")
     config = load("etc/lb.toml", {"STATE_DIRECTORY": "/var/lib/lb"}).config
 
-    assert config.node.data_dir == str(workdir.path / "etc/d")
+    assert config.instance.data_dir == str(workdir.path / "etc/d")
     assert config.log.output == str(workdir.path / "etc/l")
     assert config.access_log.output == "/a"
 
@@ -431,7 +431,7 @@ def test_paths_are_relative_to_the_config_file(workdir: ConfigDir) -> None:
 def test_the_state_directory_of_systemd(workdir: ConfigDir) -> None:
     config = workdir.load(SMALLEST, {"STATE_DIRECTORY": "/var/lib/lb:/var/lib/other"}).config
 
-    assert config.node.data_dir == "/var/lib/lb"
+    assert config.instance.data_dir == "/var/lib/lb"
 
 
 def test_config_file_lookup_order(workdir: ConfigDir) -> None:

@@ -27,7 +27,7 @@ NAMED = {
     "a plugin's keys": ('[plugins]\nuse = {{ use = "jwt", algorithms = "RS256", jwks_file = "{file}" }}'),
     "a plugin's users": '[plugins]\nuse = {{ use = "basic_auth", file = "{file}" }}',
 }
-GROUP = '[node]\nname = "a"\n[cluster]\nlisten = "127.0.0.1:9"\nmembers = {{ a = "127.0.0.1:9" }}\n'
+GROUP = '[instance]\nname = "a"\n[cluster]\naddress = "127.0.0.1:9"\nmembers = {{ a = "127.0.0.1:9" }}\n'
 REST = '\n[listener.a]\naddress = ":1"\nupstream = "a"\n[upstream.a]\nbackends = "a:1"\n'
 
 

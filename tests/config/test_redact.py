@@ -153,7 +153,7 @@ def test_shown_config_masks_added_headers_and_passwords(tmp_path: Path) -> None:
 def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
     file = tmp_path / "lb.toml"
     file.write_text(
-        f'[node]\nname = "a"\n[acme]\nsecret = "{MARK}"\n[cluster]\nlisten = ":1"\n'
+        f'[instance]\nname = "a"\n[acme]\nsecret = "{MARK}"\n[cluster]\naddress = ":1"\n'
         'members = { a = "127.0.0.1:1" }\n'
         f'secret = ["{MARK}-1", "{MARK}-2"]\nstore_password = "{MARK}"\n'
         f'[admin]\ntokens = {{ name = "a", token = "{MARK}", role = "admin" }}\n'

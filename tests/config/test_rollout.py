@@ -17,7 +17,7 @@ from lb.config.source.rollout import (
 )
 
 OWN_FILE = """
-[node]
+[instance]
 name = "a"
 [log]
 level = "${LEVEL:-debug}"
@@ -50,7 +50,7 @@ def test_rollout_replaces_all_but_instance_specific_settings(workdir: ConfigDir)
     workdir.write(OWN_FILE)
     loaded = read(workdir, PLAIN)
     config = loaded.config
-    assert (config.node.name, config.log.level) == ("a", "debug")
+    assert (config.instance.name, config.log.level) == ("a", "debug")
     assert list(config.listener) == ["web"]
     assert config.listener["web"].address == ["127.0.0.1:8080"], "variables are this instance's"
     assert list(config.upstream) == ["app"]
@@ -94,7 +94,7 @@ def test_local_changes_outside_instance_settings_are_detected(
 
 
 def test_file_that_matches_the_rollout_has_not_diverged(workdir: ConfigDir) -> None:
-    workdir.write(PLAIN + '[node]\nname = "a"')
+    workdir.write(PLAIN + '[instance]\nname = "a"')
     after = read(workdir, PLAIN, replaced_digest="the previous contents").rollout
     assert after is not None
     assert not after.edited_since
@@ -118,23 +118,23 @@ def test_stored_rollout_is_read_from_the_data_directory(workdir: ConfigDir) -> N
         ("", {"STATE_DIRECTORY": "/var/lib/lb:/x"}),
         ("", {}),
     ):
-        workdir.write(f"[node]\n{written}\n{SMALLEST}")
+        workdir.write(f"[instance]\n{written}\n{SMALLEST}")
         loaded = load("lb.toml", environ, rolled_out=asked.append)
-        assert loaded.config.node.data_dir == asked[-1]
+        assert loaded.config.instance.data_dir == asked[-1]
     assert asked == [f"{workdir.path}/here", "/var/lib/lb", f"{workdir.path}/lb-data"]
 
 
 @pytest.mark.parametrize(
     ("text", "left", "own"),
     [
-        ("x = 1\n[node]\nname = 'a'\n[route.x]\ny = 2", "x = 1\n\n\n[route.x]\ny = 2", ["node"]),
+        ("x = 1\n[instance]\nname = 'a'\n[route.x]\ny = 2", "x = 1\n\n\n[route.x]\ny = 2", ["instance"]),
         ("[[admin.tokens]]\nt = '''\n[x]\n'''\n[r]", "\n\n\n\n[r]", ["admin"]),
-        ("node.name = 'a' # why\nserial = 2", "\nserial = 2", ["node"]),
+        ("instance.name = 'a' # why\nserial = 2", "\nserial = 2", ["instance"]),
         ("cluster = { secret = 'x' }\n[log]\n[log.x]\n", "\n\n\n", ["cluster", "log"]),
         ("'log' = {}", "", ["log"]),
         ("", "", []),
         ("# only words", "# only words", []),
-        ("[nodes]\nx = 'node'", "[nodes]\nx = 'node'", []),
+        ("[instances]\nx = 'instance'", "[instances]\nx = 'instance'", []),
     ],
 )
 def test_instance_specific_settings_are_omitted(text: str, left: str, own: list[str]) -> None:
@@ -164,7 +164,7 @@ def test_file_and_its_includes_are_merged_into_one_text(workdir: ConfigDir) -> N
 
 
 def test_which_settings_are_compared() -> None:
-    one = {"upstream": {"a": 1}, "node": {"name": "x"}}
+    one = {"upstream": {"a": 1}, "instance": {"name": "x"}}
     assert shared_sections_digest(one) == shared_sections_digest({"upstream": {"a": 1}, "log": {}})
     assert shared_sections_digest(one) != shared_sections_digest({"upstream": {"a": 2}})
 
@@ -192,7 +192,7 @@ def test_rollout_cannot_expose_environment_variables(workdir: ConfigDir, use: st
     """A user who may roll out could read them from a public listener or from the response."""
     workdir.write("", "users")
     use = use.replace("FILE", str(workdir.path / "users"))
-    section = f'[cluster]\nlisten = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
+    section = f'[cluster]\naddress = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
     workdir.write(OWN_FILE + section)
     rolled_out = rolled(f"{PLAIN}{use}\n")
     with pytest.raises(ConfigErrors) as raised:

@@ -28,10 +28,10 @@ LOCAL = """
 [admin]
 tokens = { name = "ops", token_file = "ops.token", role = "admin" }
 [cluster]
-listen = "127.0.0.1:1"
+address = "127.0.0.1:1"
 members = { a = "127.0.0.1:1" }
 secret_file = "cluster.secret"
-[node]
+[instance]
 name = "a"
 [kubernetes]
 token_file = "pod.token"
@@ -200,7 +200,7 @@ def test_a_plugin_cannot_reread_a_file_that_became_a_link_to_a_secret(instance: 
     instance.write("", "users")
     config = roll_out('plugins.use = { use = "basic_auth", file = "users" }').config
     users = instance.path / "users"
-    previous = set_plugin_file_rules(PluginFileRules(tuple(config.node.protected)))
+    previous = set_plugin_file_rules(PluginFileRules(tuple(config.instance.protected)))
     try:
         assert read_file(str(users), 100) == b""
         users.unlink()

@@ -152,7 +152,7 @@ def test_file_in_a_nested_table_is_private(workdir: ConfigDir) -> None:
     text = SMALLEST + f'[route.a]\npath = "/a"\nfiles = "."\nplugins = {{ {entry} }}'
     workdir.write(f"x-key: {OLD}", "key")
 
-    assert str(workdir.path / "key") in workdir.load(text).config.node.private
+    assert str(workdir.path / "key") in workdir.load(text).config.instance.private
     assert any(find_settings_requiring_token({"plugins": {"use": {"request": {"set_file": "/a"}}}}))
 
 

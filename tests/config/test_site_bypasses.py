@@ -194,7 +194,7 @@ def test_a_rollout_cannot_use_self_signed_keys_behind_a_symlink(workdir: ConfigD
     workdir.write("key", "elsewhere/a.key")
     (workdir.path / "data").mkdir()
     (workdir.path / "data/self-signed").symlink_to(workdir.path / "elsewhere")
-    workdir.write('[node]\ndata_dir = "data"\n' + SHOP)
+    workdir.write('[instance]\ndata_dir = "data"\n' + SHOP)
     rollout = StoredRollout(1, "new.toml", SHOP + 'error_pages.503 = "elsewhere/a.key"')
 
     with pytest.raises(ConfigErrors, match="a rollout must not use"):

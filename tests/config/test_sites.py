@@ -310,7 +310,7 @@ def test_a_rollout_of_many_files_has_errors_at_the_written_line(workdir: ConfigD
         workdir.write(
             f'# A site.\n[site.s{each}]\nhost = "s{each}.example.com"\n', f"new/sites/{each:03}.toml"
         )
-    workdir.write('include = "sites/*.toml"\n[node]\nworkers = 1\n', "new/lb.toml")
+    workdir.write('include = "sites/*.toml"\n[instance]\nworkers = 1\n', "new/lb.toml")
 
     def merged() -> str:
         return strip_local_sections(inline_includes("new/lb.toml"))[0]
@@ -381,7 +381,7 @@ def test_files_named_in_nested_routes_are_never_served(workdir: ConfigDir) -> No
         route.b = {{ path = "/b", plugins = {{ use = "basic_auth", file = "users" }} }}
     """
 
-    private = workdir.load(text).config.node.private
+    private = workdir.load(text).config.instance.private
     assert str(workdir.path / "users") in private
     assert str(workdir.path / "503.html") not in private
 

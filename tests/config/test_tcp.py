@@ -42,9 +42,9 @@ def _certificate(workdir: ConfigDir) -> None:
         'listener.db.tls = { cert = "a.pem", key = "a.pem" }\nlistener.db.client_auth = "request"\n'
         'listener.db.client_ca = "a.pem"\nupstream.db.proxy_protocol = "v2"',
         f'{CLOSE}\nupstream.db.panic_threshold = "0%"',
-        'upstream.db.drain = { soft = "1s", force = "5s" }\nupstream.db.timeouts.tunnel = "24h"',
-        'upstream_defaults = { via = false, keepalive.idle = "1s" }',
-        'upstream_defaults.drain.soft = "1s"\nupstream.app.drain.soft = "2s"',
+        'upstream.db.drain = { soft_timeout = "1s", timeout = "5s" }\nupstream.db.timeouts.tunnel = "24h"',
+        'upstream_defaults = { via = false, keepalive.idle_timeout = "1s" }',
+        'upstream_defaults.drain.soft_timeout = "1s"\nupstream.app.drain.soft_timeout = "2s"',
     ],
 )
 def test_valid_configs_have_no_warnings(workdir: ConfigDir, extra: str) -> None:
@@ -88,7 +88,7 @@ def test_valid_configs_have_no_warnings(workdir: ConfigDir, extra: str) -> None:
             'host has no effect for "vault.example.com", because route "vault" passes',
         ),
         ('listener.secure.client_auth = "require"\nlistener.secure.client_ca = "a.pem"', "would bypass"),
-        ('upstream.db.balance = "hash"\nupstream.db.hash_key = "path"', "hash_key has no effect on TCP"),
+        ('upstream.db.balance = "hash"\nupstream.db.hash_by = "path"', "hash_by has no effect on TCP"),
         ('upstream.db.protocol = "h2"', "protocol has no effect on an upstream that only TCP"),
         (CLOSE, "health.close conflicts with panic mode"),
         (CLOSE.replace(".db", ".app"), "health.close has no effect on an upstream that only HTTP"),
@@ -166,7 +166,7 @@ def test_redis_check_that_leaves_connections_on_a_former_master_is_reported(
 
 def test_stop_with_two_voters_is_reported(workdir: ConfigDir) -> None:
     cluster = (
-        f'node.name = "a"\ncluster.secret = "{"0f" * 32}"\ncluster.listen = "10.0.0.1:9901"\n'
+        f'instance.name = "a"\ncluster.secret = "{"0f" * 32}"\ncluster.listen = "10.0.0.1:9901"\n'
         'cluster.members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901" }\n'
     )
     warnings = workdir.load(BASE + ELECT + cluster + 'upstream.db.without_quorum = "stop"').warnings

@@ -89,8 +89,8 @@ def test_needs_backends_applies_regardless_of_other_members(
     reports.clear()
     member.up = False
     config = member._instance.config
-    node = config.node.model_copy(update={"needs_backends": True})
-    member._instance.config = config.model_copy(update={"node": node})  # type: ignore[misc]
+    node = config.instance.model_copy(update={"needs_backends": True})
+    member._instance.config = config.model_copy(update={"instance": node})  # type: ignore[misc]
     member.check(0.0)
     member.check(ISOLATED_AFTER_S)
     assert reason_of(member) == "this instance cannot reach any usable backend"

@@ -496,19 +496,19 @@ async def test_reloads_are_serialized_and_their_queue_is_limited(tmp_path: Path)
 
 
 async def test_keys_that_need_a_restart_are_reported_until_the_restart(tmp_path: Path) -> None:
-    async with running_rig(tmp_path, FILE + "\n[node]\nworkers = 2\n") as rig:
-        rig.write(FILE + '\n[node]\nworkers = 3\ndrain_timeout = "9s"\n')
+    async with running_rig(tmp_path, FILE + "\n[instance]\nworkers = 2\n") as rig:
+        rig.write(FILE + '\n[instance]\nworkers = 3\ndrain_timeout = "9s"\n')
         for _ in range(2):
             reply = await rig.reloader.reload(BY)
-            assert reply["needs_restart"] == ["node.workers 2 -> 3"]
-        node = rig.reloader.active.loaded.config.node
+            assert reply["needs_restart"] == ["instance.workers 2 -> 3"]
+        node = rig.reloader.active.loaded.config.instance
         assert (node.workers, node.drain_timeout) == (2, 9.0)
 
 
 async def test_identical_reload_keeps_the_same_config_object(tmp_path: Path) -> None:
     """Components use object identity to skip work."""
     async with running_rig(tmp_path) as rig:
-        rig.write(FILE + 'panic_threshold = "50%"\n[node]\nworkers = 7\n')
+        rig.write(FILE + 'panic_threshold = "50%"\n[instance]\nworkers = 7\n')
         loaded = await rig.parse()
 
         async def parse() -> LoadedConfig:

@@ -46,8 +46,8 @@ class Reloader:
     """A fake reloader whose socket release takes as long as the test chooses."""
 
     def __init__(self, workdir: Path) -> None:
-        node = SimpleNamespace(data_dir=str(workdir))
-        loaded = SimpleNamespace(config=SimpleNamespace(node=node), rollout=None)
+        own = SimpleNamespace(data_dir=str(workdir))
+        loaded = SimpleNamespace(config=SimpleNamespace(instance=own), rollout=None)
         self.active = SimpleNamespace(loaded=loaded, generation=1)
         self.letting_go = asyncio.Event()
 

@@ -52,7 +52,7 @@ app = { health = { type = "tcp" } }
 blog = {}
 staff = {}
 """
-CLUSTER = {"listen": ":7000", "members": {"a": f"{OWN_IP}:7000", "b": "10.9.9.8:7000"}, "secret": "s" * 32}
+CLUSTER = {"address": ":7000", "members": {"a": f"{OWN_IP}:7000", "b": "10.9.9.8:7000"}, "secret": "s" * 32}
 
 
 class Instance:
@@ -80,7 +80,7 @@ class Instance:
         self.config = Config.model_validate(self.tree)
 
     def join_cluster(self) -> None:
-        self.configure(node={"name": "a"}, cluster=CLUSTER)
+        self.configure(instance={"name": "a"}, cluster=CLUSTER)
         member = Member(2, "b", "10.9.9.8:7000", voter=True, changed=ChangeStamp(Actor(), 1, 1.0))
         self.registry = replace(self.registry, members={2: member})
 

@@ -60,7 +60,7 @@ SECOND = f"{APP}/backends/127.0.0.1:9002"
 T = TypeVar("T")
 
 CONFIG = """
-[node]
+[instance]
 name = "a"
 
 [listener.web]

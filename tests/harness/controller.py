@@ -22,7 +22,7 @@ async def assembled_controller(
 ) -> AsyncIterator[Controller]:
     """Yield a controller that has built its components, from `saved` or else from the TOML text `config`."""
     path = directory / "lb.toml"
-    path.write_text(f'[node]\nname = "a"\ndata_dir = "{directory}/data"\n{config}')
+    path.write_text(f'[instance]\nname = "a"\ndata_dir = "{directory}/data"\n{config}')
     active = restore_config(saved) or ActiveConfig(load(str(path), {}), 1, str(path), 0.0)
     ours, theirs = make_channel_sockets()
     with ours:

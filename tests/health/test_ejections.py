@@ -20,7 +20,7 @@ from lb.support.typed_json import from_json
 
 def config_of(*backends: str, **outlier: int | str) -> Config:
     plain = {
-        "node": {"name": "a", "data_dir": "/nowhere"},
+        "instance": {"name": "a", "data_dir": "/nowhere"},
         "listener": {"web": {"address": "127.0.0.1:80"}},
         "upstream": {"app": {"backends": list(backends), "outlier": outlier}},
     }

@@ -326,7 +326,7 @@ def test_service_records_may_set_endpoint_weights() -> None:
 def test_worker_config_reflects_the_config() -> None:
     config = config_of(
         {
-            "app": {"health": {"path": "/up"}, "panic_threshold": "50%", "drain": {"soft": "1s"}},
+            "app": {"health": {"path": "/up"}, "panic_threshold": "50%", "drain": {"soft_timeout": "1s"}},
             "api": {"health": {"interval": "1s"}, "balance": "weighted", "host_header": "backend"},
             "tcp": {"health": {"type": "tcp"}, "retries": {"attempts": 3}},
         },

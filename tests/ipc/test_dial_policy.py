@@ -127,9 +127,9 @@ def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
 def test_cluster_ports_are_no_relay_targets_unless_they_need_credentials(
     secret: str | None, refused: bool
 ) -> None:
-    cluster = {"listen": "127.0.0.1:7000", "members": {"a": "127.0.0.1:7000", "b": "127.0.0.1:7001"}}
+    cluster = {"address": "127.0.0.1:7000", "members": {"a": "127.0.0.1:7000", "b": "127.0.0.1:7001"}}
     credentials = {"secret": secret} if secret else {}
-    config = Config.model_validate({"node": {"name": "a"}, "cluster": cluster | credentials})
+    config = Config.model_validate({"instance": {"name": "a"}, "cluster": cluster | credentials})
     members = {2: Member(2, "b", "127.0.0.1:7001", voter=True, changed=ChangeStamp(Actor(), 1, 1.0))}
     own = OwnSockets()
     own.configure({}, AdminEndpointTracker(lambda: (config, {}, {}, members)).current.control_addresses)

@@ -74,7 +74,7 @@ def test_names_and_passwords(name: str, password: str, expected: int) -> None:
 
 
 def test_exempt_request_gets_no_user_header() -> None:
-    plugin = made(allow=["10.0.0.0/8"], user_header="X-User")
+    plugin = made(exempt=["10.0.0.0/8"], user_header="X-User")
 
     inside = call(plugin, "GET /\nX-User: alice", client="10.1.2.3").sent
 
@@ -223,7 +223,7 @@ async def test_cancelled_request_does_not_cancel_a_shared_hash() -> None:
 
 async def test_too_many_concurrent_hashes_return_503() -> None:
     bench = FakeContext()
-    plugin = made(bench, users={"alice": bcrypted("x", 6)}, max_concurrent=THREADS)
+    plugin = made(bench, users={"alice": bcrypted("x", 6)}, concurrent_max=THREADS)
     requests = [f"GET /\nAuthorization: {field('alice', str(n))}" for n in range(50)]
 
     outcomes = await asyncio.gather(*(call_async(plugin, request) for request in requests))
@@ -240,7 +240,7 @@ async def test_too_many_concurrent_hashes_return_503() -> None:
 
 async def test_guessing_client_does_not_delay_other_clients() -> None:
     bench = FakeContext()
-    plugin = made(bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, max_concurrent=1)
+    plugin = made(bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, concurrent_max=1)
     assert (await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")).received.status == 200
     bench.time += 3600  # The cache entry has expired, but the credentials are still recognized.
 
@@ -273,7 +273,7 @@ async def test_guessing_client_does_not_delay_other_clients() -> None:
 async def test_slow_verification_returns_503_and_a_retry_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
     """With two-second hashes and many guessing clients, no hook may exceed its timeout."""
     bench, gate = FakeContext(), threading.Event()
-    plugin = made(bench, users={"alice": bcrypted("x")}, max_concurrent=1)
+    plugin = made(bench, users={"alice": bcrypted("x")}, concurrent_max=1)
     module = sys.modules[type(plugin).__module__]
     matches = module._verify_password
     monkeypatch.setattr(module, "WAIT_S", 0.05)
@@ -312,7 +312,7 @@ def test_hash_error_does_not_affect_other_users(
     assert status(plugin, "alice", "x") == 200
     with monkeypatch.context() as patch:
         patch.setattr("threading.Thread.start", _no_thread)
-        fresh = made(users={"alice": bcrypted("x")}, max_concurrent=1)
+        fresh = made(users={"alice": bcrypted("x")}, concurrent_max=1)
         assert [status(fresh, "alice", "x") for _ in range(3)] == [503] * 3
     assert status(fresh, "alice", "x") == 200
     plugin.stop()
@@ -415,7 +415,7 @@ def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCapt
         ({"users": {"a": argoned("x").replace("m=8", "m=99999999")}}, "too much"),
         ({"users": {"a:b": bcrypted("x")}}, "colon"),
         ({"users": USERS, "realm": "ä"}, "realm"),
-        ({"users": USERS, "max_concurrent": 0}, "max_concurrent"),
+        ({"users": USERS, "concurrent_max": 0}, "concurrent_max"),
         ({"users": USERS, "user_header": "x-forwarded-for"}, "Accord manages this header"),
     ],
 )

@@ -332,7 +332,7 @@ def test_bodies_of_various_sizes_round_trip(coding: str, size: int) -> None:
 
 async def test_responses_over_the_concurrency_limit_are_not_compressed() -> None:
     bench, gate = FakeContext(), asyncio.Event()
-    plugin: Any = made(bench, max_concurrent=1)
+    plugin: Any = made(bench, concurrent_max=1)
 
     class Slow(type(plugin)):  # type: ignore[misc]
         async def on_response(self, req: Any, res: Any) -> None:
@@ -378,7 +378,7 @@ def test_lookup_caches_are_bounded() -> None:
         ({"encodings": ["deflate"]}, "deflate"),
         ({"types": ["html"]}, "html is not a valid MIME type"),
         ({"types": ["text/html; charset=utf-8"]}, "is not a valid MIME type"),
-        ({"max_concurrent": 0}, "max_concurrent"),
+        ({"concurrent_max": 0}, "concurrent_max"),
         ({"levels": {"gzip": 10}}, "levels.gzip must be between 1 and 9"),
         ({"levels": {"br": 11}}, "levels.br must be between 0 and 6"),
         ({"levels": {"lz4": 1}}, "lz4"),

@@ -276,7 +276,7 @@ async def test_requests_over_the_concurrency_limit_return_503() -> None:
         await gate.wait()
         return await auth_server.answer(request)
 
-    async with asking(slowly, max_concurrent=1) as plugin:
+    async with asking(slowly, concurrent_max=1) as plugin:
         first = asyncio.ensure_future(call_async(plugin))
         await there.wait()
         assert (await call_async(plugin)).received.status == 503
@@ -295,7 +295,7 @@ async def test_cancelled_request_frees_its_slot() -> None:
             await asyncio.Event().wait()
         return await auth_server.answer(request)
 
-    async with asking(slowly_once, max_concurrent=1) as plugin:
+    async with asking(slowly_once, concurrent_max=1) as plugin:
         first = asyncio.ensure_future(call_async(plugin))
         await there.wait()
         first.cancel()
@@ -334,7 +334,7 @@ def test_unused_plugin_stops_cleanly() -> None:
         ({"url": "http://a:99999/"}, "is not a valid URL"),
         ({"url": "http://a/", "timeout": "60s"}, "at most 25s"),
         ({"url": "http://a/", "timeout": "0s"}, "greater than 0"),
-        ({"url": "http://a/", "max_concurrent": 0}, "max_concurrent"),
+        ({"url": "http://a/", "concurrent_max": 0}, "concurrent_max"),
         ({"url": "http://a/", "headers": ["host"]}, "Accord manages this header"),
         ({"url": "http://a/", "backend_headers": ["x-forwarded-for"]}, "Accord manages this header"),
         ({"url": "http://a/", "method": "PUT"}, "method"),

@@ -42,8 +42,8 @@ def test_retry_after_is_at_least_one_second() -> None:
 
 
 def test_exempt_requests_pass() -> None:
-    made = make(PLUGIN, {"allow": ["10.0.0.0/8", "2001:db8::/32"], "exempt_paths": ["/healthz/"]})
-    local = make(PLUGIN, {"allow": "unix"})
+    made = make(PLUGIN, {"exempt": ["10.0.0.0/8", "2001:db8::/32"], "exempt_paths": ["/healthz/"]})
+    local = make(PLUGIN, {"exempt": "unix"})
     assert call(local, client="unix:").received.status == 200
     assert call(local).received.status == 503
     for client, path, status in (
@@ -107,7 +107,7 @@ def test_permission_change_counts_as_a_file_change(tmp_path: Path) -> None:
         ({"status": 200}, "between 400"),
         ({"flag_file": ""}, "flag_file must not be empty"),
         ({"page": "/not/there"}, "/not/there cannot be read: No such"),
-        ({"allow": "10.0.0.1/8"}, "not a network"),
+        ({"exempt": "10.0.0.1/8"}, "not a network"),
         ({"exempt_paths": "x"}, "not a path"),
         ({"content_type": "a\nb"}, "printable ASCII"),
         ({"content_type": ""}, "printable ASCII"),

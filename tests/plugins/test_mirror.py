@@ -140,7 +140,7 @@ async def test_sensitive_headers_can_be_omitted() -> None:
     (outcome,) = await copied(
         shadow,
         "GET /\nAuthorization: x\nCookie: a=b\nX-A: 1",
-        strip=["authorization", "cookie"],
+        strip_headers=["authorization", "cookie"],
         marker_header="x-copy",
     )
 
@@ -166,7 +166,7 @@ async def test_upgrade_request_is_not_copied() -> None:
 
 async def test_configured_fraction_is_mirrored() -> None:
     shadow = Shadow()
-    await copied(shadow, *["GET /"] * 200, share="25%", bench=FakeContext(seed=7))
+    await copied(shadow, *["GET /"] * 200, sample="25%", bench=FakeContext(seed=7))
 
     assert 30 <= len(shadow.received) <= 70
 
@@ -190,7 +190,7 @@ async def test_a_body_that_is_too_large_is_not_copied(declared: bool) -> None:
     body = [b"x" * 1000] * 3
 
     (outcome, again) = await copied(
-        shadow, head, head, body=body, bench=bench, body_max="2000B", max_concurrent=1
+        shadow, head, head, body=body, bench=bench, body_max="2000B", concurrent_max=1
     )
 
     assert outcome.sent is not None
@@ -214,7 +214,7 @@ async def test_original_never_waits_and_concurrent_copies_are_limited() -> None:
         await gate.wait()
         return await shadow.answer(request)
 
-    async with mirroring(slowly, bench, max_concurrent=2) as plugin:
+    async with mirroring(slowly, bench, concurrent_max=2) as plugin:
         for _ in range(5):
             outcome = await call_async(plugin, "POST /", body=b"x")
             assert outcome.received.status == 200
@@ -229,7 +229,7 @@ async def test_original_never_waits_and_concurrent_copies_are_limited() -> None:
 
 async def test_incomplete_body_is_dropped() -> None:
     bench, shadow = FakeContext(), Shadow()
-    async with mirroring(shadow.answer, bench, max_concurrent=1) as plugin:
+    async with mirroring(shadow.answer, bench, concurrent_max=1) as plugin:
 
         class Cut(type(plugin)):  # type: ignore[misc]
             def on_request(self, req: Any) -> None:
@@ -251,7 +251,7 @@ async def test_failed_copies_are_counted_and_logging_is_throttled(
     handler: Handler, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench = FakeContext()
-    async with mirroring(handler, bench, timeout="100ms", max_concurrent=1) as plugin:
+    async with mirroring(handler, bench, timeout="100ms", concurrent_max=1) as plugin:
         for _ in range(3):
             assert (await call_async(plugin)).received.status == 200
     assert bench.counts == {"failed": 3}
@@ -288,12 +288,12 @@ async def test_long_mirror_response_is_read_only_up_to_a_limit() -> None:
         ({"url": "shadow:9000"}, "is not a valid URL"),
         ({"url": "http://shadow/?a=b"}, "is not a valid URL"),
         ({"url": "http://a:b@shadow/"}, "is not a valid URL"),
-        ({"url": "http://a/", "max_concurrent": 501}, "max_concurrent must be between 1 and 500"),
-        ({"url": "http://a/", "max_concurrent": 500, "body_max": "1MiB"}, "at most 256MiB"),
+        ({"url": "http://a/", "concurrent_max": 501}, "concurrent_max must be between 1 and 500"),
+        ({"url": "http://a/", "concurrent_max": 500, "body_max": "1MiB"}, "at most 256MiB"),
         ({"url": "http://a/", "timeout": "2m"}, "at most 60s"),
         ({"url": "http://a/", "marker_header": "host"}, "Accord manages this header"),
-        ({"url": "http://a/", "strip": ["connection"]}, "Accord manages this header"),
-        ({"url": "http://a/", "share": "200%"}, "share"),
+        ({"url": "http://a/", "strip_headers": ["connection"]}, "Accord manages this header"),
+        ({"url": "http://a/", "sample": "200%"}, "sample"),
     ],
 )
 def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:

@@ -34,7 +34,7 @@ def allowed(plugin: Plugin[Any], times: int = 100, **given: Any) -> int:
 
 
 @pytest.mark.parametrize(
-    ("rate", "burst", "max_concurrent"),
+    ("rate", "burst", "concurrent_max"),
     [
         ("10/s", None, 10),
         ("30/m", None, 1),
@@ -44,14 +44,14 @@ def allowed(plugin: Plugin[Any], times: int = 100, **given: Any) -> int:
         ("1/m", 20, 20),
     ],
 )
-def test_burst_size(rate: str, burst: int | None, max_concurrent: int) -> None:
+def test_burst_size(rate: str, burst: int | None, concurrent_max: int) -> None:
     config = {"rate": rate} if burst is None else {"rate": rate, "burst": burst}
 
-    assert allowed(made(**config), 50) == max_concurrent
+    assert allowed(made(**config), 50) == concurrent_max
 
 
 def test_exempt_clients_are_not_counted() -> None:
-    plugin = made(burst=2, allow=["10.0.0.0/8", "unix"])
+    plugin = made(burst=2, exempt=["10.0.0.0/8", "unix"])
 
     assert allowed(plugin, 9, client="10.1.2.3") == 9
     assert allowed(plugin, 9, client="192.0.2.1") == 2
@@ -147,7 +147,7 @@ def test_clients_are_keyed_by_address(first: str, second: str, same: bool) -> No
     ("key", "field"), [("header:x-key", "X-Key: {}"), ("cookie:key", "Cookie: a=b; key={}")]
 )
 def test_clients_are_keyed_by_header_or_cookie(key: str, field: str) -> None:
-    plugin = made(key=key, **ONE)
+    plugin = made(by=key, **ONE)
     long = "x" * 500
 
     assert passes(plugin, "GET /\n" + field.format("a"), client="192.0.2.1")
@@ -160,7 +160,7 @@ def test_clients_are_keyed_by_header_or_cookie(key: str, field: str) -> None:
 
 @pytest.mark.parametrize("key", ["header:x-key", "cookie:key"])
 def test_without_a_value_the_address_is_counted(key: str) -> None:
-    plugin = made(key=key, **ONE)
+    plugin = made(by=key, **ONE)
 
     assert passes(plugin, client="192.0.2.1")
     assert not passes(plugin, client="192.0.2.1")
@@ -169,14 +169,14 @@ def test_without_a_value_the_address_is_counted(key: str) -> None:
 
 
 def test_key_value_does_not_collide_with_a_client_address() -> None:
-    plugin = made(key="header:x-key", **ONE)
+    plugin = made(by="header:x-key", **ONE)
     assert passes(plugin, "GET /\nX-Key: 192.0.2.1", client="192.0.2.9")
 
     assert passes(plugin, client="192.0.2.1")
 
 
 def test_all_clients_can_share_one_limit() -> None:
-    plugin = made(key="all", **ONE)
+    plugin = made(by="all", **ONE)
 
     assert passes(plugin, client="192.0.2.1")
     assert not passes(plugin, client="192.0.2.2")
@@ -195,7 +195,7 @@ def test_each_use_of_the_plugin_has_its_own_counters() -> None:
 
 @pytest.mark.slow
 def test_network_cache_is_bounded() -> None:
-    plugin = made(key="client_ip")
+    plugin = made(by="client_ip")
     module = __import__("sys").modules[type(plugin).__module__]
     by_address = plugin._key_of  # type: ignore[attr-defined]
     known = next(
@@ -327,9 +327,9 @@ def test_rate_limit_headers_can_be_added_to_all_responses() -> None:
         ({"rate": "10"}, "rate"),
         ({"rate": "1/s", "burst": 0}, "burst must be between 1"),
         ({"rate": "1/s", "burst": 10_000_000}, "burst must be between 1"),
-        ({"rate": "1/s", "key": "address"}, "client_ip"),
-        ({"rate": "1/s", "key": "header:"}, "client_ip"),
-        ({"rate": "1/s", "key": "header:X-Forwarded-For"}, "clients can forge"),
+        ({"rate": "1/s", "by": "address"}, "client_ip"),
+        ({"rate": "1/s", "by": "header:"}, "client_ip"),
+        ({"rate": "1/s", "by": "header:X-Forwarded-For"}, "clients can forge"),
         ({"rate": "1/s", "scope": "worker"}, "scope"),
         ({"rate": "1/s", "policy": 'a"b'}, "policy"),
     ],

@@ -33,7 +33,7 @@ def config_in(name: str, workdir: Path) -> Config:
     [block] = re.findall(r"\| *\n((?:(?: {4,}.*)?\n)+)", text)
     path = workdir / "lb.toml"
     # In a pod, this is the hostname.
-    text = dedent(block).replace("[node]", '[node]\nname = "lb-0"')
+    text = dedent(block).replace("[instance]", '[instance]\nname = "lb-0"')
     path.write_text(text)
     return load(str(path), SECRET).config
 
@@ -47,10 +47,10 @@ def test_the_instances_of_a_cluster_find_each_other_and_are_probed(tmp_path: Pat
 
     assert config.cluster is not None
     assert list(config.cluster.members) == [f"lb-{number}" for number in range(int(replicas))]
-    assert config.cluster.listen.endswith(f":{ports['cluster']}")
+    assert config.cluster.address.endswith(f":{ports['cluster']}")
     assert config.admin.probe_address == f"0.0.0.0:{ports['probe']}"
     assert config.listener["web"].address == [f":{ports['web']}"]
-    assert int(wait_timeout_s) > config.node.shutdown_delay + config.node.drain_timeout
+    assert int(wait_timeout_s) > config.instance.shutdown_delay + config.instance.drain_timeout
 
 
 def test_compose_file_config_is_valid(tmp_path: Path) -> None:

@@ -141,12 +141,12 @@ def test_new_settings_apply_in_place(tmp_path: Path, meters: MetricsWriter) -> N
     assert log.records is records
     assert log.wants_head
     append(record())
-    log.configure(AccessLog(output=str(tmp_path / "two"), format="{node}"), "b")
+    log.configure(AccessLog(output=str(tmp_path / "two"), format="{instance}"), "b")
     append(record())
     log.configure(AccessLog(output="off"), "b")
     assert not log.enabled
     log.close()
-    assert json.loads((tmp_path / "one").read_text())["node"] == "a"
+    assert json.loads((tmp_path / "one").read_text())["instance"] == "a"
     combined, template = (tmp_path / "two").read_text().splitlines()
     assert combined.startswith("192.0.2.7 - - ")
     assert template == "b"

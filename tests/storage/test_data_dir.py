@@ -100,7 +100,7 @@ def test_data_dir_is_created_and_locked(tmp_path: Path) -> None:
         with pytest.raises(StartError, match=f"in use by process {os.getpid()}") as caught:
             lock_data_dir(path, wait=0)
         assert caught.value.exit_status == 7
-        assert "node.data_dir" in caught.value.hint
+        assert "instance.data_dir" in caught.value.hint
 
     lock_data_dir(path, wait=0).release()
 
@@ -160,7 +160,7 @@ def test_unusable_data_dir_is_reported(tmp_path: Path, place: str) -> None:
     with pytest.raises(StartError, match=r"data_dir .* cannot be used: ") as caught:
         lock_data_dir(tmp_path / place, wait=0)
 
-    assert "node.data_dir" in caught.value.hint
+    assert "instance.data_dir" in caught.value.hint
 
 
 def test_read_only_data_dir_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -54,7 +54,7 @@ def test_json_has_every_field_in_order() -> None:
     assert line == {
         "ts": "2025-11-24T16:00:00.123Z",
         "id": "5f1c9d",
-        "node": "a",
+        "instance": "a",
         "worker": 1,
         "listener": "web",
         "client": "192.0.2.7",
@@ -78,7 +78,7 @@ def test_json_has_every_field_in_order() -> None:
         "outcome": "ok",
     }
     documented = (
-        "ts id node worker listener client method scheme host path query proto status duration_ms "
+        "ts id instance worker listener client method scheme host path query proto status duration_ms "
         "connect_ms first_byte_ms bytes_in bytes_out route upstream backend tries reused outcome"
     )
     assert " ".join(JSON_FIELDS) == documented
@@ -164,7 +164,7 @@ def test_combined_format() -> None:
     [
         ("{client} {status}", "192.0.2.7 200"),
         ("{{{method}}} 100% {duration_ms}", "{GET} 100% 12.346"),
-        ("{node}/{worker} {reused} {connect_ms}", "a/1 true -"),
+        ("{instance}/{worker} {reused} {connect_ms}", "a/1 true -"),
         ("{header:X-Note}|{header:nope}|{referer}", "one, two|-|http://x/y?token=1"),
         ("{backend} {endpoint}", "10.0.0.4:80 10.0.0.4:80"),
         ("{tries} {path} {query} {target}", "10.0.0.4:80:11.000:ok /a b=c /a?b=c"),

@@ -25,11 +25,11 @@ def entry(settings: AccessLog, **changes: Any) -> Any:
 
 
 def test_fields_are_written_in_order_with_their_own_types() -> None:
-    fields = ("status", "node", "worker", "header:x-note", "connect_ms", "user_agent", "header:absent")
+    fields = ("status", "instance", "worker", "header:x-note", "connect_ms", "user_agent", "header:absent")
 
     assert list(entry(AccessLog(fields=fields)).items()) == [
         ("status", 200),
-        ("node", "lb-1"),
+        ("instance", "lb-1"),
         ("worker", 2),
         ("connect_ms", None),
         ("user_agent", "curl/8"),
@@ -47,7 +47,7 @@ def test_default_stands_for_the_usual_fields() -> None:
 
 def test_a_template_can_rename_and_nest_fields() -> None:
     template = (
-        '{{"http":{{"code":{status},"line":"{method} {target} 100%"}},"wait":{connect_ms},"by":"{node}"}}'
+        '{{"http":{{"code":{status},"line":"{method} {target} 100%"}},"wait":{connect_ms},"by":"{instance}"}}'
     )
 
     assert entry(AccessLog(format=template)) == {

@@ -34,7 +34,7 @@ lb_queue_length{upstream="u"}                            50x30
 lb_worker_shed_ratio{worker="0"}                         0.1x30
 lb_worker_restarts_total{worker="0"}                     0+1x30
 lb_worker_open_fds{worker="0"}                           900x30
-lb_worker_max_fds{worker="0"}                            1024x30
+lb_worker_open_fds_max{worker="0"}                            1024x30
 lb_tls_cert_expiry_timestamp_seconds{names="a"}          86400x30
 lb_tls_cert_lifetime_seconds{names="a"}                  7776000x30
 lb_tls_cert_error{names="a"}                           1x30
@@ -61,7 +61,7 @@ lb_requests_total{upstream="idle",code="502"}            0+1x30
 lb_queue_length{upstream="u"}                            0x30
 lb_worker_restarts_total{worker="0"}                     1x30
 lb_worker_open_fds{worker="0"}                           90x30
-lb_worker_max_fds{worker="0"}                            1024x30
+lb_worker_open_fds_max{worker="0"}                            1024x30
 lb_tls_cert_expiry_timestamp_seconds{names="a"}          9000000x30
 lb_tls_cert_lifetime_seconds{names="a"}                  7776000x30
 lb_tls_cert_expiry_timestamp_seconds{names="short"}      172800x30

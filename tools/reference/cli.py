@@ -36,7 +36,7 @@ REPEATS_MAX: Final = 20
 # Options, environment variables, config sections and paths, which Markdown should show as code.
 CODE: Final = re.compile(
     r"`[^`]+`|(?<![\w-])(--?[a-z][a-z-]*|\$[A-Z_]+|\[[a-z_]+\]|\*\*\*|\*\.HOST"
-    r"|(?:\./|/etc/lb/)lb\.toml|http\(s\)://host:port|(?:node|admin|cluster|plugins)\.[a-z_]+)"
+    r"|(?:\./|/etc/lb/)lb\.toml|http\(s\)://host:port|(?:instance|admin|cluster|plugins)\.[a-z_]+)"
 )
 
 

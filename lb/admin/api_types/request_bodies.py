@@ -128,7 +128,7 @@ class Force(TypedDict):
 
 
 class Stop(TypedDict, total=False):
-    """How long in-flight requests may take to finish, instead of `node.drain_timeout`."""
+    """How long in-flight requests may take to finish, instead of `instance.drain_timeout`."""
 
     drain: Duration
 

@@ -135,14 +135,14 @@ class ActionHandlers:
         drain = parse_seconds(
             reject_unknown_fields(await read_json_body(request), "drain").get("drain"), "drain"
         )
-        status, node = self._instance.status(), self._instance.config.node
+        status, settings = self._instance.status(), self._instance.config.instance
         self._log_audit("shutdown", request)
         await self._instance.stop(drain)
         result: api.Stopping = {
             "stopping": True,
             "pid": status.pid,
-            "grace_s": node.shutdown_delay,
-            "drain_s": node.drain_timeout if drain is None else drain,
+            "grace_s": settings.shutdown_delay,
+            "drain_s": settings.drain_timeout if drain is None else drain,
         }
         return respond(result, 202)
 

@@ -64,7 +64,7 @@ async def dry_run_plugins(
         uses=[(use.plugin, use.config_path, use.settings) for use in uses],
         code={use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
         request=request,
-        file_rules=PluginFileRules(tuple(config.node.protected), tuple(config.plugins.public_only)),
+        file_rules=PluginFileRules(tuple(config.instance.protected), tuple(config.plugins.public_only)),
     )
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "lb.admin.explain.plugin_dry_run", stdin=PIPE, stdout=PIPE, stderr=DEVNULL

@@ -43,7 +43,7 @@ ALARMS: Final = (
     "unknown-proxy",
 )
 REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
-FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
+FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `instance.data_dir` below which the disk counts as full.
 # The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
 SLOW_S: Final = 0.5
 # The client-errors alarm needs this many 4xx responses since the second newest history point.
@@ -195,9 +195,9 @@ class AlarmMonitor:
         )
 
     def _disk_and_log_file_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
-        if _is_disk_full(self._instance.config.node.data_dir):
+        if _is_disk_full(self._instance.config.instance.data_dir):
             text = (
-                "the disk that holds node.data_dir is full; free some space, or recent changes "
+                "the disk that holds instance.data_dir is full; free some space, or recent changes "
                 "will be lost on restart"
             )
             yield Alarm("disk-full", text, "instance")
@@ -220,11 +220,11 @@ def _describe_overload(requests: int, connections: int, heavy: list[str]) -> str
     if not heavy:
         return (
             text
-            + "add workers (node.workers) or instances, or find the busiest clients with `lb client list`"
+            + "add workers (instance.workers) or instances, or find the busiest clients with `lb client list`"
         )
     return text + (
         f"the heaviest clients are served last: {', '.join(heavy[:NAMED_CLIENTS_MAX])}; block them with "
-        "`lb client block`, or add workers (node.workers) or instances"
+        "`lb client block`, or add workers (instance.workers) or instances"
     )
 
 

@@ -47,7 +47,7 @@ const columns = [
       cell.append(open, from);
       return (each) => {
         setText(open, `${each.method || "?"} ${each.host}${each.path}`);
-        setText(from, `${each.proto} from ${each.client} on ${each.node}`);
+        setText(from, `${each.proto} from ${each.client} on ${each.instance}`);
       };
     },
   },
@@ -135,7 +135,7 @@ function show(title, explanation) {
     time: explanation.ts && time(Date.parse(explanation.ts) / 1000),
     id: explanation.id,
     client: explanation.proto ? `${explanation.client} (${explanation.proto})` : explanation.client,
-    instance: explanation.node && `${explanation.node}, worker ${explanation.worker}, listener ${explanation.listener}`,
+    instance: explanation.instance && `${explanation.instance}, worker ${explanation.worker}, listener ${explanation.listener}`,
     response: explanation.id ? `${explanation.status}, ${outcomeOf(explanation)}, in ${millis(explanation.duration_ms)}` : explanation.status,
     phases: explanation.timing && phasesOf(explanation.timing),
     "closed by": explanation.closed_by,

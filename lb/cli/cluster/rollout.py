@@ -65,7 +65,7 @@ def apply(file: str, confirm_within: float | None) -> None:
     or rejects it. A single rejection cancels the rollout. The exit status is 11 if the rollout became
     active, but an instance has not confirmed that it uses it.
 
-    The [node], [cluster], [admin], [kubernetes], [acme_dns], [log] and [access_log] sections are
+    The [instance], [cluster], [admin], [kubernetes], [acme_dns], [log] and [access_log] sections are
     not rolled out. Each instance keeps reading them from its own config file.
 
     \b

@@ -47,7 +47,7 @@ PORTS_TRIED_MAX = 100
 DEPLOY_OPTIONS = "--by request --steps 50 --step-time 20s"
 
 CONFIG_TEMPLATE = """\
-[node]
+[instance]
 name = "{name}"
 data_dir = "{directory}/{name}"
 workers = 1  # With one worker, round robin visits a, b and c in order.
@@ -75,7 +75,7 @@ health = {{ path = "/healthz", interval = "1s", timeout = "500ms", rise = 2, fal
 
 CLUSTER_TEMPLATE = """
 [cluster]
-listen = "127.0.0.1:{peer}"
+address = "127.0.0.1:{peer}"
 members = {{ {members} }}
 secret_file = "{directory}/secret"
 """

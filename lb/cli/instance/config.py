@@ -110,7 +110,7 @@ def _validate_as_service_user(path: str, config: Config) -> list[str]:
     """
     from lb.cli.instance.service_user import find_service_user  # noqa: PLC0415 - only root needs it
 
-    user = find_service_user(path, config.node.data_dir)
+    user = find_service_user(path, config.instance.data_dir)
     if user is None:
         return []
     warnings: list[str] = []

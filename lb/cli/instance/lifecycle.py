@@ -149,7 +149,7 @@ def reload(dry_run: bool, undo: bool) -> None:
     "--drain-timeout",
     "drain",
     type=DURATION,
-    help="Maximum time to wait for in-flight requests. Defaults to node.drain_timeout.",
+    help="Maximum time to wait for in-flight requests. Defaults to instance.drain_timeout.",
 )
 @click.option(
     "--no-wait", is_flag=True, help="Return immediately instead of waiting for the instance to exit."
@@ -256,7 +256,7 @@ def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
 def _has_exited(instance: AdminClient, pid: int) -> bool:
     """Return whether the admin address is unreachable and the process has exited."""
     try:
-        # Avoid /readyz, because readiness probes make a stop wait for `node.shutdown_delay`.
+        # Avoid /readyz, because readiness probes make a stop wait for `instance.shutdown_delay`.
         instance.request(api.Liveness, "GET", "/livez", timeout_s=POLL_TIMEOUT_S)
     except UnreachableError:
         return not is_local_lb_process(pid)

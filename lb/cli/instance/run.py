@@ -252,7 +252,7 @@ def render_config(
         backends = [str(parse_backend_address(text)) for text in dict.fromkeys(to)]
     except BadAddressError as error:
         raise UsageError(str(error), error.hint) from None
-    lines = ["[node]", 'data_dir = "{directory}/state"', ""]
+    lines = ["[instance]", 'data_dir = "{directory}/state"', ""]
     if admin:
         from lb.cli.toolkit.admin_client import normalize_admin_address  # noqa: PLC0415  # also imports the HTTP client
 

@@ -102,7 +102,7 @@ def _read_supervisor_pid(config: str | None) -> int | None:
     from lb.config.load import load  # noqa: PLC0415  # takes a second, and is rarely needed
 
     try:
-        data_dir = load(find_config(config, os.environ), dict(os.environ)).config.node.data_dir
+        data_dir = load(find_config(config, os.environ), dict(os.environ)).config.instance.data_dir
         pid = int((Path(data_dir) / "lock").read_text().split()[1])
     except (AccordError, UsageError, OSError, ValueError, IndexError):
         return None

@@ -35,7 +35,7 @@ def upgrade_preflight(config: str) -> None:
     for name in ENTRY_MODULES:
         import_module(name)
     try:
-        workers = load(config, dict(os.environ), at_start=True).config.node.worker_count()
+        workers = load(config, dict(os.environ), at_start=True).config.instance.worker_count()
     except AccordError:
         workers = 0
     print("\n" + encode_message(PreflightReport(BUILD_ID, workers)).decode())

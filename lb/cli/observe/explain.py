@@ -119,7 +119,7 @@ def _print_request_record(data: api.Request) -> None:
     echo(request_line)
     by = f"{data['listener']} over {data['proto']}"
     echo(f"received  {data['ts']}, from {data['client']}, on listener {by}")
-    echo(f"instance  {data['node']}, worker {data['worker']}")
+    echo(f"instance  {data['instance']}, worker {data['worker']}")
     duration = f"{data['duration_ms']:.1f}"
     echo(f"response  {data['status']}, {_format_outcome(data)}, in {duration} ms")
     for index, (phase, ms) in enumerate(timing_phases(data).items()):

@@ -139,7 +139,7 @@ def _slow_row(request: api.Request) -> tuple[str, ...]:
     phases = timing_phases(request)
     return (
         request["ts"][11:19],
-        request["node"],
+        request["instance"],
         format_ms(request["duration_ms"]),
         max(phases, key=lambda name: phases[name], default="-"),
         str(request["status"]),
@@ -157,7 +157,7 @@ def _format_line(request: api.Request) -> str:
     query = f"?{request['query']}" if request["query"] else ""
     outcome = "" if request["outcome"] == "ok" else f" ({request['outcome']})"
     return (
-        f"{request['ts'][11:23]}  {request['node']}  {request['client']}  {request['status']}{outcome}  "
+        f"{request['ts'][11:23]}  {request['instance']}  {request['client']}  {request['status']}{outcome}  "
         f"{format_ms(request['duration_ms'])}  {request['method']} {request['host']}{request['path']}{query}"
         f"  {request['backend'] or '-'}  {request['id']}"
     )

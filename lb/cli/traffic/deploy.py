@@ -259,9 +259,11 @@ def _details(data: api.Deploy) -> str:
     waits = []
     if count := data["in_flight"]:
         version = "old" if data["stage"] == "draining" else "new"
-        waits.append(f"requests still open on the {version} backends: {count} (drain.force ends them)")
+        waits.append(f"requests still open on the {version} backends: {count} (drain.timeout ends them)")
     if members := ", ".join(data["old_workers_on"]):
-        waits.append(f"workers from before an upgrade still run on {members} (node.drain_timeout ends them)")
+        waits.append(
+            f"workers from before an upgrade still run on {members} (instance.drain_timeout ends them)"
+        )
     if data["stage"] == "draining":
         waits += (f"{use} (drain it there)" for use in data.get("still_used", ()))
     if waits:

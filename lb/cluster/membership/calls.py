@@ -115,7 +115,7 @@ class StatusReport:
 
     Attributes:
         wall_time: Its Unix time, which reveals clock skew.
-        voter: Its `cluster.voter` setting.
+        voter: Whether its `cluster.role` is "voter", or "auto" if that is the role.
         election: Its `cluster.election` setting.
         disk_problem: See `Replica.disk_problem`.
         participating_s: Seconds of uninterrupted participation.

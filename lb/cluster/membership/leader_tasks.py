@@ -397,7 +397,7 @@ class LeaderTasks:
                 "name-taken",
                 f"the name {before.name} is already used by a member that was active {idle_s:.0f} s ago",
                 "if that member is permanently gone, try again after it has been unresponsive for "
-                f"{timeout:.0f} s; otherwise set a different node.name on this instance",
+                f"{timeout:.0f} s; otherwise set a different instance.name on this instance",
             )
 
     async def _commit_conf_change(self, kind: MemberChange, member: Member, by: Actor) -> None:

@@ -118,7 +118,7 @@ class IdentityAndLogFiles:
         except (OSError, NotDurableError) as error:
             raise StartError(
                 f"cannot write {self._path}: {error_reason(error)}",
-                "check that node.data_dir is writable and on a working disk with free space",
+                "check that instance.data_dir is writable and on a working disk with free space",
             ) from error
 
     def record_halt(self, identity: MemberIdentity, reason: str) -> MemberIdentity:

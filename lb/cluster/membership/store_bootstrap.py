@@ -193,7 +193,7 @@ class StoreBootstrap(Bootstrap):
             self._unresponsive_since = 0.0
             raise StoreError(
                 f"the name {previous.name} is already used by the instance at {previous.address}",
-                "set a different node.name on this instance",
+                "set a different instance.name on this instance",
             )
         self._unresponsive_since = self._unresponsive_since or now
         if now < self._unresponsive_since + REPLACE_AFTER_S:

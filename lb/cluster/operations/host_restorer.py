@@ -137,7 +137,7 @@ class HostRestorer:
         except (OSError, NotDurableError) as error:
             raise WriteNotStored(
                 f"cannot write {self._path}, so nothing was restored: {error_reason(error)}",
-                "check the disk that holds node.data_dir",
+                "check the disk that holds instance.data_dir",
             ) from error
         return pending
 

@@ -77,7 +77,7 @@ def destination_store_config(config: ClusterConfig | None, url: str, password: s
     """
     destination = parse_store_url(url)
     if config is None:
-        return ClusterConfig(listen="127.0.0.1:1", store=url, store_password=password)
+        return ClusterConfig(address="127.0.0.1:1", store=url, store_password=password)
     if config.store is not None and not password:
         current = parse_store_url(config.store)
         if (current.kind, current.user) == (destination.kind, destination.user) and {

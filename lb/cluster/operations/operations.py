@@ -160,7 +160,9 @@ class ClusterOperations(LeaderRpc):
         """Warn about members whose disk is nearly full, which has no other early symptom."""
         problems = sorted(self._problems_by_member().items())
         names = ", ".join(name for name, (_, disk) in problems if disk == DISK_NEARLY_FULL)
-        reason = "the disk of node.data_dir is nearly full; free some space, or changes will soon be rejected"
+        reason = (
+            "the disk of instance.data_dir is nearly full; free some space, or changes will soon be rejected"
+        )
         return f"{names}: {reason}" if names else ""
 
     def _problems_by_member(self) -> dict[str, tuple[str, str]]:
@@ -262,7 +264,7 @@ class ClusterOperations(LeaderRpc):
             raise RefusedError(
                 "name-taken",
                 f"the cluster already has a member {name} at {known.address}",
-                "remove that member first, or give the new instance a different node.name",
+                "remove that member first, or give the new instance a different instance.name",
             )
         leader = cluster.registry.members.get(cluster.leader)
         if cluster.peers is None or leader is None:
@@ -273,7 +275,7 @@ class ClusterOperations(LeaderRpc):
             raise RefusedError(
                 "not-found",
                 f"no instance that can join is responding at {address}: {error.message}",
-                f'start an instance at that address with node.name = "{name}" and cluster.join = '
+                f'start an instance at that address with instance.name = "{name}" and cluster.join = '
                 f'["{leader.address}"]',
             ) from None
         except PeerRefused as error:
@@ -442,9 +444,9 @@ def _unavailable_reason(halted: str, disk_problem: str) -> str:
     if halted:
         return f"is not participating ({halted}); run `lb cluster status` on it for details"
     if disk_problem == DISK_HUNG:
-        return "cannot apply changes until the disk of its node.data_dir responds again"
+        return "cannot apply changes until the disk of its instance.data_dir responds again"
     if disk_problem == DISK_FULL:
-        return "cannot apply changes until the disk of its node.data_dir has free space"
+        return "cannot apply changes until the disk of its instance.data_dir has free space"
     return ""
 
 

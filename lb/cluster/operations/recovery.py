@@ -73,7 +73,7 @@ async def force_new_cluster(cluster: ClusterMember, lost: tuple[str, ...], by: A
         await cluster.start_replica(identity)
         if isinstance(error, OSError):
             reason = f"cannot move {cluster.files.log_path} aside: {error_reason(error)}"
-            raise RefusedError("conflict", reason, "check the disk that holds node.data_dir") from error
+            raise RefusedError("conflict", reason, "check the disk that holds instance.data_dir") from error
         raise
     alive = {name: diagnosis.reason for name, diagnosis in running.items()}
     result = {"cluster": cluster.registry.id, "revision": cluster.registry.revision}

@@ -350,7 +350,7 @@ class PeerTransport:
             return Refusal(
                 "wrong-member-id",
                 f"{peer.name} claims the member ID {peer.member:x}, which belongs to {name}",
-                f"if node.name was changed, change it back, or run `lb cluster remove {name}`, remove "
+                f"if instance.name was changed, change it back, or run `lb cluster remove {name}`, remove "
                 "raft/ from the instance's data_dir, and let it join again",
             )
         if name is None and connection.purpose is ConnectionPurpose.LINK and connection.is_same_cluster:

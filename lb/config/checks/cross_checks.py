@@ -150,7 +150,7 @@ def _listen_addresses(config: Config) -> Iterator[tuple[Path, str, str]]:
     if config.admin.probe_address is not None:
         yield ("admin", "probe_address"), config.admin.probe_address, "[admin] probe_address"
     if config.cluster is not None:
-        yield ("cluster", "listen"), config.cluster.listen, "[cluster]"
+        yield ("cluster", "address"), config.cluster.address, "[cluster]"
     for name, listener in config.listener.items():
         for index, text in enumerate(listener.address):
             yield ("listener", name, "address", index), text, f"[listener.{name}]"
@@ -178,17 +178,17 @@ def _check_cluster(config: Config, raw: Mapping[str, Any]) -> Iterator[ConfigErr
     cluster = config.cluster
     if cluster is None:
         return
-    listen, name = parse_listen_address(cluster.listen), config.node.name
+    listen, name = parse_listen_address(cluster.address), config.instance.name
     if listen.is_wildcard and name not in _get_table(raw, "members"):
         yield ConfigErrorAtKey(
-            ("cluster", "listen"),
+            ("cluster", "address"),
             f"other members cannot determine the address of {quote_value(name)}",
             f"listen on a specific IP address, or add {quote_value(name)} to members",
         )
     has_auth = any(raw.get(key) for key in ("tls", "secret", "secret_file"))
     if not has_auth and not _is_loopback_only(cluster):
         yield ConfigErrorAtKey(
-            ("cluster", "listen"),
+            ("cluster", "address"),
             "a cluster that other machines can reach requires tls or a secret to authenticate members",
             'add secret_file = "cluster.secret", or tls',
         )
@@ -240,7 +240,7 @@ def _check_acme_cluster_secret(config: Config) -> Iterator[ConfigErrorAtKey]:
 def _is_loopback_only(cluster: Cluster) -> bool:
     """Whether the cluster's listen address and all member addresses are loopback."""
     others = (*cluster.members.values(), *cluster.join)
-    return parse_listen_address(cluster.listen).is_local and all(map(_is_loopback, others))
+    return parse_listen_address(cluster.address).is_local and all(map(_is_loopback, others))
 
 
 def _is_loopback(text: str) -> bool:
@@ -397,7 +397,7 @@ def _check_not_empty(config: Config) -> Iterator[ConfigErrorAtKey]:
 
 
 def _routing_warnings(config: Config) -> Iterator[str]:
-    workers = config.node.worker_count()
+    workers = config.instance.worker_count()
     used = {target for route in config.route.values() for target in route.upstream_names()}
     for name, listener in config.listener.items():
         yield from _connection_limit_warnings(name, listener.limits, workers)
@@ -537,7 +537,7 @@ def _primary_token_warnings(config: Config) -> Iterator[str]:
 
 
 def _cluster_warnings(config: Config) -> Iterator[str]:
-    cluster, name = config.cluster, config.node.name
+    cluster, name = config.cluster, config.instance.name
     if cluster is None:
         return
     if cluster.members and not cluster.join and name not in cluster.members:

@@ -101,7 +101,7 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
     if non_default_keys(config.acme) and not any(each.uses_acme for each in certificates):
         yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
     if config.cluster is not None and config.cluster.store is not None:
-        for key in non_default_keys(config.cluster, "voter", "voters", "election"):
+        for key in non_default_keys(config.cluster, "role", "voters", "election"):
             yield f"cluster.{key} is not used while cluster.store is set, because the members do not vote"
     catch_all = {name: route for name, route in config.route.items() if _matches_everything(route)}
     for name, listener in config.listener.items():
@@ -207,9 +207,9 @@ def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
 
 def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
     limits = listener.limits
-    if limits.request_line > max(limits.header_size, ListenerLimits().request_line):
+    if limits.request_line_size > max(limits.header_size, ListenerLimits().request_line_size):
         yield no_effect_finding(
-            "limits.request_line",
+            "limits.request_line_size",
             f"above limits.header_size ({Size().serialize(limits.header_size)}), which includes the"
             " request line",
             "increase limits.header_size too",
@@ -371,8 +371,8 @@ def _upstream_findings(upstream: Upstream, defaults: Upstream) -> tuple[Ineffect
 
 def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
     own = partial(overridden_keys, upstream, defaults)
-    if upstream.balance != "hash" and own("hash_key"):
-        yield no_effect_finding("hash_key", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
+    if upstream.balance != "hash" and own("hash_by"):
+        yield no_effect_finding("hash_by", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
     if upstream.balance == "hash" and own("slow_start"):
         yield no_effect_finding(
             "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
@@ -393,7 +393,7 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
         yield no_effect_finding(
             "keepalive.idle_max",
             'with protocol = "h2", because requests share connections',
-            "remove it; keepalive.idle sets how long an idle connection stays open",
+            "remove it; keepalive.idle_timeout sets how long an idle connection stays open",
         )
     if upstream.health is not None:
         own_keys = own(*(f"health.{key}" for key in Health.model_fields))

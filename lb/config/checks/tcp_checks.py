@@ -25,8 +25,8 @@ _TCP_ROUTE_KEYS: Final = frozenset(
 )
 _HTTP_LISTENER_KEYS: Final = (
     "ready_path", "http2", "plugins", "error_pages", "replace_errors", "pass_client_cert",
-    "limits.header_size", "limits.headers", "limits.request_line", "limits.concurrent_streams",
-    "limits.body_rate", "timeouts.stall", "timeouts.idle", "http3", "http3_port",
+    "limits.header_size", "limits.header_count", "limits.request_line_size", "limits.concurrent_streams",
+    "limits.body_rate_min", "timeouts.stall", "timeouts.idle", "http3", "http3_port",
 )  # fmt: skip
 _HTTP_UPSTREAM_KEYS: Final = (
     "host_header", "protocol", "via", "underscores_in_headers", "buffer", "keepalive", "retries.budget",
@@ -162,8 +162,8 @@ def _check_route_listeners(route: Route, config: Config) -> Iterator[Ineffective
 def _check_upstream(
     upstream: Upstream, defaults: Upstream, *, for_tcp: bool, for_http: bool
 ) -> Iterator[IneffectiveSetting]:
-    if for_tcp and upstream.balance == "hash" and upstream.hash_key != "client_ip":
-        yield no_effect_finding("hash_key", "on TCP connections, which use this upstream", 'use "client_ip"')
+    if for_tcp and upstream.balance == "hash" and upstream.hash_by != "client_ip":
+        yield no_effect_finding("hash_by", "on TCP connections, which use this upstream", 'use "client_ip"')
     if for_tcp and not for_http:
         for key in overridden_keys(upstream, defaults, *_HTTP_UPSTREAM_KEYS):
             yield no_effect_finding(key, "on an upstream that only TCP connections use")

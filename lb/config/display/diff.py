@@ -73,8 +73,10 @@ def keys_needing_restart(running: Config, wanted: Config) -> list[str]:
     """Return the keys whose `wanted` values take effect only at a restart. This is fast with any config."""
     old, new = (each.model_copy(update={key: {} for key in NAMED_SECTIONS}) for each in (running, wanted))
     keys = [line.partition(" ")[0] for line in diff(old, new).needs_restart]
-    if running.node.worker_count() == wanted.node.worker_count():  # An upgrade replaces "auto" with a number.
-        return [key for key in keys if key != "node.workers"]
+    if (
+        running.instance.worker_count() == wanted.instance.worker_count()
+    ):  # An upgrade replaces "auto" with a number.
+        return [key for key in keys if key != "instance.workers"]
     return keys
 
 

@@ -18,7 +18,7 @@ It is generated from the config schema by `make docs`.
 - `lb config schema` prints a JSON Schema for editors. The schema includes the built-in plugins' settings.
 
 A key with a dot in its name belongs to a nested table.
-For example, you can write `limits.headers = 50` or `limits = { headers = 50 }`.
+For example, you can write `limits.header_count = 50` or `limits = { header_count = 50 }`.
 If a site's route sets none of `backends`, `upstream`, `files` and `respond`, \
 it [inherits](../how-to/sites.md) these keys from the site, together with their options, such as `cache`.
 A key that takes a list also accepts a single value.

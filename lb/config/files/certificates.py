@@ -113,14 +113,14 @@ def protected_from_certificates(config: Config) -> ProtectedFiles | None:
     The files of the local sections, and those of ACME and self-signed certificates, are exempt under
     their own names. The loader rejects a rollout that uses one of those names for a protected file.
     """
-    if not config.node.protected:
+    if not config.instance.protected:
         return None
     managed = (pair for each in config.listener.values() for pair in each.tls if pair.managed_names)
     own = [name for pair in managed for files in pair.file_pairs() for name in files]
     for path, cert, key, _, ca in _non_listener_cert_files(config):
         if path[0] in LOCAL_SECTIONS:
             own += filter(None, (cert, key, ca))
-    return protect(config.node.protected, own)
+    return protect(config.instance.protected, own)
 
 
 def read_cert_and_key(
@@ -386,10 +386,10 @@ def _find_warnings(config: Config, read: PairReader) -> Iterator[str]:
         if tls is None or (tls.cert, tls.key) != (cert, key):
             continue
         names = pair.names
-        if config.node.name.lower() not in names:
+        if config.instance.name.lower() not in names:
             yield (
                 f"{tls.cert} is issued for {', '.join(names) or 'no host name'}: other cluster"
-                f' members will reject it for "{config.node.name}"'
+                f' members will reject it for "{config.instance.name}"'
             )
 
 

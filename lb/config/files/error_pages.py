@@ -31,7 +31,7 @@ def read_error_pages(config: Config, *, rolled_out: bool = False) -> ErrorPagesR
     Any authorised admin API client can send a rollout, so a rollout may only name world-readable
     files.
     """
-    protected = protect(config.node.protected)
+    protected = protect(config.instance.protected)
     result = ErrorPagesResult(config)
     pages: dict[str, dict[str, str]] = {}  # By file name.
     for path, file in _iter_error_pages(config):
@@ -66,5 +66,5 @@ def _with_pages(config: Config, pages: dict[str, dict[str, str]]) -> Config:
         own = {status: pages[file] for status, file in listener.error_pages.items()}
         listeners[name] = listener.model_copy(update={"pages": own}) if own else listener
     of_routes = {file: pages[file] for route in config.route.values() for file in route.error_pages.values()}
-    node = config.node.model_copy(update={"route_pages": of_routes})
-    return config.model_copy(update={"listener": listeners, "node": node})
+    instance = config.instance.model_copy(update={"route_pages": of_routes})
+    return config.model_copy(update={"listener": listeners, "instance": instance})

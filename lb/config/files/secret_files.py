@@ -244,7 +244,7 @@ class _SecretReader(SecretFileReader):
 
     def _read_file(self, path: Path, name: str, label: str) -> str:
         """Return a file's content, or record an error and return an empty string."""
-        protected = None if path[0] in LOCAL_SECTIONS else protect(self._config.node.protected)
+        protected = None if path[0] in LOCAL_SECTIONS else protect(self._config.instance.protected)
         if path[0] != "upstream":
             return self.read(path, name, label, protected)
         if name not in self._check_files:  # Thousands of upstreams can inherit one file.

@@ -32,9 +32,9 @@ def with_never_served_paths(config: Config, named: Iterable[str], *, rolled_out:
     served = {each.files: os.path.realpath(each.files) for each in config.route.values() if each.files}
     if not served:
         return config
-    data_dir = config.node.data_dir
+    data_dir = config.instance.data_dir
     state = (f"{data_dir}/{part}" for part in ("", "acme/", "raft/"))  # Each may be a symlink.
-    paths = {*named, *state, *config.node.protected, config.kubernetes.token_file}
+    paths = {*named, *state, *config.instance.protected, config.kubernetes.token_file}
     paths.difference_update(OUTPUTS)  # Each process resolves these itself.
     paths |= {_realpath(each) for each in paths}
     # If `current` is served and releases/42/lb.toml is private, so is current/lb.toml.
@@ -46,7 +46,7 @@ def with_never_served_paths(config: Config, named: Iterable[str], *, rolled_out:
         if each.startswith(real + "/")
     }
     update = {"private": sorted({*paths, *OUTPUTS}), "public_files": rolled_out, "served_directories": served}
-    return config.model_copy(update={"node": config.node.model_copy(update=update)})
+    return config.model_copy(update={"instance": config.instance.model_copy(update=update)})
 
 
 def _realpath(path: str) -> str:

@@ -167,10 +167,10 @@ def validate_plugins(
     others = _custom_balancers_and_health_checks(config)
     if not uses and not others and not config.plugins.dirs and not config.plugins.enable:
         return PluginValidationResult(config)
-    protected = protect(config.node.protected)
+    protected = protect(config.instance.protected)
     known = discover_plugins(config.plugins.dirs, config.plugins.enable, protected)
     rollout = None if substituted is None or protected is None else RolloutLimits(protected, substituted)
-    previous = set_plugin_file_rules(PluginFileRules(tuple(config.node.protected)))
+    previous = set_plugin_file_rules(PluginFileRules(tuple(config.instance.protected)))
     try:
         result = _validate_entries(config, known, uses, directory, rollout)
     finally:

@@ -186,7 +186,7 @@ class Certificate(SectionWithInternalFields):
     self_signed: OneOrMany[Annotated[str, SelfSignedName()]] = setting(
         [],
         "Host names or IP addresses to create self-signed certificates for, instead of using cert and key."
-        " Each instance keeps its own certificates in the subdirectory `self-signed` of node.data_dir.",
+        " Each instance keeps its own certificates in the subdirectory `self-signed` of instance.data_dir.",
         ["localhost"],
     )
     directory: str = internal_field("", "*directory")  # the directory for ACME or self-signed certificates
@@ -346,7 +346,7 @@ class DnsProvider(Section):
     )
     resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
         [],
-        "DNS servers for looking up a host name's zone and its name servers. Defaults to node.resolver.",
+        "DNS servers for looking up a host name's zone and its name servers. Defaults to instance.resolver.",
         ["1.1.1.1"],
     )
     propagation_servers: OneOrMany[Annotated[str, DnsServer()]] = setting(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Literal, get_args
 
 from pydantic import model_validator
 
@@ -63,31 +63,15 @@ class MemberAddress(ValueType):
         return str(address)
 
 
-@dataclass(frozen=True, slots=True)
-class BoolOrAuto(ValueType):
-    """Whether this instance votes."""
-
-    description = 'true, false or "auto"'
-
-    def parse(self, value: object) -> bool | str:
-        """Parse a boolean, the string "true" or "false", or "auto"."""
-        if isinstance(value, bool) or value == "auto":
-            return value
-        if value in ("true", "false"):
-            return value == "true"
-        raise value_error(f'{quote_value(value)} is not true, false or "auto"')
-
-    def schema(self) -> dict[str, Any]:
-        return {"enum": [True, False, "auto"]}
-
-
 class ClusterTls(Section):
     """Mutual TLS (mTLS) between cluster members."""
 
     noun = "[cluster] tls"
 
     cert: File = setting(
-        ..., "Certificate of this member (PEM file). It must be issued for the member's node.name.", "a.pem"
+        ...,
+        "Certificate of this member (PEM file). It must be issued for the member's instance.name.",
+        "a.pem",
     )
     key: File = setting(..., "Private key of the certificate (PEM file, without a passphrase).", "a.key")
     ca: File = setting(
@@ -102,12 +86,12 @@ class Cluster(Section):
 
     noun = "[cluster]"
 
-    listen: Annotated[str, ClusterListenAddress()] = restart_only_setting(
+    address: Annotated[str, ClusterListenAddress()] = restart_only_setting(
         ..., "Address on which this instance accepts connections from other cluster members.", "10.0.0.1:9901"
     )
     members: dict[NameStr, Annotated[str, MemberAddress()]] = restart_only_setting(
         {},
-        "Initial members that bootstrap the cluster. Each entry maps a member's node.name to the"
+        "Initial members that bootstrap the cluster. Each entry maps a member's instance.name to the"
         " address at which the other members reach it.",
         {"a": "10.0.0.1:9901", "b": "10.0.0.2:9901", "c": "10.0.0.3:9901"},
     )
@@ -117,11 +101,11 @@ class Cluster(Section):
         " `members`.",
         ["10.0.0.2:9901"],
     )
-    voter: Annotated[Literal["auto"] | bool, BoolOrAuto()] = restart_only_setting(
+    role: Annotated[str, Choice(("auto", "voter", "learner"))] = restart_only_setting(
         "auto",
-        'Whether this instance is a voting member. With "auto", it becomes a voter if the cluster'
-        " has fewer voters than `voters`.",
-        False,
+        'Whether this instance votes ("voter") or only receives the changes ("learner"). With "auto",'
+        " it becomes a voter if the cluster has fewer voters than `voters`.",
+        "learner",
     )
     voters: Annotated[int, Integer(1, VOTERS_MAX)] = restart_only_setting(
         3,
@@ -173,6 +157,11 @@ class Cluster(Section):
         "File that contains the shared secret, as an alternative to `secret`. It is read again on reload.",
         "cluster.secret",
     )
+
+    @property
+    def voter(self) -> Literal["auto"] | bool:
+        """Whether this instance wants to vote, in the form that members send to each other."""
+        return "auto" if self.role == "auto" else self.role == "voter"
 
     @property
     def security(self) -> Literal["tls", "secret", "none"]:

@@ -51,10 +51,10 @@ class ListenerLimits(Section):
     header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
         32 * 1024, "Maximum total size of a request line and its headers. Larger requests get a 431 response."
     )
-    headers: Annotated[int, Integer(1, 10_000)] = setting(
+    header_count: Annotated[int, Integer(1, 10_000)] = setting(
         100, "Maximum number of headers in a request. Requests with more get a 431 response."
     )
-    request_line: Annotated[int, Size(64, 1 << 20)] = setting(
+    request_line_size: Annotated[int, Size(64, 1 << 20)] = setting(
         8 * 1024, "Maximum length of the request line. Longer requests get a 414 response."
     )
     concurrent_streams: Annotated[int, Integer(1, STREAMS_MAX)] = setting(
@@ -68,7 +68,7 @@ class ListenerLimits(Section):
         " network). Further connections get a 429"
         " response. 0 means no limit.",
     )
-    body_rate: Annotated[int, ByteRate()] = setting(
+    body_rate_min: Annotated[int, ByteRate()] = setting(
         0,
         "Minimum average upload rate for a request body. A client that falls 5 seconds behind this rate gets"
         ' a 408 response. "0" means no minimum.',

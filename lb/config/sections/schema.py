@@ -81,12 +81,12 @@ __all__ = [
     "Config",
     "Drain",
     "Health",
+    "Instance",
     "Keepalive",
     "Listener",
     "ListenerLimits",
     "ListenerTimeouts",
     "Log",
-    "Node",
     "PluginEntry",
     "Plugins",
     "Respond",
@@ -104,19 +104,19 @@ __all__ = [
 WORKERS_MAX = 256
 
 
-def default_node_name() -> str:
-    """Return the host name, sanitised to a valid name. This is the default of `node.name`."""
+def default_instance_name() -> str:
+    """Return the host name, sanitised to a valid name. This is the default of `instance.name`."""
     name = re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:NAME_MAX]
     return name if name.strip(".") else "lb"
 
 
-class Node(SectionWithInternalFields):
+class Instance(SectionWithInternalFields):
     """Settings of this instance, which are never shared with other cluster members."""
 
-    noun = "[node]"
+    noun = "[instance]"
 
     name: NameStr = restart_only_setting(
-        default_node_name,
+        default_instance_name,
         "Name of this instance. It must be unique within the cluster, and cannot change while the cluster has"
         " other members. Defaults to the host name at the first start.",
         "a",
@@ -160,7 +160,7 @@ class Node(SectionWithInternalFields):
     served_directories: dict[str, str] = internal_field({}, "*served_directories")
 
     def is_renamed_from(self, name: str) -> bool:
-        """Return whether `node.name` is set to another name. A new host name alone renames nothing."""
+        """Return whether `instance.name` is set to another name. A new host name alone renames nothing."""
         return "name" in self.model_fields_set and self.name != name
 
     def worker_count(self) -> int:
@@ -250,8 +250,8 @@ class Config(Section):
         " machines. A new member's file changes the cluster's backends only if its serial is higher than"
         " that of the last file applied.",
     )
-    node: Node = setting(
-        Node(), "Settings of this instance, which are never shared with other cluster members."
+    instance: Instance = setting(
+        Instance(), "Settings of this instance, which are never shared with other cluster members."
     )
     admin: Admin = setting(Admin(), "The admin API, which serves the CLI, the dashboard and the metrics.")
     log: Log = setting(Log(), "The daemon log, which records events and errors.")

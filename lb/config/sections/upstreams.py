@@ -314,7 +314,7 @@ class Keepalive(Section):
         "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time"
         " can keep extra connections for up to a second.",
     )
-    idle: Seconds = setting(
+    idle_timeout: Seconds = setting(
         4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
     )
 
@@ -324,25 +324,25 @@ class Drain(Section):
 
     noun = "an upstream's drain"
 
-    soft: Seconds = setting(
+    soft_timeout: Seconds = setting(
         30.0,
         "Time from the start of draining during which in-flight requests are unaffected. After this time,"
         " they can still finish, but Accord closes the client's connection after the response. WebSockets,"
-        " event streams and TCP connections are closed gradually between the `soft` and `force` times.",
+        " event streams and TCP connections are closed gradually between this time and `timeout`.",
     )
-    force: Seconds = setting(
+    timeout: Seconds = setting(
         300.0,
         "Time from the start of draining after which the remaining requests, WebSocket"
         " connections and TCP connections are aborted.",
     )
 
     @model_validator(mode="after")
-    def _check_force_after_soft(self) -> Drain:
-        if self.force < self.soft:
+    def _check_order(self) -> Drain:
+        if self.timeout < self.soft_timeout:
             raise value_error(
-                "drain.force must not be shorter than drain.soft",
-                "increase force or decrease soft",
-                at=("force",),
+                "drain.timeout must not be shorter than drain.soft_timeout",
+                "increase timeout or decrease soft_timeout",
+                at=("timeout",),
             )
         return self
 
@@ -486,7 +486,7 @@ class Upstream(Section):
     balance: Annotated[str, KeywordOrPluginName(tuple(POLICIES), aliases=(("weighted", "round_robin"),))] = (
         setting("round_robin", "Load balancing algorithm. All algorithms take backend weights into account.")
     )
-    hash_key: Annotated[str, RequestHashKey(("client_ip", "path"))] = setting(
+    hash_by: Annotated[str, RequestHashKey(("client_ip", "path"))] = setting(
         "client_ip",
         'Request attribute to hash when balance is "hash": "client_ip", "header:NAME",'
         ' "cookie:NAME" or "path".',

@@ -46,7 +46,7 @@ def protected_paths(config: Config, config_files: Iterable[str]) -> list[str]:
         if path[-1] not in PUBLIC_FILE_KEYS
     )
     parts = ("", "acme/", "self-signed/", "raft/")  # The subdirectories may be symlinks.
-    state = (os.path.join(config.node.data_dir, part) for part in parts)
+    state = (os.path.join(config.instance.data_dir, part) for part in parts)
     return sorted({*local, *state, *config_files, *OUTPUTS})
 
 

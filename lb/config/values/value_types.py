@@ -563,7 +563,7 @@ class Percentage(ValueType):
 
 @dataclass(frozen=True, slots=True)
 class Name(ValueType):
-    """The name of a node, listener, route, upstream or backend."""
+    """The name of an instance, listener, route, upstream or backend."""
 
     description = "name"
 

@@ -99,9 +99,9 @@ class LiveEndpoint:
         # consecutive failures of any kind; if non-zero, successes are reported too
         self.failure_streak = 0
         self.latency = 0.0
-        self.force_drain_at = NEVER  # while draining, when `drain.force` expires
-        self.soft_drain_at = NEVER  # while draining, when `drain.soft` expires
-        # After `drain.soft`, when and how to close each long-lived connection. The next one is last.
+        self.force_drain_at = NEVER  # while draining, when `drain.timeout` expires
+        self.soft_drain_at = NEVER  # while draining, when `drain.soft_timeout` expires
+        # After `drain.soft_timeout`, when and how to close each long-lived connection. The next one is last.
         self._closings: list[tuple[float, Callable[[], None]]] = []
         self.shared_requests: SharedCount | None = None  # set while `limits.requests_per_backend` applies
         self.cold = False  # new or out of service, so slow start applies
@@ -210,7 +210,7 @@ class LiveEndpoint:
 
     def close_gradually(self, tunnels: Sequence[Callable[[], None]], now: float, phase: float) -> None:
         """
-        Plan to close the tunnels and TCP connections at even intervals until `drain.force`.
+        Plan to close the tunnels and TCP connections at even intervals until `drain.timeout`.
 
         If the endpoint is not draining, a deploy is moving its clients, and the tunnels close at once.
 

@@ -125,7 +125,7 @@ class LiveUpstream:
         self._preferred_index: PreferredEndpointIndex | None = None  # Built when a plugin first needs it.
         self._awaiting_metrics: deque[LiveEndpoint] = deque()  # awaiting `init_metrics`
         self._draining: set[LiveEndpoint] = set()
-        self._relays_end_at = NEVER  # when `drain.force` expires after the upstream's removal
+        self._relays_end_at = NEVER  # when `drain.timeout` expires after the upstream's removal
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
         self._queue_rejections = meters.counter("lb_queue_rejections_total", upstream=name)
         self._panic = meters.gauge("lb_upstream_panic", upstream=name)
@@ -576,7 +576,7 @@ class LiveUpstream:
         self._relays_end_at = monotonic() + self.policy.drain.force
 
     def on_tick(self, now: float) -> tuple[list[LiveEndpoint], list[LiveEndpoint]]:
-        """Update gauges and timers. Return the endpoints past `drain.force` and `drain.soft`."""
+        """Update gauges and timers. Return the endpoints past `drain.timeout` and `drain.soft_timeout`."""
         self._publish_gauges()
         self._init_metrics_batch()
         if self._penalised:

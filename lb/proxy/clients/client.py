@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from lb.proxy.worker_state import WorkerState
 
 BODY_PAUSE_S = 0.2  # a pause this long in a request body suggests that the client is waiting for us
-RATE_GRACE_S = 5.0  # how far a client may fall behind `limits.body_rate`
+RATE_GRACE_S = 5.0  # how far a client may fall behind `limits.body_rate_min`
 
 
 class Server(ABC):
@@ -85,7 +85,7 @@ class Client(ABC):
     pinned: PinnedConnections | None  # backend connections on which this client has authenticated
     deadline: float
     _watching_pause: bool  # Call the exchange's `on_request_body_idle` if the body pauses.
-    _rate_deadline: float  # monotonic time at which the body falls below `limits.body_rate`
+    _rate_deadline: float  # monotonic time at which the body falls below `limits.body_rate_min`
 
     @property
     @abstractmethod
@@ -217,12 +217,12 @@ class Client(ABC):
         self.deadline = min(self.deadline, self._rate_deadline)
 
     def fail_slow_body(self, exchange: ClientExchange, now: float) -> None:
-        """Fail a request whose body has stalled or is slower than `limits.body_rate`."""
+        """Fail a request whose body has stalled or is slower than `limits.body_rate_min`."""
         if now >= self._rate_deadline:
-            self.count_limit_hit("body_rate")
+            self.count_limit_hit("body_rate_min")
             detail = (
                 "the request body is arriving more slowly than "
-                f"{self.listener_setting_path('limits.body_rate')}"
+                f"{self.listener_setting_path('limits.body_rate_min')}"
             )
             exchange.on_client_timeout("client_slow", detail)
         else:

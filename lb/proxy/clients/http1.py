@@ -815,8 +815,8 @@ class ClientConnection(Client):
         """Enforce the size limits and the timeout on incomplete request headers."""
         limits = self.listener.limits
         if len(buffer) > limits.request_line and buffer.find(b"\r\n", 0, limits.request_line) < 0:
-            setting = self.listener_setting_path("limits.request_line")
-            self.count_limit_hit("request_line")
+            setting = self.listener_setting_path("limits.request_line_size")
+            self.count_limit_hit("request_line_size")
             self._reject_request(Reply(414, "too_large", f"the request line exceeds {setting}"), buffer)
         elif len(buffer) > limits.header_size:
             setting = self.listener_setting_path("limits.header_size")

@@ -116,7 +116,7 @@ class Fleet:
         sock.bind(("127.0.0.1", self._ports[name]))
         sock.listen()
         listen = f"127.0.0.1:{self._ports[name]}"
-        config = ClusterConfig(listen=listen, secret=(SECRET,), **self._where)
+        config = ClusterConfig(address=listen, secret=(SECRET,), **self._where)
         node = self.nodes[name] = MemberAdmin(self.directory / name, name, config, sock)
         node.__enter__()
         if wait:

@@ -88,7 +88,7 @@ def secured(kind: str, by: Certificates) -> Server:
 async def journal_at(server: Server, tls: StoreTls, user: str, password: str) -> AsyncIterator[Journal]:
     """Create an unopened journal."""
     url = server.url.replace("://", f"://{user}@") if user else server.url
-    config = ClusterConfig(listen="127.0.0.1:1", store=url, store_password=password, store_tls=tls)
+    config = ClusterConfig(address="127.0.0.1:1", store=url, store_password=password, store_tls=tls)
     journal = create_journal(config)
     try:
         yield journal

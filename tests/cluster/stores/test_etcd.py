@@ -34,7 +34,7 @@ def ask(server: Server, path: str, **body: Any) -> dict[str, Any]:
 async def journal_at(server: Etcd, user: str = "", also: str = "", **more: Any) -> AsyncIterator[Journal]:
     """Create an unopened journal."""
     url = f"etcd://{user}{server.address}{also}"
-    journal = create_journal(ClusterConfig(listen="127.0.0.1:1", store=url, **more))
+    journal = create_journal(ClusterConfig(address="127.0.0.1:1", store=url, **more))
     try:
         yield journal
     finally:
@@ -164,7 +164,7 @@ async def test_rejection_by_one_server_does_not_hide_an_unknown_outcome(last_wor
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         host, port = server.sockets[0].getsockname()
         url = f"etcd://{host}:{port},{host}:{port}"
-        journal = create_journal(ClusterConfig(listen="127.0.0.1:1", store=url))
+        journal = create_journal(ClusterConfig(address="127.0.0.1:1", store=url))
         try:
             await journal.open()
             with pytest.raises(StoreUnavailable) as caught:

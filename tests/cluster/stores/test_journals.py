@@ -29,7 +29,7 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 @asynccontextmanager
 async def journals(server: Server, many: int = 1) -> AsyncIterator[list[Journal]]:
     """Open the given number of journals for one new cluster."""
-    config = ClusterConfig(listen="127.0.0.1:1", store=f"{server.url}/group-{next(NUMBERS)}")
+    config = ClusterConfig(address="127.0.0.1:1", store=f"{server.url}/group-{next(NUMBERS)}")
     made = [create_journal(config) for _ in range(many)]
     try:
         for journal in made:

@@ -80,9 +80,9 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
             before = compare_states(b)
         assert a.ask("POST", "/v1/store/migrate", {"to": "members"}).status == 200
         until(lambda: b.group.registry.migrated_to, "both members know of the move")
-        addresses = {"a": a.config.listen, "b": b.config.listen}
+        addresses = {"a": a.config.address, "b": b.config.address}
         for node in (a, b):
-            settings = {"members": addresses, "voter": node is a}
+            settings = {"members": addresses, "role": "voter" if node is a else "learner"}
             node.config = node.config.model_copy(update=settings)
             node.use_store(None)
         for node in (a, b):
@@ -174,7 +174,7 @@ def test_target_store_gets_its_own_password(tmp_path: Path) -> None:
 )
 def test_configured_password_is_sent_only_to_the_configured_store(url: str, given: str, sent: str) -> None:
     store = "etcd://lb@10.0.0.9,10.0.0.10"
-    config = ClusterConfig(listen="127.0.0.1:1", store=store, store_password="ours")
+    config = ClusterConfig(address="127.0.0.1:1", store=store, store_password="ours")
     assert destination_store_config(config, url, given).store_password == sent
 
 

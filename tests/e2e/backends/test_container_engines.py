@@ -17,7 +17,7 @@ from harness.daemons.systemd_machine import Machine, machine
 pytestmark = pytest.mark.long("needs Docker and Podman")
 
 CONFIG = """\
-[node]
+[instance]
 workers = 1
 data_dir = "/var/lib/lb"
 shutdown_delay = "0s"

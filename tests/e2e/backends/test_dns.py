@@ -23,7 +23,7 @@ def config_of(*addresses: str) -> str:
     backends = ", ".join(f'"{address}"' for address in addresses)
     return (
         '[listener.web]\naddress = "127.0.0.1:{port}"\n'
-        f'[upstream.app]\nbackends = [{backends}]\nkeepalive = {{ idle = "100ms" }}\n'
+        f'[upstream.app]\nbackends = [{backends}]\nkeepalive = {{ idle_timeout = "100ms" }}\n'
     )
 
 

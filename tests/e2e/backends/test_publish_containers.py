@@ -16,7 +16,7 @@ from harness.daemons.systemd_machine import Machine, machine
 pytestmark = pytest.mark.long("needs Docker and Compose")
 
 COMPOSE = ROOT / "out/compose/bin/docker-compose"
-NODE = '[node]\nworkers = 1\ndata_dir = "/var/lib/lb"\nshutdown_delay = "0s"\n'
+NODE = '[instance]\nworkers = 1\ndata_dir = "/var/lib/lb"\nshutdown_delay = "0s"\n'
 FIRST_SITE = """\
 [site.www]
 host = "www.apps.example.com"

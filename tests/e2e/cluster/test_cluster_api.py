@@ -101,7 +101,7 @@ def check_remote_requests(three: Cluster, instance: Instance) -> None:
     assert other.ask("/somewhere").status == 200
     line = until(lambda: other.out.read_text().splitlines()[-1:], "it is in the log")[0]
     reported = instance.admin(f"/v1/requests/{json.loads(line)['id']}").json()
-    assert (reported["path"], reported["node"]) == ("/somewhere", other.name)
+    assert (reported["path"], reported["instance"]) == ("/somewhere", other.name)
 
 
 def one_is_down(instance: Instance, gone: Instance) -> None:

@@ -187,7 +187,7 @@ def test_neither_secret_nor_tls_is_for_loopback_only(alone: Alone, plain: str, w
     one.configure(plain, {"a": one.peer_address}, secret="")
     one.path.write_text(
         one.path.read_text().replace(
-            f'listen = "127.0.0.1:{one.peer_port}"', f'listen = "{where}:{one.peer_port}"'
+            f'address = "127.0.0.1:{one.peer_port}"', f'address = "{where}:{one.peer_port}"'
         )
     )
     one.launch()

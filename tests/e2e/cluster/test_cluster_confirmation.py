@@ -23,7 +23,7 @@ def test_stopped_member_fails_no_command_but_a_dead_one_does(
 
     leaving.name = "renamed"
     leaving.write(config.replace(f"{name} = ", "renamed = ", 1))
-    assert "node.name cannot change" in run_lb(leaving, "reload").output
+    assert "instance.name cannot change" in run_lb(leaving, "reload").output
     assert leaving.stop() == 0
     until(lambda: run_lb(other, *WRITE).exit_code == ExitCode.OK, "that the stopped member is excused")
     leaving.launch()
@@ -53,7 +53,7 @@ def test_sole_instance_takes_a_new_name_at_the_restart(daemon: Make, backends: l
     one.write(one.config)
 
     assert "done, except for the changes that need a restart" in run_lb(one, "reload").stderr
-    assert "restart needed to apply: node.name\n" in run_lb(one, "status").stdout
+    assert "restart needed to apply: instance.name\n" in run_lb(one, "status").stdout
     assert run_lb(one, "stop", "--no-wait").exit_code == one.wait() == 0
     one.start()
 

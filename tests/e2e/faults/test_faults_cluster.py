@@ -143,7 +143,7 @@ def write_much(instance: Instance) -> int:
 def write_until_full(cluster: Cluster, *members: Instance) -> None:
     """Write until the cluster knows that these disks are full, which each notices at its next segment."""
     names = ", ".join(sorted(each.name for each in members))
-    warning = f"{names}: the disk of node.data_dir is nearly full"
+    warning = f"{names}: the disk of instance.data_dir is nearly full"
 
     def write_and_check() -> bool:
         # While a leader with a full disk transfers leadership, writes fail or have an unknown outcome.

@@ -20,7 +20,7 @@ from harness.needs import program
 from harness.tested_build import IMPORT_PATH
 
 CONFIG = """\
-[node]
+[instance]
 name = "{name}"
 data_dir = "{directory}/data"
 workers = 1

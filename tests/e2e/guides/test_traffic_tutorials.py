@@ -43,7 +43,7 @@ class Terminal:
         pattern = "|".join(map(re.escape, replacements))
         text = re.sub(pattern, lambda found: replacements[found[0]], text)
         [admin_port] = free_ports(1)
-        config = f'[node]\nworkers = 1\n[admin]\naddress = "127.0.0.1:{admin_port}"\n{settings}'
+        config = f'[instance]\nworkers = 1\n[admin]\naddress = "127.0.0.1:{admin_port}"\n{settings}'
         blocks: dict[str, str] = {}
         for language, block in BLOCK.findall(text):
             if language == "toml":

@@ -88,7 +88,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
         'health = { type = "greeting", interval = "100ms", timeout = "200ms" }\n'
         f'panic_threshold = "0%"\nbackends = ["{backends[1].address}", "{backends[0].address}"]\n'
     )
-    written = re.sub(r"\[node\]\n.*\n", "", config)
+    written = re.sub(r"\[instance\]\n.*\n", "", config)
     written = written.replace('"127.0.0.1:8080"', '"127.0.0.1:{port}"')
     written = written.replace("127.0.0.1:9001", backends[0].address)
     made.write(written + more)

@@ -291,7 +291,7 @@ def test_json_lines(shop: Shop) -> None:
 
     [line] = until(mine, "its line is written")
     expected = {
-        "node": "a",
+        "instance": "a",
         "listener": "web",
         "client": "127.0.0.1",
         "method": "GET",
@@ -358,7 +358,7 @@ def test_policies(daemon: Make) -> None:
         for policy in (*policies, "hash"):
             config += f'[route.{policy}]\npath = "/{policy}"\nupstream = "{policy}"\n'
             config += f'[upstream.{policy}]\nbalance = "{policy}"\n{backends}'
-        config += 'hash_key = "header:x-user"\n'
+        config += 'hash_by = "header:x-user"\n'
         one = daemon(config, workers=1).start()
         for policy in ("round_robin", "weighted"):
             assert shares(one, 40, f"/{policy}") == {"heavy": 30, "light": 10}

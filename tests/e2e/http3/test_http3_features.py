@@ -32,7 +32,7 @@ fields = ["default", "tls_version"]
 address = "127.0.0.1:{port}"
 tls = { cert = "../tls.pem", key = "../tls.pem" }
 http3 = true
-limits = { headers = 30, request_line = "1KiB" }
+limits = { header_count = 30, request_line_size = "1KiB" }
 error_pages = { 502 = "../down.html" }
 [route]
 rate = { path = "/rate", upstream = "app", plugins = [{ use = "rate_limit", rate = "1/h", burst = 2 }] }

@@ -109,7 +109,7 @@ def test_reloads_and_upgrades_under_load(daemon: Make, config: str, counts: tupl
     instance = daemon(config, workers=1).start()
     with lossless_load(instance.port) as load:
         for workers in counts:
-            reload(instance, config + f"limits.headers = {100 + workers}\n")
+            reload(instance, config + f"limits.header_count = {100 + workers}\n")
             load.wait_for_more()
             upgrade(instance, workers)
             load.wait_for_more()

@@ -97,7 +97,7 @@ def test_the_sandbox_of_the_service_allows_http3(tmp_path: Path, monkeypatch: py
         debian.run(f"cp {package} /lb.deb; dpkg -i /lb.deb; {MAKE_KEYS}")
         assert "libgnutls30" in debian.run("dpkg-deb --field /lb.deb Depends")
         debian.put("/ask.py", ASK_HTTP3)
-        debian.put("/etc/lb/lb.toml", f"node.workers = 2\n{config}")
+        debian.put("/etc/lb/lb.toml", f"instance.workers = 2\n{config}")
         debian.put("/etc/systemd/system/lb.service.d/keys.conf", KEYS)
         debian.put("/etc/default/lb", "LB_TOKEN_FILE=/etc/lb/ops.token\n")
         debian.run("systemctl daemon-reload; systemctl enable --now lb.socket lb")

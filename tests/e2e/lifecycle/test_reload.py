@@ -184,7 +184,7 @@ def test_keys_that_need_a_restart_are_named(daemon: Make, backends: list[Backend
     one.write(config_of(backends))
     result = lb(one, "reload")
     assert result.status == 0
-    assert result.out == "node.workers 2 -> 3 (needs a restart)\n"
+    assert result.out == "instance.workers 2 -> 3 (needs a restart)\n"
     one.workers_count = 2
     assert len(one.workers()) == 2
 
@@ -410,7 +410,7 @@ def test_balancer_position_and_idle_connections_survive_a_reload(
 ) -> None:
     with closing(Backend("c")) as third:
         three = [*backends, third]
-        patient = 'keepalive = { idle = "60s" }'  # The machine may be slow.
+        patient = 'keepalive = { idle_timeout = "60s" }'  # The machine may be slow.
         config = config_of(three, patient, listener='upstream = "app"')
         one = daemon(config, workers=1).start()
         before = one.config
@@ -437,7 +437,7 @@ def test_new_policy_and_weights_are_active_when_the_reload_returns(
     with kept(one.port) as client:
         texts = [get(client).text for _ in range(12)]
     assert (texts.count("a"), texts.count("b")) == (9, 3)
-    one.write(config_of(backends, 'balance = "hash"\nhash_key = "path"'))
+    one.write(config_of(backends, 'balance = "hash"\nhash_by = "path"'))
     assert lb(one, "reload").status == 0
     with kept(one.port) as client:
         assert len({get(client, "/same").text for _ in range(6)}) == 1

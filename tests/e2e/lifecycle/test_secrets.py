@@ -29,7 +29,7 @@ LINES = [  # Each line has at least one secret, and one has a plugin with two.
     "[log]",
     'level = "debug"',
     "[cluster]",
-    f'listen = "127.0.0.1:{GROUP}"',
+    f'address = "127.0.0.1:{GROUP}"',
     f'members = {{ a = "127.0.0.1:{GROUP}" }}',
     f'secret = """{secret()}\n{secret()}"""',
     "[acme]",

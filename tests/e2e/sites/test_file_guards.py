@@ -28,7 +28,7 @@ deny = {{ respond.status = 403, path = [
     "~^/re,gex", "~^/en%3Dcoded", "/v1/versioned.txt", "/old/moved.html", "=/hidden.css.gz",
     "/admin/", "/downloads/", "/api.html.d/" ] }}
 login = {{ path = "=/login.html", files = "site", plugins = [
-    {{ use = "basic_auth", users.a = "{HASH}", allow = "127.0.0.1" }} ] }}
+    {{ use = "basic_auth", users.a = "{HASH}", exempt = "127.0.0.1" }} ] }}
 staff = {{ path = "/staff/", files = "site/internal", plugins = [
     {{ use = "ip_filter", allow = "10.0.0.0/8" }} ] }}
 token = {{ path = "/token.html", files = "site", plugins = [

@@ -98,7 +98,7 @@ def test_overview_shows_open_connections_which_survive_a_reload(shared: Shared, 
 
 
 def test_connections_of_an_expired_lease_end_after_drain_force(shared: Shared, redis: str) -> None:
-    config = tcp_config(upstream='drain = { soft = "500ms", force = "500ms" }')
+    config = tcp_config(upstream='drain = { soft_timeout = "500ms", timeout = "500ms" }')
     one = shared(config.replace("backends = []", ""))
     path = f"/v1/upstreams/app/backends/{redis}"
     assert one.admin(path, "PUT", body={}).status in (200, 201)

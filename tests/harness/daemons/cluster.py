@@ -45,7 +45,7 @@ class Instance(Daemon):
     ) -> None:
         """Write `config` and the initial members to the file. `more` extends [cluster]."""
         listed = ", ".join(f'{name} = "{address}"' for name, address in members.items())
-        lines = [f'[cluster]\nlisten = "127.0.0.1:{self.peer_port}"']
+        lines = [f'[cluster]\naddress = "127.0.0.1:{self.peer_port}"']
         if members:
             lines.append(f"members = {{ {listed} }}")
         if secret:

@@ -187,7 +187,7 @@ class Daemon:
         self.config = config
         tokens = f'tokens = [{{ name = "ops", token = "{self.token}", role = "admin" }}]\n'
         self.path.write_text(
-            f'[node]\nname = "{self.name}"\ndata_dir = "{self.data_dir}"\n'
+            f'[instance]\nname = "{self.name}"\ndata_dir = "{self.data_dir}"\n'
             f"workers = {self.workers_count}\n{self.node}\n"
             f'[admin]\naddress = "127.0.0.1:{self.admin_port}"\n'
             + (tokens if self.token else "")

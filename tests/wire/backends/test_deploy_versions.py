@@ -143,7 +143,7 @@ def test_a_drain_closes_only_the_event_streams_that_reconnect(method: str, remai
     with versions(policy) as (proxy, _, new), open_stream(proxy, "/events", method=method):
         [live] = proxy.backends
         proxy.install(endpoints=[new])
-        until(lambda: proxy.call(lambda: live.soft_drain_at == NEVER), "drain.soft")
+        until(lambda: proxy.call(lambda: live.soft_drain_at == NEVER), "drain.soft_timeout")
 
         proxy.call(lambda: live.close_due_connections(live.force_drain_at))
 

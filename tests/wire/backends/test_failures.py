@@ -391,7 +391,7 @@ def test_shutdown_returns_503_for_aborted_requests() -> None:
         reply = read_all(sock)
 
     assert reply.startswith(b"HTTP/1.1 503 ")
-    assert b"node.drain_timeout" in reply
+    assert b"instance.drain_timeout" in reply
 
 
 def test_connections_over_the_limit_get_503() -> None:

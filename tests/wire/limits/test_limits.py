@@ -26,9 +26,9 @@ def request(line: bytes = b"GET / HTTP/1.1", *fields: bytes, body: bytes = b"") 
     [
         ("header_size", 431, "too_large", request(b"GET / HTTP/1.1", b"X: " + b"x" * 2048)),
         ("header_size", 431, "too_large", request(b"GET / HTTP/1.1", b"X: " + b"x" * 9999)[:5000]),
-        ("headers", 431, "too_large", request(b"GET / HTTP/1.1", *[b"X: y"] * 10)),
-        ("request_line", 414, "too_large", request(b"GET /" + b"x" * 200 + b" HTTP/1.1")),
-        ("request_line", 414, "too_large", b"GET /" + b"x" * 300),
+        ("header_count", 431, "too_large", request(b"GET / HTTP/1.1", *[b"X: y"] * 10)),
+        ("request_line_size", 414, "too_large", request(b"GET /" + b"x" * 200 + b" HTTP/1.1")),
+        ("request_line_size", 414, "too_large", b"GET /" + b"x" * 300),
         ("body_max", 413, "too_large",
          request(b"POST / HTTP/1.1", b"Content-Length: 11", body=b"x" * 11)),
         ("body_max", 413, "too_large",

@@ -324,10 +324,10 @@ def test_body_slower_than_body_rate_gets_408(monkeypatch: pytest.MonkeyPatch, tm
             sent += 1
         reply = read_all(sock)
         assert reply.startswith(b"HTTP/1.1 408 ")
-        assert b"more slowly than listener.web.limits.body_rate" in reply
+        assert b"more slowly than listener.web.limits.body_rate_min" in reply
         assert sent > 3, "as long as the grace lasted"
         met = proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit")
-        assert met == {("body_rate",): 1}
+        assert met == {("body_rate_min",): 1}
     [line] = map(json.loads, log.read_text().splitlines())
     assert (line["status"], line["outcome"]) == (408, "client_slow")
 
@@ -352,7 +352,7 @@ def test_body_faster_than_body_rate_may_take_long(monkeypatch: pytest.MonkeyPatc
 
 
 def test_waiting_for_the_backend_is_not_a_slow_body(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The body_rate clock stops while reading is paused or 100 Continue is pending."""
+    """The body_rate_min clock stops while reading is paused or 100 Continue is pending."""
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.2)
     monkeypatch.setattr(client, "BODY_PAUSE_S", DEADLINE_S)
     slow = replace(listener(), limits=ListenerLimits(body_rate=1000))

@@ -26,7 +26,7 @@ def websocket(connection: Connection, number: int) -> None:
 
 @contextmanager
 def draining(kind: str, *, removed: bool) -> Iterator[tuple[Proxy, Endpoint, float]]:
-    """Yield a proxy with four connections just after `drain.soft`, the backend, and the drain's start."""
+    """Yield a proxy with four connections after the soft timeout, the backend, and the drain's start."""
     listener, origin = (TCP, greeting(b"hi")) if kind == "tcp" else (LISTENER, Origin(websocket))
     policy = Upstream("app", drain=Drain(soft=0.0, force=FORCE_S))
     with origin, Proxy([origin], listener=listener, upstream=policy) as proxy, ExitStack() as stack:
@@ -37,7 +37,7 @@ def draining(kind: str, *, removed: bool) -> Iterator[tuple[Proxy, Endpoint, flo
             receive(sock, 2)
         [live] = proxy.backends
         proxy.install(endpoints=[] if removed else [Endpoint(live.key, live.address, state=State.DRAINING)])
-        until(lambda: proxy.call(lambda: live.soft_drain_at == NEVER), "drain.soft")
+        until(lambda: proxy.call(lambda: live.soft_drain_at == NEVER), "drain.soft_timeout")
         proxy.await_ticks(2)
         yield proxy, Endpoint(live.key, live.address), live.force_drain_at - FORCE_S
 
