@@ -76,6 +76,7 @@ class RootGroup(LazyGroup):
             "restore": ("cluster.cluster_backup:restore", "Restore a backup"),
             "lock": ("cluster.lock:lock", "Use distributed locks"),
             "plugin": ("instance.plugin:plugin", "List, create, test"),
+            "hash-password": ("instance.hash_password:hash_password", "Hash a password"),
             "completion": ("instance.version_and_completion:completion", "Print shell completion"),
         },
     }
@@ -103,6 +104,9 @@ class RootGroup(LazyGroup):
         "log": "events",
         "logs": "events",
         **{each: f"backend {each}" for each in ("add", "drain", "enable", "remove")},
+    }
+    ADVICE: ClassVar[dict[str, str]] = {
+        "restart": "use `systemctl restart lb`, or `lb stop` and then `lb run`"
     }
     NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"stop", "upgrade"})
 

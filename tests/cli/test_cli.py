@@ -73,7 +73,10 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
         (["backend", "drian", "app", "x"], 'did you mean "drain"?'),
         (["backend", "zzz"], "see lb backend --help"),
         (["frobnicate"], "see lb --help"),
-        (["restart"], "--help"),  # An upgrade does not apply the settings that need a restart.
+        (
+            ["restart"],
+            "`lb stop` and then `lb run`",
+        ),  # An upgrade does not apply the settings that need a restart.
         (["drain", "app", "x"], 'use "lb backend drain"'),
         (["backup"], 'use "lb backup"'),
         (["rollout", "start", "x.toml"], 'use "lb rollout apply"'),

@@ -66,7 +66,7 @@ OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
     *("plugin new", "plugin test", "top", "stop", "upgrade", "cluster migrate", "cluster cert"),
     *("cluster bootstrap", "cluster recover", "cluster bump-revision"),
-    "docker",
+    *("docker", "hash-password"),
 }
 
 

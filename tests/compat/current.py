@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,11 +20,16 @@ import click
 import lb.plugin
 import lb.testing
 from lb.admin.api_types.problem_details import PROBLEM_KINDS
+from lb.admin.endpoints.deploys import _parse_settings
 from lb.admin.server import openapi_document
 from lb.cli.root import lb as command
 from lb.cluster.log.state_machine import AppliedEntry
+from lb.cluster.membership.bootstrap import DEFAULT_ELECTION
 from lb.config.display.key_docs import describe_key, list_keys
+from lb.config.plugins.discovery import discover_plugins
+from lb.config.sections.upstreams import PRIMARY_DEFAULTS, WAITING_DEFAULTS
 from lb.errors import ExitCode
+from lb.plugin.loader import load_plugin_class
 from lb.raft.membership import MemberChange
 from lb.registry.commands import COMMANDS, RaiseFeatureLevel
 from lb.registry.state import Registry
@@ -40,7 +46,7 @@ RECORD = Path(__file__).with_name("recorded.txt")
 
 def promises() -> dict[str, str]:
     """Return the current guarantees by name."""
-    sorts = (_config, _api, _events, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
+    sorts = (_config, _defaults, _api, _events, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
     return dict(sorted(promise for sort in sorts for promise in sort()))
 
 
@@ -58,7 +64,7 @@ def write() -> None:
 
 def _config() -> Iterator[tuple[str, str]]:
     for key in list_keys():
-        # Defaults and limits may be tuned, so they are not guaranteed.
+        # The range of a number may grow, so it is not guaranteed.
         [*kinds] = re.findall(r"^ *type: (.*?)(?:, \d+ to \d+)?$", describe_key(key), re.MULTILINE)
         kind = kinds[0] if kinds else "a table"
         if "one of " in kind:  # More values may be added.
@@ -66,6 +72,33 @@ def _config() -> Iterator[tuple[str, str]]:
                 yield f"config {key} {word}", "may be written"
             kind = "a word"
         yield f"config {key}", kind
+
+
+def _defaults() -> Iterator[tuple[str, str]]:
+    """Yield the defaults, except those of command options, which `_commands` yields."""
+    for key in list_keys():
+        for default in re.findall(r"^  default: (.*)$", describe_key(key), re.MULTILINE):
+            yield f"default {key}", default
+    for condition, defaults in (("wait_for_backend", WAITING_DEFAULTS), ("primary", PRIMARY_DEFAULTS)):
+        yield from ((f"default with {condition} {key}", json.dumps(each)) for key, each in defaults.items())
+    yield "default in effect cluster.election", DEFAULT_ELECTION
+    plugins = discover_plugins([], [])
+    for name in plugins.names("plugin"):
+        settings = load_plugin_class(plugins.files["plugin", name].to_dict(), name).Config
+        for key, default in _dataclass_defaults(settings) if settings else ():
+            yield f"default plugin {name} {key}", json.dumps(default)
+    deploy = _parse_settings({"addresses": ["10.0.0.1:80"]})
+    for key in ("steps", "step_time_s", "health_timeout_s", "split_by"):
+        yield f"default of a deploy {key}", json.dumps(getattr(deploy, key))
+
+
+def _dataclass_defaults(settings: Any) -> Iterator[tuple[str, object]]:
+    for each in dataclasses.fields(settings):
+        default = each.default if each.default_factory is dataclasses.MISSING else each.default_factory()
+        if dataclasses.is_dataclass(default):
+            yield from ((f"{each.name}.{key}", value) for key, value in _dataclass_defaults(default))
+        elif default is not dataclasses.MISSING:
+            yield each.name, default
 
 
 def _api() -> Iterator[tuple[str, str]]:
@@ -145,6 +178,8 @@ def _commands() -> Iterator[tuple[str, str]]:
         for each in found.params:
             if isinstance(each, click.Option) and not each.hidden:
                 yield from ((f"command{path} {name}", "an option") for name in each.opts)
+                if not each.is_flag and isinstance(each.default, str | int | float) and each.default != "":
+                    yield f"default{path} {each.opts[-1]}", str(each.default)
 
     yield from walk(command, "")
     # A running version calls this hidden command in the next version during an upgrade.

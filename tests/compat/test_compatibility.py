@@ -34,7 +34,18 @@ def test_recorded_interfaces_are_unchanged(now: dict[str, str]) -> None:
 def test_every_kind_of_interface_is_recorded() -> None:
     sorts = {name.split()[0] for name in recorded()}
 
-    assert sorts == {"config", "api", "event", "access", "metric", "command", "exit", "plugin", "testing"}
+    assert sorts == {
+        "config",
+        "default",
+        "api",
+        "event",
+        "access",
+        "metric",
+        "command",
+        "exit",
+        "plugin",
+        "testing",
+    }
     assert len(recorded()) > 500
 
 

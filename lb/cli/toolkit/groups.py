@@ -17,6 +17,7 @@ class SuggestingCommandGroup(click.Group):
     """A command group that suggests a replacement for an unknown or renamed command."""
 
     SUGGESTIONS: ClassVar[dict[str, str]] = {}  # Commonly tried names -> the real command.
+    ADVICE: ClassVar[dict[str, str]] = {}  # Commonly tried names that no command replaces -> what to do.
     NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset()  # Too dangerous to suggest for a typo.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -38,6 +39,8 @@ class SuggestingCommandGroup(click.Group):
             hint = f"; see {ctx.command_path} --help"
             if name in self.SUGGESTIONS:
                 hint = f'; use "lb {self.SUGGESTIONS[name]}"'
+            elif name in self.ADVICE:
+                hint = f"; {self.ADVICE[name]}"
             elif suggestion := did_you_mean(name, known, cutoff=0.65):
                 hint = f"; {suggestion}"
             ctx.fail(f'unknown command "{name}"{hint}')

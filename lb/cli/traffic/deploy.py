@@ -13,6 +13,7 @@ from typing import Any, Final
 import click
 
 from lb.admin import api_types as api
+from lb.balance.canary_analysis import CONCLUSIVE_GROUPS_MIN, FEW_CLIENTS_REQUESTS_MIN
 from lb.cli.toolkit.admin_client import (
     AdminClient,
     UnreachableError,
@@ -203,10 +204,12 @@ def _follow(path: str, deploy_id: int) -> api.Deploy:
     shown, is_terminal, shown_at, details_due_at = "", sys.stderr.isatty(), 0.0, 0.0
     client = resolve_admin_client()
     ended: api.Deploy | None = None
+    has_warned = False
     while (data := _poll(client, path))["id"] <= deploy_id:
         now = time.monotonic()
         if is_terminal:
             show_progress("")
+        has_warned = has_warned or _warn_of_few_clients(data)
         if _headline(data) != shown:
             echo_err(shown := _headline(data))
             shown_at, details_due_at = now, now + DETAILS_AFTER_S
@@ -228,6 +231,23 @@ def _follow(path: str, deploy_id: int) -> api.Deploy:
     if ended is None:
         raise OperatorError(f"deploy {deploy_id} has ended, and another has started", "see `lb events`")
     return ended
+
+
+def _warn_of_few_clients(data: api.Deploy) -> bool:
+    """Warn if the baseline of a running deploy had much traffic from too few clients. Return whether so."""
+    baseline = next((step["old"] for step in data["results"] if step["percentage"] == 0), None)
+    if baseline is None or data["by"] == "request" or not data["current"]:
+        return False
+    if baseline["groups"] >= CONCLUSIVE_GROUPS_MIN or baseline["requests"] < FEW_CLIENTS_REQUESTS_MIN:
+        return False
+    clients = "one client" if baseline["groups"] == 1 else f"about {baseline['groups']} clients"
+    echo_err(
+        f"warning: all {baseline['requests']} requests so far came from {clients} (by {data['by']}), so the"
+        " steps cannot divide the traffic evenly or compare the versions; if a proxy is in front of Accord,"
+        f" add it to the listener's trusted_proxies, or else run `lb deploy {data['upstream']} --abort` and"
+        " deploy again with --by request"
+    )
+    return True
 
 
 def _poll(client: AdminClient, path: str) -> api.Deploy:

@@ -139,7 +139,13 @@ def _dump_differing_keys(old: Section, new: Section) -> list[dict[str, Any]]:
     """Dump two versions of a table without the keys that are equal, because dumping is slow."""
     before, after = vars(old), vars(new)
     keys = {key for key, value in before.items() if value is not after[key] and value != after[key]}
-    dumps = (each.model_dump(mode="json", context=DUMP_DIGESTS, include=keys) for each in (old, new))
+    dumps = [each.model_dump(mode="json", context=DUMP_DIGESTS, include=keys) for each in (old, new)]
+    for key in keys & dumps[1].keys():
+        if before[key] is None and isinstance(
+            after[key], Section
+        ):  # The defaults of a new table are no news.
+            own = after[key].model_dump(exclude_defaults=True)
+            dumps[1][key] = {name: value for name, value in dumps[1][key].items() if name in own}
     return [redact_passwords(each, marked=True) for each in dumps]
 
 

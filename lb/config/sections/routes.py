@@ -130,7 +130,10 @@ class Respond(Section):
     noun = "a fixed response"
 
     status: Annotated[int, Integer(200, 599)] = setting(
-        ..., "HTTP status code of the response. With 444, the connection is closed without a response.", 308
+        ...,
+        "HTTP status code of the response. With 444, the connection is closed without a response.",
+        200,
+        308,
     )
     location: Annotated[str, Location()] | None = setting(
         None, "Redirect target, sent in the Location header.", "https://example.com/"

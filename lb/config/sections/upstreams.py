@@ -568,8 +568,8 @@ class Upstream(Section):
     via: Bool = setting(
         True,
         "Add a Via header to forwarded requests. By default, nginx and IIS backends do not compress"
-        " responses to requests that have this header. Even if this key is false, Accord adds the header"
-        " when it forwards to one of its own listeners, to detect loops.",
+        " responses to requests that have this header; in nginx, set `gzip_proxied any`. Even if this key is"
+        " false, Accord adds the header when it forwards to one of its own listeners, to detect loops.",
     )
     underscores_in_headers: Bool = setting(
         False,
