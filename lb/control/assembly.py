@@ -20,6 +20,7 @@ from lb.certificates.renewal import AcmeManager
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership.calls import GetStatus
+from lb.cluster.membership.renaming import describe_refused_rename
 from lb.cluster.operations.operations import ClusterOperations
 from lb.config.sections.acme import Acme
 from lb.control.active_config import via_pseudonym
@@ -42,7 +43,7 @@ from lb.control.parser_client import ParserClient
 from lb.control.propagation import ChangePropagator
 from lb.control.publisher import SnapshotPublisher
 from lb.control.readiness import IsolationDetector
-from lb.control.reloader import Reloader, ReloaderDeps, describe_refused_rename
+from lb.control.reloader import Reloader, ReloaderDeps
 from lb.control.rollouts import RolloutManager
 from lb.control.saved_state import restore_backends, restore_purges, restore_tls
 from lb.control.supervisor_client import SupervisorClient

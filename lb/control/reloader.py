@@ -22,6 +22,7 @@ from typing import Any
 
 from lb.admin import api_types as api
 from lb.cluster.log.registry_store import RefusedError, RegistryStore
+from lb.cluster.membership.renaming import describe_refused_rename
 from lb.config.display.diff import ConfigDiff, cluster_auth_keys_needing_restart, diff
 from lb.config.display.drift import find_backend_drift
 from lb.config.load import LoadedConfig
@@ -433,15 +434,6 @@ class Reloader:
         commands = self._plan_proposals(loaded, by, force=force)
         await evict_upstreams(deps.store, await self._plan_evictions(loaded, commands))
         return await propose_file_commands(deps.store, deps.memory, commands)
-
-
-def describe_refused_rename(old: str, new: str) -> tuple[str, str]:
-    """Return the message and the hint for a `instance.name` that differs from a cluster member's name."""
-    return (
-        f'instance.name cannot change to "{new}", because the cluster knows this instance as "{old}"',
-        f'set instance.name = "{old}"; to rename the instance, stop it, run `lb cluster remove {old}`'
-        " on another member, remove raft/ and member.json from its data_dir, and start it with the new name",
-    )
 
 
 def keep_restart_only_settings(running: Config, wanted: Config) -> Config:

@@ -104,7 +104,7 @@ def lock_data_dir(path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bo
 def load_or_store_name(data_dir: str | Path, default: str) -> str:
     """Return the name that the data in the directory belongs to. The first start stores `default`."""
     try:
-        stored = _read_stored_name(Path(data_dir) / NODE_FILE, AtomicFileIo())
+        stored = read_stored_name(data_dir)
     except OSError as error:
         raise _unusable_dir_error(Path(data_dir), error) from error
     if stored is None:
@@ -130,8 +130,10 @@ def _require_supported_format(directory: Path) -> None:
         require_data_format(version, f"data_dir {directory}", "set instance.data_dir to an empty directory")
 
 
-def _read_stored_name(path: Path, disk: AtomicFileIo) -> str | None:
-    data = disk.read(path)
+def read_stored_name(data_dir: str | Path) -> str | None:
+    """Return the stored name, or None before the first start. Raises OSError, or StartError if damaged."""
+    path = Path(data_dir) / NODE_FILE
+    data = AtomicFileIo().read(path)
     if data is None:
         return None
     try:

@@ -136,3 +136,26 @@ def test_no_outcome_of_a_deploy_holds_until_all_members_confirm_it(
     assert (late.exit_code, never.exit_code) == (code, ExitCode.UNCONFIRMED)
     assert "cedar" in never.stderr
     assert "`lb deploy app --follow --id 7`" in never.stderr
+
+
+@pytest.mark.parametrize(
+    ("by", "groups", "requests", "warnings"),
+    [("client_ip", 1, 380, 1), ("client_ip", 40, 380, 0), ("client_ip", 1, 3, 0), ("request", 1, 380, 0)],
+)
+def test_deploy_warns_of_few_clients_once_after_the_baseline(
+    monkeypatch: pytest.MonkeyPatch, by: str, groups: int, requests: int, warnings: int
+) -> None:
+    figures = {"requests": requests, "failures": 0, "rejected": 0, "groups": groups, "p90_ms": None}
+    step = {"percentage": 0, "old": figures, "new": figures, "analysis": "inconclusive"}
+    running = {"id": 7, "upstream": "app", "stage": "shifting", "summary": "is at 10%", "in_flight": 0}
+    running |= {key: [] for key in ("problems", "old_workers_on", "cached_routes")}
+    running |= {"by": by, "steps": [10, 100], "results": [step], "current": step}
+    ended = running | {"stage": "succeeded", "summary": "succeeded", "current": None}
+    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    with fake_admin() as fake:
+        fake.says("POST /v1/deploys/app", {"revision": 7, "routed": True})
+        fake.says("GET /v1/deploys/app", running, running, ended)
+        result = run("deploy", "app", "10.9.0.1:80", LB_ADMIN=fake.address)
+
+    assert result.exit_code == ExitCode.OK
+    assert result.stderr.partition("succeeded")[0].count("trusted_proxies") == warnings

@@ -22,9 +22,9 @@ from lb.config.display.sites_display import EXPANDED_NOTE, with_written_sites
 from lb.config.files.static_files import unreadable_file_warnings
 from lb.config.load import ConfigErrors, LoadedConfig, find_config, load
 from lb.config.sections.schema import Config
-from lb.config.source.sources import CandidateFile
+from lb.config.source.sources import CandidateFile, ConfigFiles
 from lb.config.values.secrets import ALLOW_REDACTED
-from lb.errors import ExistsError, ExitCode, OperatorError
+from lb.errors import ExistsError, ExitCode, OperatorError, StartError, error_reason
 
 
 @click.command()
@@ -86,11 +86,14 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
     if config and file and not place:
         raise click.UsageError("give either -c or FILE; to validate FILE as an included file, add --as")
     path = find_config(config or place or file, os.environ)
+    draft = CandidateFile(place, file) if place and file else None
     try:
-        loaded = load(path, os.environ, draft=CandidateFile(place, file) if place and file else None)
+        loaded = load(path, os.environ, draft=draft)
         if os.geteuid() == 0 and not place:
             extra = _validate_as_service_user(path, loaded.config)
             loaded = replace(loaded, warnings=tuple(dict.fromkeys((*loaded.warnings, *extra))))
+        if "name" in loaded.config.instance.model_fields_set:
+            loaded = replace(loaded, warnings=(*loaded.warnings, *_check_name(path, draft, loaded.config)))
     except ConfigErrors as error:
         if wants_json():
             print_result({"ok": False, **error.to_dict()}, status=error.exit_status)
@@ -100,6 +103,22 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
         lambda: _print_warnings(loaded),
         lambda: echo(f"{path}: {_format_section_counts(loaded.config)}"),
     )
+
+
+def _check_name(path: str, draft: CandidateFile | None, config: Config) -> list[str]:
+    """Raise ConfigErrors if a start would refuse `instance.name`. Return a warning if that is unknown."""
+    from lb.cluster.membership.renaming import find_refused_rename  # noqa: PLC0415 - most configs set no name
+
+    try:
+        refusal = find_refused_rename(config)
+    except (OSError, StartError) as error:
+        unknown = f"instance.name was not compared with the name in the data_dir: {error_reason(error)}"
+        return [unknown] if config.cluster else []
+    if refusal is None:
+        return []
+    files = ConfigFiles(os.environ, draft)
+    files.read(path)
+    raise ConfigErrors([files.make_problem(("instance", "name"), *refusal)])
 
 
 def _validate_as_service_user(path: str, config: Config) -> list[str]:

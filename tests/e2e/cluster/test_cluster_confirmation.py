@@ -25,6 +25,8 @@ def test_stopped_member_fails_no_command_but_a_dead_one_does(
     leaving.write(config.replace(f"{name} = ", "renamed = ", 1))
     assert "instance.name cannot change" in run_lb(leaving, "reload").output
     assert leaving.stop() == 0
+    checked = run_lb(leaving, "check", str(leaving.path))
+    assert (checked.exit_code, "instance.name cannot change" in checked.output) == (3, True)
     until(lambda: run_lb(other, *WRITE).exit_code == ExitCode.OK, "that the stopped member is excused")
     leaving.launch()
     assert leaving.wait() == ExitCode.CANNOT_START
