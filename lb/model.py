@@ -4,19 +4,16 @@ The immutable value types that the rest of the code shares.
 `lb.config` holds the config schema, with units, source positions and documentation. This module
 holds what a worker needs in order to serve, in seconds, bytes and fractions of 1. Config snapshots
 carry these values as JSON, keyed by field name (see `lb.ipc.config_snapshot`).
-
-The types of which a config can have thousands use `fast_dataclass`, because each process creates them
-in a reload.
 """
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import StrEnum
 from typing import Final, Literal
 
-from lb.support import fast_dataclass
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
 
 ElectionAlgorithm = Literal["raft", "paxos"]  # The cluster's election algorithm.
@@ -65,7 +62,7 @@ FAILING: Final = frozenset({Health.UNHEALTHY, Health.STARTING})
 REPORTED_HEALTHS: Final = tuple(each for each in Health if each is not Health.STARTING)
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Endpoint:
     """
     One address of a backend, to which workers connect.
@@ -177,7 +174,7 @@ class ListenerTls:
         return self.pass_client_cert and self.client_auth != "none"
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class UpstreamTls:
     """
     TLS settings for `https://` backends.
@@ -319,7 +316,7 @@ class RouteCache:
     ignore_query: tuple[str, ...] = ()
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Route:
     """
     The conditions that select requests, and the action to take for them.
@@ -398,7 +395,7 @@ class Route:
         ]
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Retries:
     """
     An upstream's retry policy.
@@ -416,7 +413,7 @@ class Retries:
     non_idempotent: bool = False
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class UpstreamTimeouts:
     """
     Backend timeouts, in seconds.
@@ -431,7 +428,7 @@ class UpstreamTimeouts:
     tunnel: float = 3600.0
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Keepalive:
     """Limits on idle backend connections, per endpoint and worker. `idle` is in seconds."""
 
@@ -439,7 +436,7 @@ class Keepalive:
     idle: float = 4.0
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class UpstreamLimits:
     """
     Concurrency limits per instance.
@@ -468,7 +465,7 @@ class Buffer:
     disk: int = 0
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Drain:
     """
     Seconds until a draining backend's requests are asked to end (`soft`) or aborted (`force`).
@@ -478,7 +475,7 @@ class Drain:
     force: float = 300.0
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Outlier:
     """
     Outlier detection (passive health check) settings.
@@ -494,7 +491,7 @@ class Outlier:
     ejected_max: float = 0.5
 
 
-@fast_dataclass.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Upstream:
     """An upstream's settings. Its backends come separately, from the registry."""
 

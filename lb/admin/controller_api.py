@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
 from lb.admin import api_types as api
@@ -26,6 +25,7 @@ from lb.ipc.worker_messages import Row, WorkerQuery
 from lb.registry.rollouts import ProposeRollout
 from lb.registry.values import Actor, BackendEntry, Rollout
 from lb.support.fair_limiter import FairLimiter
+from lb.support.fast_dataclass import dataclass
 from lb.support.gc_control import gc_young_only
 from lb.telemetry.metrics import MetricsSnapshot
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Final, cast
 
 from lb import __version__
@@ -19,6 +19,7 @@ from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.registry.deploys import Deploy
 from lb.registry.serialize import to_full_dict
 from lb.registry.values import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry
+from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 

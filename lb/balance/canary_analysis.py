@@ -10,12 +10,14 @@ If there are too few groups for statistics, each is compared with its own result
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import StrEnum
 from functools import lru_cache
 from itertools import compress
 from math import comb
 from typing import Final, NamedTuple
+
+from lb.support.fast_dataclass import dataclass
 
 GROUPS: Final = 256
 RANKS_MAX: Final = 64  # How many of the worst groups are examined.

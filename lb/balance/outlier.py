@@ -17,10 +17,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from lb.model import Outlier
+from lb.support.fast_dataclass import dataclass
 
 if TYPE_CHECKING:
     import random

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from math import inf
 from typing import Final, NamedTuple, Protocol
 
 from lb.model import FOLLOW
+from lb.support.fast_dataclass import dataclass
 
 REPORT_INTERVAL_S: Final = 0.5  # The interval of reports, and of lease renewals.
 REPORT_TTL_S: Final = 1.5  # The leader ignores an older report.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,7 @@ import orjson
 from lb.errors import error_reason
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
+from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +25,7 @@ from lb.ipc.worker_config import acme_cert_paths
 from lb.storage.atomic_file import AtomicFileIo
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.fast_dataclass import dataclass
 
 HTTP_01: Final = "http-01"
 DNS_01: Final = "dns-01"

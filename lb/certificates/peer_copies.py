@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 
 from lb.certificates.account import AcmeAccount
@@ -21,6 +21,7 @@ from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import Call
 from lb.config.files.certificates import CertKeyPair
 from lb.config.sections.schema import Config
+from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import inf
 from typing import Final, Protocol
 from zlib import crc32
 
 from lb.config.files.certificates import CertKeyPair
+from lb.support.fast_dataclass import dataclass
 
 RENEW_FRACTION: Final = 1 / 3  # Renew when this fraction of the lifetime remains.
 # Short-lived certificates are renewed earlier, so that a six-day one survives a CA outage of three days.

@@ -18,7 +18,7 @@ import ssl
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import cache
 from itertools import chain, cycle, islice
 from math import inf
@@ -48,6 +48,7 @@ from lb.model import CertificateRef
 from lb.net.backend_tls import backend_context
 from lb.net.tls import ALPN, HTTP2, load_cert_and_key, new_context
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.fast_dataclass import dataclass
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.json_bytes import dumps_to_keep
 from lb.support.log_throttle import LogThrottle

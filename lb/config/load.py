@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -33,6 +33,7 @@ from lb.config.validation.rollout_policy import (
 )
 from lb.config.validation.table_cache import TableCache
 from lb.config.validation.validate import build_config_errors, find_referenced_files, validate_config
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_shards import acme_directory_in
 from lb.support.safe_open import ProtectedFiles
 from lb.telemetry.log_receiver import parse_receiver

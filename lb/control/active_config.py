@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, TypedDict
 
@@ -23,6 +23,7 @@ from lb.control.parser_process import config_to_dict, loaded_config_from_dict, l
 from lb.ipc import channel
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotFormatError
 from lb.ipc.snapshot_files import read_snapshot
+from lb.support.fast_dataclass import dataclass
 from lb.support.json_bytes import dumps_to_keep
 
 log = logging.getLogger(__name__)

@@ -8,7 +8,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 
 from lb import __version__
 from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S
@@ -64,6 +63,7 @@ from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder
 from lb.ipc.relay_rules import RelayRules
 from lb.storage.data_dir import load_or_store_name, lock_data_dir, store_name
 from lb.storage.quic_reset_key import load_reset_key
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_shards import acme_directory_in
 from lb.support.wall_clock import wall_time
 

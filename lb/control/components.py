@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 
 from lb.admin.controller_api import WorkerStatus
 from lb.certificates.hosts.host_orders import HostOrders
@@ -33,6 +33,7 @@ from lb.health.overrides import BackendOverrides
 from lb.health.probe_targets import ProbeTargetCollector
 from lb.health.prober import Prober
 from lb.ipc.purge_history import PurgeHistory
+from lb.support.fast_dataclass import dataclass
 
 
 @dataclass(slots=True)

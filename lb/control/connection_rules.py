@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import inf
 from operator import is_
 from time import monotonic
@@ -26,6 +26,7 @@ from lb.ipc.backend_endpoints import BackendSettingsRow, backend_hostname, backe
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.relay_rules import REMOVED, UNRESTRICTED, NamedAddress, RelayRule, RelayRules
 from lb.model import FAILING, FOLLOW, STOP, Health, State, endpoint_id
+from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
 

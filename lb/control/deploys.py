@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from time import monotonic
 from typing import Final
 
@@ -16,6 +16,7 @@ from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.cluster.member import ClusterMember
 from lb.registry.deploys import AdvanceDeploy, Deploy, DeployStage, StepResult
 from lb.registry.values import Actor
+from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
 log = logging.getLogger(__name__)

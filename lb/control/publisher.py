@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import Final
 
 from lb.ipc.config_snapshot import (
@@ -29,6 +29,7 @@ from lb.ipc.runtime_hosts import HOSTS
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.registry.state import TABLES, Registry
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.fast_dataclass import dataclass
 from lb.support.waiters import Waiters
 from lb.support.wall_clock import wall_time
 

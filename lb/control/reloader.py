@@ -17,7 +17,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 from lb.admin import api_types as api
@@ -52,6 +52,7 @@ from lb.registry.commands import ApplyFile, RemoveUpstream
 from lb.registry.serialize import to_full_dict
 from lb.registry.state import Registry
 from lb.registry.values import Actor
+from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from lb.admin import api_types as api
@@ -47,6 +47,7 @@ from lb.registry.state import Registry
 from lb.registry.state_machine import apply
 from lb.registry.values import Actor, Rollout, RolloutState
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
+from lb.support.fast_dataclass import dataclass
 from lb.support.waiters import Waiters
 
 log = logging.getLogger(__name__)

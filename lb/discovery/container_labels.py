@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import datetime
 
 from lb.errors import OperatorError
 from lb.registry.commands import RefusalError
 from lb.registry.host_commands import canonical_host_name, check_host_name
 from lb.registry.validate import WEIGHT_MAX
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import join_host_port
 from lb.support.json_types import JsonDict
 

@@ -17,13 +17,14 @@ import socket
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from lb.discovery.dns_pacing import ResponsePacer
 from lb.ipc.backend_endpoints import SRV
 from lb.net.ip import unmap_ipv4
 from lb.support.fair_limiter import CURRENT_OWNER, OPERATOR, FairLimiter, LimitReachedError, Owner, Rank
+from lb.support.fast_dataclass import dataclass
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.host_port import join_host_port, split_host_port
 from lb.support.lazy_import import LazyModule

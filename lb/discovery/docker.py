@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from hashlib import sha256
 from math import inf
 
@@ -23,6 +23,7 @@ from lb.discovery.container_labels import (
     started_at,
 )
 from lb.registry.validate import NAME_LENGTH_MAX
+from lb.support.fast_dataclass import dataclass
 from lb.support.json_types import JsonDict
 
 SHORT_ID_LENGTH = 12  # As in `docker ps`.

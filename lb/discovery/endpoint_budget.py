@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from operator import is_
 from typing import Final, NamedTuple
 
@@ -29,7 +29,7 @@ from lb.registry.commands import BackendFields
 from lb.registry.state import Registry
 from lb.registry.values import BACKENDS_MAX, BackendEntry, UpstreamEntry
 from lb.support.fair_limiter import FairLimiter, Owner
-from lb.support.fast_dataclass import replace
+from lb.support.fast_dataclass import dataclass, replace
 
 ENDPOINTS_MAX: Final = 50_000  # For all register and deploy tokens together.
 TOKEN_ENDPOINTS_MAX: Final = BACKENDS_MAX  # For one token, in all of its upstreams.

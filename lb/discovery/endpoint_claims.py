@@ -9,7 +9,7 @@ it. An endpoint that a scoped token has chosen is a *claim*. A claim never displ
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import NamedTuple
 
 from lb.config.checks.route_overlap import access_control
@@ -20,6 +20,7 @@ from lb.discovery.endpoint_aliases import Aliases
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.registry.commands import LEASE_ACTOR
 from lb.registry.values import BackendEntry
+from lb.support.fast_dataclass import dataclass
 
 
 class Reservation(NamedTuple):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from operator import is_
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -43,6 +43,7 @@ from lb.ipc.dial_policy import endpoint_ip, is_endpoint_allowed
 from lb.net.listen_table import UNIX_PREFIX
 from lb.registry.state import Registry
 from lb.registry.values import BackendEntry, UpstreamEntry
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import join_host_port
 
 # The built-in plugins whose `url` is a service that is not meant for clients.

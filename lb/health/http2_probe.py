@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final
 
 from lb.health.connection import ProbeConnection, ProbeError
@@ -16,6 +16,7 @@ from lb.http2.events import (
 )
 from lb.http2.fields import as_pairs
 from lb.http2.settings import error_code_label, new_upstream_connection
+from lb.support.fast_dataclass import dataclass
 
 BODY_BYTES_MAX: Final = 64 * 1024  # Reading a response stops at this size.
 GRPC_CHECK: Final = b"/grpc.health.v1.Health/Check"

@@ -13,7 +13,7 @@ import os
 import re
 import ssl
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import NamedTuple
 
 from lb import __version__
@@ -31,6 +31,7 @@ from lb.plugin.loader import (
     format_error,
     load_module,
 )
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import join_host_port, split_host_port
 from lb.support.linux import is_local_resource_error
 

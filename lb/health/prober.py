@@ -18,7 +18,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import field
 from operator import attrgetter
 from typing import NamedTuple, TypedDict
 
@@ -34,6 +34,7 @@ from lb.model import (
     Health,
 )
 from lb.support.fair_limiter import FairLimiter, Owner, Rank
+from lb.support.fast_dataclass import dataclass
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)

@@ -9,8 +9,9 @@ because they restart with old config files too. So the evidence is the order in 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from lb.support.fast_dataclass import dataclass
 
 
 class Role(NamedTuple):

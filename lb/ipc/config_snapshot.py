@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from hashlib import sha256
 from operator import is_not
 from time import monotonic
@@ -74,6 +74,7 @@ from lb.model import (
     WorkerConfig,
 )
 from lb.net.cidr import is_network
+from lb.support.fast_dataclass import dataclass
 from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import orjson
 
 from lb.balance.canary_analysis import groups_for_percentage, slow_threshold
+from lb.support.fast_dataclass import dataclass
 from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, field
 from functools import cache
 from types import UnionType
 from typing import Any, ClassVar, dataclass_transform, get_args
 
 from lb.errors import InternalError
+from lb.support.fast_dataclass import dataclass
 from lb.support.typed_json import from_json
 
 # Unlike orjson, this module accepts the surrogates in a file name that is not valid UTF-8.

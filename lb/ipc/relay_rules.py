@@ -22,7 +22,6 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from hashlib import blake2b
 from struct import Struct
 from time import monotonic_ns
@@ -31,6 +30,7 @@ from zlib import crc32
 
 import orjson
 
+from lb.support.fast_dataclass import dataclass
 from lb.support.typed_json import from_json
 
 _HEADER: Final = Struct("=QdII")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +20,7 @@ from lb.http.files.static_paths import non_hidden_file_name
 from lb.ipc.runtime_hosts import build_runtime_host_config
 from lb.ipc.site_certificates import FilePair, reserve_site_hosts
 from lb.model import WorkerConfig
+from lb.support.fast_dataclass import dataclass
 
 if TYPE_CHECKING:
     from lb.config.sections import schema

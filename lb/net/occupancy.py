@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Generic, TypeVar
 
 from lb.net.admission import PerNetworkQueue
+from lb.support.fast_dataclass import dataclass
 
 ConnectionT = TypeVar("ConnectionT", bound=Hashable)
 

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import re
 import struct
-from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 from lb.net.ip import unmap_ipv4
+from lb.support.fast_dataclass import dataclass
 
 V1_BYTES_MAX: Final = 107  # The protocol's maximum, including CRLF.
 V2_BYTES_MAX: Final = 4096  # Including TLVs. The fixed part and the addresses take up to 52.

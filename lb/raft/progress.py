@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import google_crc32c
 
 from lb.raft.messages import Entry, PeerStatus, ProgressState, SnapChunk, Snapshot
+from lb.support.fast_dataclass import dataclass
 
 RESENDS_MAX: Final = 5  # Resends of one snapshot chunk before the transfer is abandoned.
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
 
@@ -17,6 +16,7 @@ from lb.registry.host_commands import RestoreHosts, keep_newer_hosts
 from lb.registry.hosts import HostTable
 from lb.registry.revision_bump import REVISION_BUMP
 from lb.registry.state import Registry
+from lb.support.fast_dataclass import dataclass
 
 _FIRST_BATCH_KEY: Final = re.compile(r".*/[0-9a-f]{64}-0")  # See `host_batches`.
 

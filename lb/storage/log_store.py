@@ -27,7 +27,6 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 
 from lb.errors import AccordError, StartError, error_reason
 from lb.raft.messages import ConfState, Entry, HardState, PersistRequest, SnapMeta, Snapshot
@@ -57,6 +56,7 @@ from lb.storage.wal import (
     round_up_to_sector,
     segment_name,
 )
+from lb.support.fast_dataclass import dataclass
 
 LOCK_FILE = "lock"
 SPARE_FILE = "spare" + TEMP_SUFFIX

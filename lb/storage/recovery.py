@@ -8,13 +8,13 @@ what a power failure left incomplete.
 from __future__ import annotations
 
 import errno
-from dataclasses import dataclass
 
 from lb.errors import StartError
 from lb.raft.messages import ConfState, Entry, HardState, SnapMeta, Snapshot
 from lb.storage.filesystem import FileSystem
 from lb.storage.snapshot_file import decode_snapshot, parse_snapshot_name, snapshot_name
 from lb.storage.wal import CorruptLog, LogIdentity, Segment, WalReplay, read_segment
+from lb.support.fast_dataclass import dataclass
 
 LOG_DIRECTORY = "raft"  # Relative to the data_dir.
 SEGMENT_PREFIX = "wal-"

@@ -21,13 +21,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import NoReturn
 
 from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.raft.messages import PersistRequest, Snapshot
 from lb.storage.log_store import DiskFullError, LogStore, StorageFailedError
+from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
 

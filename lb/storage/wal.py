@@ -23,12 +23,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 
 import google_crc32c
 
 from lb.errors import StartError
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, SnapMeta
+from lb.support.fast_dataclass import dataclass
 
 SECTOR = 512
 FORMAT = 1

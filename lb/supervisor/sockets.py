@@ -16,12 +16,13 @@ import os
 import socket
 import stat
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from ipaddress import ip_address
 
 from lb.errors import StartError
 from lb.net.quic_steering import UDP_PREFIX, first_free_index
 from lb.supervisor.udp_sockets import configure_udp_socket, report_small_buffer, steer
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
 
 BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.

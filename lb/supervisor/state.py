@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import Enum
 from typing import Protocol
 
@@ -16,6 +16,7 @@ from lb.ipc.shared_table import create_table_memory
 from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
 from lb.supervisor.sockets import ListenSockets
+from lb.support.fast_dataclass import dataclass
 from lb.support.linux import create_growable_memfd
 from lb.telemetry import daemon_log
 from lb.telemetry.metrics import create_metrics_memory
@@ -68,7 +69,7 @@ class WorkerSlot:
         return self.worker if self.worker is not None and self.worker.is_serving else None
 
 
-@dataclass
+@dataclass()
 class InstanceState:
     """The mutable state of one instance, shared by all components of the supervisor."""
 

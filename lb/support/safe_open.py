@@ -7,11 +7,12 @@ import os
 import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import islice
 from pathlib import Path
 from typing import Final
+
+from lb.support.fast_dataclass import dataclass
 
 FIRST_READ_BYTES = 16 * 1024
 _NONBLOCK_FLAGS: Final = os.O_NONBLOCK | os.O_NOCTTY  # The path may be a FIFO or a terminal.

@@ -17,7 +17,6 @@ import select
 import socket
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import islice
 from time import monotonic
@@ -25,6 +24,7 @@ from typing import Final, Literal
 from urllib.parse import parse_qsl, urlsplit
 
 from lb.errors import OperatorError
+from lb.support.fast_dataclass import dataclass
 
 SYSLOG_SOCKET: Final = "/dev/log"
 JOURNAL_SOCKET: Final = "/run/systemd/journal/socket"

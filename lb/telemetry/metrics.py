@@ -30,12 +30,13 @@ import zlib
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import islice, repeat
 from operator import add
 from typing import NamedTuple, Protocol
 
 from lb.errors import InternalError
+from lb.support.fast_dataclass import dataclass
 from lb.support.linux import create_memfd, seal_memfd
 from lb.support.memory_fence import memory_fence
 from lb.telemetry.metric_names import FAMILIES, MICRO, MetricType

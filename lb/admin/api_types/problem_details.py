@@ -6,10 +6,10 @@ The codes are a public interface: the CLI maps them to exit codes, and scripts b
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 from lb.errors import AccordError
+from lb.support.fast_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

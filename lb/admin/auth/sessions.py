@@ -13,7 +13,6 @@ from __future__ import annotations
 import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
 
@@ -21,6 +20,7 @@ from aiohttp import web
 
 from lb.config.sections.admin import Token
 from lb.config.values.secrets import token_digest
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
 
 COOKIE: Final = "lb_session"

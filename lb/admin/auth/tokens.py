@@ -13,7 +13,7 @@ import hmac
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final
 
 from lb.config.sections.admin import Token
@@ -21,6 +21,7 @@ from lb.config.values.secrets import SECRET_LENGTH_MAX, token_digest
 from lb.net.admission import RecentlyAuthenticated
 from lb.net.ip import client_network
 from lb.support.fair_limiter import OPERATOR, Owner, Rank
+from lb.support.fast_dataclass import dataclass
 from lb.support.log_throttle import LogThrottle
 
 INVALID_TOKENS_MAX: Final = 20  # Distinct invalid tokens from one address that trigger a lockout.

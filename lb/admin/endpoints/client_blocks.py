@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from heapq import nlargest
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from operator import itemgetter
@@ -25,6 +24,7 @@ from lb.net.ip import unmap_ipv4_network
 from lb.registry.client_blocks import BlockClient
 from lb.registry.serialize import to_full_dict
 from lb.support.error_text import truncate_for_error
+from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
 ROWS_MAX: Final = 100

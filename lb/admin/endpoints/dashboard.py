@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-from dataclasses import dataclass
 from hashlib import sha256
 from importlib import resources
 
@@ -11,6 +10,7 @@ from aiohttp import web
 
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.framework.operation_decorator import FILES, Operation, Permission
+from lb.support.fast_dataclass import dataclass
 
 SCRIPTS = (
     "app",

@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Annotated, Final
@@ -44,6 +43,7 @@ from lb.registry.state import Registry
 from lb.registry.values import Lock
 from lb.support.aligned_timers import aligned_delay
 from lb.support.fair_limiter import FairLimiter
+from lb.support.fast_dataclass import dataclass
 
 HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_AGE_MAX_S: Final = 600.0

@@ -8,7 +8,6 @@ These handlers check a name against this instance's config. The registry checks 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final
 
@@ -43,6 +42,7 @@ from lb.registry.host_commands import (
 )
 from lb.registry.hosts import REPORTED_HOST_STATES, Host, HostState, HostTable, site_of_row
 from lb.support.error_text import truncate_for_error
+from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
 HOSTS: Final = "/v1/sites/{name}/hosts"

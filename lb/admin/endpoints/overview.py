@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from time import monotonic
@@ -48,6 +47,7 @@ from lb.model import TCP, State
 from lb.registry.splits import Split
 from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.error_text import truncate_for_error
+from lb.support.fast_dataclass import dataclass
 
 BUILD_FRACTION: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
 # While the state keeps changing, a response that takes longer than this to build may use half of

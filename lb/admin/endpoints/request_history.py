@@ -8,7 +8,7 @@ time shows which backends were eligible. An unknown request ID is looked up on t
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import datetime
 from typing import Annotated, Final, cast
 
@@ -29,6 +29,7 @@ from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.worker_messages import RequestsQuery
 from lb.ipc.worker_reports import AccessRecord
 from lb.support.error_text import truncate_for_error
+from lb.support.fast_dataclass import dataclass
 from lb.support.gc_control import gc_young_only
 from lb.support.json_types import JsonDict
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from heapq import nlargest
 from ipaddress import ip_network
 from operator import itemgetter
@@ -27,6 +26,7 @@ from lb.ipc.worker_messages import RequestFilter, RequestListQuery, Selection
 from lb.ipc.worker_reports import PATHS_MAX, TAIL_REQUESTS_MAX, PathTime, RequestList
 from lb.net.ip import unmap_ipv4_network
 from lb.support.error_text import did_you_mean, truncate_for_error
+from lb.support.fast_dataclass import dataclass
 
 ROWS_MAX: Final = 100
 FOLLOWER_CHARS_MAX: Final = 64

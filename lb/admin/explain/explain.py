@@ -8,7 +8,7 @@ not predict which backend is picked, because that depends on each worker's balan
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -47,6 +47,7 @@ from lb.model import (
     WorkerConfig,
 )
 from lb.plugin import Networks
+from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
 CANDIDATES_MAX = 1_000  # Maximum number of backends listed in one response.

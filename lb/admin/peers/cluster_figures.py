@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
 from time import monotonic
 from typing import Annotated, Any, Final, Generic, TypeVar
 
@@ -23,6 +22,7 @@ from lb.admin.stats.recent_stats import PROBLEMS_MAX, RecentStats, TrafficStats
 from lb.admin.stats.traffic_rates import HistoryReport, TrafficHistory, merge_histories
 from lb.cluster.transport.rpc import Call, Replies
 from lb.support.error_text import truncate_for_error
+from lb.support.fast_dataclass import dataclass
 
 ALL_INSTANCES: Final = "*"
 # Computing the figures takes longer with more backends and routes, so they are refreshed less often.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import field, fields
 from itertools import accumulate
 from typing import Annotated, Final
 
@@ -33,6 +33,7 @@ from lb.registry.deploys import (
 )
 from lb.registry.validate import EDITS_MAX
 from lb.registry.values import DEPLOY_GUARDS_LEVEL, BackendEntry
+from lb.support.fast_dataclass import dataclass
 
 PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
 PROBLEM_LENGTH_MAX: Final = 200

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, Final
 
 import orjson
@@ -24,6 +23,7 @@ from lb.config.sections.schema import Config
 from lb.config.validation.table_cache import LARGE_SECTIONS
 from lb.config.values.secrets import may_contain_password, redact_passwords
 from lb.config.values.section import Section, cached_per_section
+from lb.support.fast_dataclass import dataclass
 from lb.telemetry.metrics import MetricsSnapshot
 
 VIEW_TIMEOUT_S: Final = 2.0

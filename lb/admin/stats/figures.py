@@ -9,7 +9,6 @@ bucket by bucket, because percentiles cannot be combined. This module does no I/
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from operator import add
 from typing import Annotated, Final, NamedTuple
@@ -17,6 +16,7 @@ from typing import Annotated, Final, NamedTuple
 from pydantic import Field
 
 from lb.admin import api_types as api
+from lb.support.fast_dataclass import dataclass
 from lb.telemetry.metric_names import FAMILIES
 from lb.telemetry.metrics import HISTOGRAM_SLOTS, Histogram, Labels, MetricsSnapshot, Values
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
 from math import inf
 from typing import Final
 
@@ -13,6 +12,7 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.stats.backend_status import StatusReader
 from lb.http.routes.runtime_hosts import HostRules
 from lb.registry.hosts import INACTIVE, Host, HostState, HostTable
+from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
 UNCOVERED: Final = "no certificate in the site's tls covers it"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from time import monotonic
 from typing import Annotated, Final, NamedTuple, cast
 
@@ -16,6 +15,7 @@ from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thre
 from lb.admin.stats.figures import COUNT_MAX, REQUEST, Count, CounterSample, Figures, percentiles
 from lb.cluster.transport.rpc import Replies
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.fast_dataclass import dataclass
 from lb.support.json_types import JsonDict
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import SUM, Histogram, MetricsSnapshot

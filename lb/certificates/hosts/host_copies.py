@@ -13,7 +13,7 @@ import logging
 import os
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import islice
 from typing import Annotated, Final
 
@@ -30,6 +30,7 @@ from lb.errors import error_reason
 from lb.registry.commands import RefusalError
 from lb.registry.host_commands import check_host_name
 from lb.registry.hosts import HostTable
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_shards import SHARDS, shard_of
 from lb.support.log_throttle import LogThrottle
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
 from typing import Final
@@ -16,6 +15,7 @@ from lb.certificates.order.order_process import RunRequest
 from lb.cluster.member import ClusterMember
 from lb.config.sections.acme import Acme
 from lb.http.routes.runtime_hosts import HostRules
+from lb.support.fast_dataclass import dataclass
 
 ISSUER_DIGITS: Final = 8
 

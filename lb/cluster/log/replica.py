@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 from lb.cluster.log.last_known_good import LogPosition
@@ -15,6 +14,7 @@ from lb.raft.messages import (
 )
 from lb.registry.commands import Command, Reply
 from lb.registry.state import Registry
+from lb.support.fast_dataclass import dataclass
 
 TICK_S = 0.02  # Seconds per Raft tick.
 ELECTION_TICKS = 50  # The randomised election timeout is one to two seconds.

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Literal
+
+from lb.support.fast_dataclass import dataclass
 
 UNRESPONSIVE_MS = 3_000  # Three election timeouts.
 NO_SYNCS = 0.0, 0.0, 0.0  # Durations of the latest log syncs in seconds, newest last.

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Protocol
 
 from lb.cluster.log.feature_level import common_feature_level
@@ -33,6 +33,7 @@ from lb.model import ElectionAlgorithm
 from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.state import Registry
 from lb.registry.values import FEATURE_LEVEL, Actor, ChangeStamp, Member
+from lb.support.fast_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ explains how they are encoded and how they may change.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Annotated
 
 from pydantic import AfterValidator, Field
@@ -16,6 +16,7 @@ from lb.cluster.transport.handshake import ADDRESS_CHARS_MAX, ID_MAX, ClusterId,
 from lb.cluster.transport.rpc import Call, Done
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.registry.values import Actor
+from lb.support.fast_dataclass import dataclass
 
 
 def _check_address(text: str) -> str:

@@ -13,11 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.quorum import quorum_size
 from lb.registry.state import Registry, state_hash
+from lb.support.fast_dataclass import dataclass
 
 HASH_INDEX_INTERVAL = 1_000  # Under load, only log indexes that are multiples of this are hashed.
 # Under load, at most one hash is taken per interval of this length. The interval is measured by the

@@ -11,7 +11,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 from lb.cluster.log.feature_level import DOWNGRADE_WINDOW_S, common_feature_level
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError
@@ -27,6 +26,7 @@ from lb.registry.rollouts import VoteOnRollout
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
 from lb.registry.values import FEATURE_LEVEL, Actor, Member
 from lb.support.aligned_timers import aligned_delay
+from lb.support.fast_dataclass import dataclass
 from lb.support.tasks import RestartingTasks
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import secrets
 from contextlib import closing
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from enum import Enum
 from pathlib import Path
 
@@ -34,6 +34,7 @@ from lb.storage.recovery import (
 )
 from lb.storage.snapshot_file import parse_snapshot_name
 from lb.storage.wal import CorruptLog, LogIdentity
+from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
 

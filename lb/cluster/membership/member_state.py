@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from typing import Protocol
 
 from lb.cluster.log.last_known_good import ActiveRegistry
@@ -14,6 +13,7 @@ from lb.cluster.transport.peers import PeerTransport
 from lb.cluster.transport.rpc import Call, R, Replies
 from lb.config.sections.schema import Cluster
 from lb.registry.state import Registry
+from lb.support.fast_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

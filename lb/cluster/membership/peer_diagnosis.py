@@ -8,7 +8,7 @@ address over a separate connection, regardless of the state of the persistent pe
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
 from lb.cluster.membership.calls import GetIdentity, IdentityReport, RegistryVersion
 from lb.cluster.transport.peers import (
@@ -19,6 +19,7 @@ from lb.cluster.transport.peers import (
     PeerUnreachable,
 )
 from lb.registry.values import Member
+from lb.support.fast_dataclass import dataclass
 
 PROBE_TIMEOUT_S = 2.0
 TLS_HINT = (

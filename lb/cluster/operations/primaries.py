@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from math import inf
 from time import monotonic
 from typing import Annotated, Final
@@ -41,6 +41,7 @@ from lb.raft.messages import NO_MEMBER
 from lb.registry.commands import Command
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
 from lb.registry.values import Actor
+from lb.support.fast_dataclass import dataclass
 from lb.support.tasks import RestartingTasks
 from lb.support.waiters import Waiters
 

@@ -8,10 +8,10 @@ entries as opaque bytes. It assigns their positions, which increase but need not
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 from lb.errors import ExitCode, OperatorError
+from lb.support.fast_dataclass import dataclass
 
 CALL_TIMEOUT_S = 2.0  # Timeout of one request, before another server is tried.
 PAGE_ENTRIES = 500  # Maximum entries read and applied in one page.

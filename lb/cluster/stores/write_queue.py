@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
 
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.cluster.stores.journal_replay import BatchItem
+from lb.support.fast_dataclass import dataclass
 
 # After a write, the next batch waits for more items for as long as that write took, up to this
 # limit.

@@ -16,7 +16,6 @@ import socket
 import ssl
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Protocol, cast
 
@@ -33,6 +32,7 @@ from lb.cluster.transport.handshake import (
 from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error, trusted_cas
 from lb.errors import AccordError, InternalError
 from lb.support.fair_limiter import CURRENT_OWNER, FairLimiter, LimitReachedError, Owner, Rank
+from lb.support.fast_dataclass import dataclass
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
 # Large responses are refused while more than this is buffered. A burst of calls from the admin API

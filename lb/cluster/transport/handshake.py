@@ -28,7 +28,7 @@ import hashlib
 import hmac
 import struct
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from enum import IntEnum
 from typing import Annotated, Final
 
@@ -36,6 +36,7 @@ from pydantic import AfterValidator, Field
 
 from lb.cluster.transport.rpc import MalformedMessageError, decode_message, encode_message
 from lb.errors import AccordError
+from lb.support.fast_dataclass import dataclass
 
 MAGIC: Final = b"accrdgrp"
 PROTOCOL: Final = (2, 2)  # The oldest and newest protocol versions supported.

@@ -24,7 +24,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, Final, Protocol
 
 from lb.cluster.transport.connection import (
@@ -65,6 +65,7 @@ from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import AccordError, OperatorError
 from lb.raft.codec import BadMessageError, peek_sender_recipient
 from lb.support.fair_limiter import FairLimiter, LimitReachedError, Owner, Rank
+from lb.support.fast_dataclass import dataclass
 
 __all__ = [
     "PROTOCOL",

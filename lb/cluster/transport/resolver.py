@@ -11,11 +11,11 @@ from __future__ import annotations
 import asyncio
 import math
 import socket
-from dataclasses import dataclass
 from typing import Any, Final
 
 from lb.cluster.transport.connection import PeerUnreachable
 from lb.config.values.addresses import BadAddressError, parse_backend_address
+from lb.support.fast_dataclass import dataclass
 
 LOOKUP_TIMEOUT_S: Final = 12.0  # The system resolver tries the next name server after 5 s.
 CACHE_TTL_S: Final = 3.0  # Cache lifetime. Callers reconnect within a second or two.

@@ -9,7 +9,6 @@ strictly, so that no other code has to check the shape of a peer's message.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import cache
 from typing import Any, ClassVar, Generic, Self, TypeVar, dataclass_transform, get_args
 
@@ -17,6 +16,7 @@ import orjson
 from pydantic import TypeAdapter, ValidationError
 
 from lb.errors import AccordError
+from lb.support.fast_dataclass import dataclass
 from lb.support.sanitize import sanitize
 
 FIELD_PATH_CHARS_MAX = 120

@@ -8,7 +8,7 @@ are admitted.
 from __future__ import annotations
 
 import ssl
-from dataclasses import dataclass, field
+from dataclasses import field
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
@@ -24,6 +24,7 @@ from lb.config.files.certificates import (
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import OperatorError
 from lb.net.tls import load_cert_and_key, new_context
+from lb.support.fast_dataclass import dataclass
 from lb.support.lazy_import import LazyModule
 
 if TYPE_CHECKING:

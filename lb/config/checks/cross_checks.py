@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
@@ -28,6 +27,7 @@ from lb.http.routes.route_patterns import find_route_conflicts, host_matches
 from lb.http.routes.routing import NON_AUTH_PLUGINS
 from lb.model import DENIED, TCP
 from lb.support.error_text import did_you_mean
+from lb.support.fast_dataclass import dataclass
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 

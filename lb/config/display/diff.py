@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, get_origin
 
 from lb.config.display import toml_writer
@@ -12,6 +12,7 @@ from lb.config.sections.schema import Config, Route
 from lb.config.validation.validate import section_class_at_path
 from lb.config.values.secrets import DUMP_DIGESTS, redact_passwords, strip_secret_fingerprints
 from lb.config.values.section import Section, needs_restart
+from lb.support.fast_dataclass import dataclass
 
 NAMED_SECTIONS = [key for key, each in Config.model_fields.items() if get_origin(each.annotation) is dict]
 TOKENS_KEY = "admin.tokens"

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final
 
 from lb.config.sections.routes import Route
 from lb.config.sections.sites_schema import ANY_HOST
 from lb.model import RUNTIME_PREFIX
+from lb.support.fast_dataclass import dataclass
 
 _HTTPS_REDIRECT: Final = re.compile(r"_https(\.\d+)?")
 

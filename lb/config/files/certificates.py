@@ -12,7 +12,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from datetime import UTC, datetime
 from functools import cache, partial
 from hashlib import blake2b
@@ -28,6 +28,7 @@ from lb.config.values.addresses import is_host_name
 from lb.errors import OperatorError
 from lb.http.routes.host_patterns import wildcard_for
 from lb.net.tls import load_cert_and_key
+from lb.support.fast_dataclass import dataclass
 from lb.support.lazy_import import LazyModule
 from lb.support.safe_open import ProtectedFiles, describe_read_error, protect, read_regular_file
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.sections.schema import Config
 from lb.config.source.toml_positions import Path
 from lb.plugin.loader import source_digest
+from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import protect, read_regular_file
 
 PAGE_BYTES_MAX: Final = 64 * 1024

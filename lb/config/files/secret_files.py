@@ -6,7 +6,7 @@ import base64
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, TypeVar
 
 from pydantic_core import PydanticCustomError
@@ -32,6 +32,7 @@ from lb.config.values.secrets import (
 )
 from lb.config.values.section import Section
 from lb.config.values.value_types import ValueType
+from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import ProtectedFiles, describe_read_error, protect
 
 S = TypeVar("S", bound=Section)

@@ -16,7 +16,7 @@ import os
 import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from functools import lru_cache, partial
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
@@ -39,6 +39,7 @@ from lb.config.values.value_types import NAME, NAME_MAX, quote_value
 from lb.plugin import Plugin
 from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, load_plugin_class, source_digest
 from lb.support.error_text import did_you_mean
+from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import (
     PluginFileRules,
     ProtectedFiles,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import Any, Final
 
 from pydantic_core import ErrorDetails
@@ -33,6 +33,7 @@ from lb.errors import error_reason
 from lb.plugin import Plugin
 from lb.plugin.loader import PluginError, dry_run_plugin
 from lb.support.error_text import did_you_mean
+from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import ProtectedFiles, read_regular_file
 
 PUBLIC_SETTING_TYPES: Final = ("served", "header_name", "url_path")  # setting types that clients can see

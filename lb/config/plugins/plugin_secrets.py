@@ -11,7 +11,7 @@ import os
 import types
 import typing
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Annotated, Any, Final
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
@@ -19,6 +19,7 @@ from lb.config.files.secret_files import SecretFileReader
 from lb.config.source.toml_positions import Path
 from lb.plugin.config_types import ParserTag
 from lb.plugin.loader import field_types
+from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import ProtectedFiles
 
 FILE_BYTES_MAX: Final = 1024 * 1024  # A file may list thousands of users.

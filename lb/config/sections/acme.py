@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
 from pydantic import ValidationInfo, model_validator
@@ -27,6 +26,7 @@ from lb.config.values.section import (
     setting,
 )
 from lb.config.values.value_types import Choice, DnsServer, Text, ValueType, quote_value, value_error
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
 
 PROPAGATION_TIMEOUT_MAX_S: Final = 1800.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, Literal, get_args
 
 from pydantic import model_validator
@@ -21,6 +20,7 @@ from lb.config.values.value_types import (
     value_error,
 )
 from lb.model import ElectionAlgorithm
+from lb.support.fast_dataclass import dataclass
 
 VOTERS_MAX = 7
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Annotated
 
@@ -14,6 +13,7 @@ from lb.config.values.http_types import HostPattern
 from lb.config.values.section import Bool, OneOrMany, Section, setting
 from lb.config.values.value_types import quote_value, value_error
 from lb.http.routes.runtime_hosts import ANY_NAME
+from lb.support.fast_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

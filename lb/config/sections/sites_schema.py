@@ -7,7 +7,6 @@ a route has everything that it inherits.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, Final
 
 from pydantic import field_validator, model_validator
@@ -21,6 +20,7 @@ from lb.config.sections.upstreams import Backend, Health
 from lb.config.values.http_types import HostPattern, PathPattern
 from lb.config.values.section import Bool, NameStr, OneOrMany, Section, setting
 from lb.config.values.value_types import Flag, value_error
+from lb.support.fast_dataclass import dataclass
 
 ANY_HOST: Final = "*"  # As a site's `host`: all names that no other site or route has.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from lb.config.values.section import setting
@@ -14,6 +13,7 @@ from lb.config.values.value_types import (
     suggestion_hint,
     value_error,
 )
+from lb.support.fast_dataclass import dataclass
 
 FILES: Final = setting(
     None,

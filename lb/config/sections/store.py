@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal, cast
 
 from pydantic import model_validator
@@ -11,6 +10,7 @@ from pydantic import model_validator
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.config.values.section import Section, require_cert_and_key, setting
 from lb.config.values.value_types import FileName, ValueType, quote_value, value_error
+from lb.support.fast_dataclass import dataclass
 
 StoreKind = Literal["etcd", "zookeeper", "redis"]
 

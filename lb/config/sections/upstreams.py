@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated, Any
 
@@ -46,6 +45,7 @@ from lb.config.values.value_types import (
     value_error,
 )
 from lb.model import FOLLOW, SNI_FROM_HOST, STOP
+from lb.support.fast_dataclass import dataclass
 
 WEIGHT_MAX = 1000
 CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 
 from lb.config.sections.acme import Acme, needs_self_signed_cert
 from lb.config.sections.sites_schema import Site
@@ -13,6 +13,7 @@ from lb.config.values.addresses import is_host_name
 from lb.config.values.value_types import quote_value
 from lb.model import TCP
 from lb.support.error_text import did_you_mean
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
@@ -12,6 +12,7 @@ from lb.config.source.sites_origins import Origins
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_types import NAME_MAX, quote_value
 from lb.model import runtime_pattern
+from lb.support.fast_dataclass import dataclass
 
 Table = dict[str, Any]  # A TOML table that has not been validated.
 

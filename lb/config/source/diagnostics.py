@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Any
 
 from lb.config.values.value_types import redact_password
 from lb.errors import ExitCode, OperatorError
+from lb.support.fast_dataclass import dataclass
 from lb.support.sanitize import sanitize
 
 PROBLEMS_MAX = 100  # A garbage file has endless errors; only this many are listed.
@@ -34,7 +35,7 @@ class Problem:
 
     def __post_init__(self) -> None:
         for name in ("file", "message", "hint"):  # These may quote untrusted input.
-            object.__setattr__(self, name, sanitize(redact_password(getattr(self, name))))
+            setattr(self, name, sanitize(redact_password(getattr(self, name))))
 
     def __str__(self) -> str:
         if self.line == 0:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+
+from lb.support.fast_dataclass import dataclass
 
 # `$${` is a literal `${`. Any other `$`, as in `~^/x$`, is literal too.
 _VARIABLE = re.compile(

@@ -14,7 +14,6 @@ import os
 import re
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from typing import Any
 from lb.config.source.toml_positions import ScanError, scan_positions
 from lb.config.values.value_types import quote_value
 from lb.support.error_text import did_you_mean
+from lb.support.fast_dataclass import dataclass
 
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote

@@ -14,7 +14,7 @@ import re
 import tomllib
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from fnmatch import fnmatchcase
 from functools import partial
 from hashlib import sha256
@@ -45,6 +45,7 @@ from lb.config.source.toml_positions import (
 from lb.config.values.secrets import redact_text
 from lb.config.values.section import Section
 from lb.config.values.value_types import quote_value, redact_password
+from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import describe_read_error, read_regular_file
 
 BYTES_MAX = 4 * 1024 * 1024  # In all config files together. 10,000 certificates take about a quarter.

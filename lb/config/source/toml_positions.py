@@ -12,8 +12,10 @@ from __future__ import annotations
 import re
 import tomllib
 from bisect import bisect_right
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import NamedTuple
+
+from lb.support.fast_dataclass import dataclass
 
 PATH_PARTS_MAX = 32  # keys and indexes in a path; the schema needs six
 

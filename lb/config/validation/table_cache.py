@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import marshal
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, Final
 
 from lb.config.sections.schema import Config
+from lb.support.fast_dataclass import dataclass
 
 # The sections that can have thousands of entries.
 LARGE_SECTIONS: Final = ("route", "upstream")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from lb.net.ip import unmap_ipv4
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import join_host_port, split_host_port
 
 # URL schemes that other tools use for plain and TLS backends. Used for error hints.

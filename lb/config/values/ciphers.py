@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from lb.config.values.value_types import ValueType, quote_value, value_error
 from lb.net.tls import usable_server_ciphers
+from lb.support.fast_dataclass import dataclass
 
 _SEPARATORS: Final = re.compile(r"[:,; ]+")
 _ENTRY: Final = re.compile(r"[!+-]?[A-Za-z0-9][A-Za-z0-9_.+-]*|@STRENGTH")

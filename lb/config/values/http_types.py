@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from contextlib import suppress
-from dataclasses import dataclass
 from ipaddress import IPv6Address, ip_network
 from typing import Any
 from urllib.parse import quote, unquote
@@ -29,6 +28,7 @@ from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import NO_RESPONSE
 from lb.net.ip import unmap_ipv4_network
 from lb.support.error_text import closest_match, did_you_mean
+from lb.support.fast_dataclass import dataclass
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 METHODS = {

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from lb.config.values.http_types import TOKEN
 from lb.config.values.secrets import Secret
 from lb.config.values.value_types import REDACTED, Text, ValueType, quote_value, value_error
 from lb.http.headers import CLIENT_CERT_HEADERS
 from lb.http.routes.value_patterns import PatternKind, ValuePattern, redact_pattern_if_secret
+from lb.support.fast_dataclass import dataclass
 
 _LITERAL_HINT = 'to match the value exactly as it is written, put "=" in front of it'
 

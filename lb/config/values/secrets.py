@@ -11,7 +11,6 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from hashlib import blake2b, sha256
 from typing import Any, Final
 
@@ -19,6 +18,7 @@ from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
 from lb.config.values.value_types import REDACTED, ValueType, is_number, redact_password, value_error
+from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import ProtectedFiles, read_regular_file
 
 DUMP_PLAINTEXT: Final = {"secrets": "plain"}  # `model_dump` context: include secrets

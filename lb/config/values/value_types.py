@@ -12,7 +12,6 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
 from functools import lru_cache
@@ -26,6 +25,7 @@ from lb.config.values.addresses import BadAddressError, parse_backend_address, p
 from lb.errors import OperatorError
 from lb.support.duration import UNIT_SECONDS, parse_duration
 from lb.support.error_text import did_you_mean
+from lb.support.fast_dataclass import dataclass
 from lb.telemetry.access_log_format import check_format, parse_field
 from lb.telemetry.log_receiver import parse_receiver
 

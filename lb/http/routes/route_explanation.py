@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from lb.http.paths import decode_path
 from lb.http.routes.route_patterns import (
     applies_to_listener,
@@ -15,6 +13,7 @@ from lb.http.routes.route_patterns import (
 )
 from lb.http.routes.value_patterns import PatternKind, ValueLookup, ValuePattern, redact_pattern_if_secret
 from lb.model import DENIED, Route
+from lb.support.fast_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,6 @@ from __future__ import annotations
 import re
 from bisect import insort
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 from zlib import crc32
@@ -60,6 +59,7 @@ from lb.http.routes.route_patterns import (
 from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.model import DENIED, TCP, Listener, Route
+from lb.support.fast_dataclass import dataclass
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"

@@ -14,11 +14,11 @@ import os
 import tempfile
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum
 from typing import IO, Final
 
 from lb.proxy.static.io_threads import DiskThreads
+from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -15,6 +14,7 @@ from lb.http3.engine import H3_INTERNAL_ERROR, H3_NO_ERROR
 from lb.net import quic
 from lb.net.quic_steering import destination_id
 from lb.proxy.sockets.quic_socket import QuicSocket, endpoints
+from lb.support.fast_dataclass import dataclass
 
 if TYPE_CHECKING:
     from lb.proxy.clients.connection_limits import ConnectionCounters
