@@ -251,20 +251,19 @@ class ControllerApi(Protocol):
         """Wait until `routed_revision` reaches `revision`. Return False on timeout."""
         ...
 
-    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> api.Reload:
+    async def reload(
+        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False, reapply: bool = False
+    ) -> api.Reload:
         """
         Reload the config and return the JSON data for the API response.
 
-        `dry_run` only reports what would change. `undo` reverts to the previous config.
+        `dry_run` only reports what would change. `undo` reverts to the previous config. `reapply` treats
+        the config's backend lists as the newest.
 
         Raises:
             ConfigErrors: The config file is invalid.
             AccordError: A valid config could not be applied.
         """
-        ...
-
-    async def sync(self, by: Actor, *, dry_run: bool) -> api.Reload:
-        """Reset the registry's last-applied config to this instance's file (`lb config sync`)."""
         ...
 
     async def stop(self, drain: float | None) -> None:

@@ -208,7 +208,7 @@ def _sites_in_maintenance(instance: ControllerApi) -> list[api.SiteMaintenance]:
     return [
         {
             "site": site,
-            "allow": list(row.allow),
+            "exempt": list(row.allow),
             "configured": site in sites,
             "changed": to_full_dict(row.changed),
         }
@@ -257,8 +257,10 @@ def backend_dict(
     reading = stats.figures.totals
     problem = stats.problem_backends().get((upstream, backend.key), "")
     statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
-    status = statuses.status(backend, problem)
     labels = {"upstream": upstream, "backend": backend.key}
+    in_flight = int(reading.total("lb_backend_requests_in_flight", **labels))
+    is_idle = not in_flight and stats.covers(instance.store.registry.members)
+    status = statuses.status(backend, problem, is_idle=is_idle)
     data: api.Backend = {
         "address": backend.address,
         "name": backend.name,
@@ -276,9 +278,10 @@ def backend_dict(
         "health": status.health,
         "ejected": status.ejected,
         "replaced": status.replaced,
+        "drained": status.drained,
         "forced": instance.forced().get(upstream, {}).get(backend.key),
         "last_check": status.last_check,
-        "in_flight": int(reading.total("lb_backend_requests_in_flight", **labels)),
+        "in_flight": in_flight,
         "requests": int(reading.total("lb_backend_requests_total", **labels)),
         "errors": int(
             reading.total("lb_backend_errors_total", **labels)

@@ -200,18 +200,25 @@ class AdminInterface:
         self._state.readiness_probed = True
 
     async def reload(
-        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False, after: Wait | None = None
+        self,
+        by: Actor,
+        *,
+        dry_run: bool,
+        force: bool,
+        undo: bool = False,
+        reapply: bool = False,
+        after: Wait | None = None,
     ) -> api.Reload:
         components = self._components
         if undo:
             # Check first, or the error would be blamed on the file.
             await components.reloader.require_undoable()
         if dry_run:
-            return await components.reloader.reload(by, dry_run=True, force=force, undo=undo)
+            return await components.reloader.reload(by, dry_run=True, force=force, undo=undo, reapply=reapply)
         failed = "internal error; see the log for details"
         components.supervisor.notify_reloading()
         try:
-            reply = await components.reloader.reload(by, force=force, undo=undo, after=after)
+            reply = await components.reloader.reload(by, force=force, undo=undo, reapply=reapply, after=after)
             failed = ""
         except AccordError as error:
             failed = error.summary
@@ -239,9 +246,6 @@ class AdminInterface:
         for key in reply["needs_restart"]:
             log.warning("%s: this change takes effect at the next restart", key)
         return reply
-
-    async def sync(self, by: Actor, *, dry_run: bool) -> api.Reload:
-        return await self._components.reloader.sync(by, dry_run=dry_run)
 
     async def stop(self, drain: float | None) -> None:
         self._components.supervisor.stop(drain)

@@ -95,8 +95,7 @@ class LastAppliedStore:
                 {},
                 disk,
                 f"cannot load {path}: {reason}; the record of the last-applied config is "
-                "lost; run `lb config sync` to make the cluster's backend list match the "
-                "config file",
+                "lost; run `lb reload --reapply` to apply the backends in the config file",
             )
 
     def last_applied(self, upstream: str, registry: Registry, member: str) -> FileBackends | None:
@@ -256,13 +255,16 @@ def plan_apply_file_commands(
     return plans
 
 
-def plan_sync_file_commands(declared: FileUpstreams, *, by: Actor, at: float) -> list[SyncFile]:
-    """Return the commands for `lb config sync`, which resets the file view to this file."""
+def plan_sync_file_commands(
+    declared: FileUpstreams, *, by: Actor, at: float, force: bool = False
+) -> list[SyncFile]:
+    """Return the commands for `lb reload --reapply`, which resets the file view to this file."""
     return [
         SyncFile(
             upstream=name,
             by=by,
             at=at,
+            force=force,
             active_min=declared.active_min.get(name, 0.0),
             declared=backends,
             serial=declared.serial,

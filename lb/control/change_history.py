@@ -288,7 +288,7 @@ def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     if isinstance(command, SetMaintenance):
         path = f"/v1/sites/{quote(command.site, safe='')}/maintenance"
         row = before.maintenance.get(command.site)
-        return ("DELETE", path, None) if row is None else ("PUT", path, {"allow": list(row.allow)})
+        return ("DELETE", path, None) if row is None else ("PUT", path, {"exempt": list(row.allow)})
     if isinstance(command, BlockClient) and command.duration_s:
         return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None
     return None if command is None else _backend_undo_request(command, applied.reply, before)

@@ -48,7 +48,7 @@ from lb.control.upstream_eviction import QueryMembers, evict_upstreams, plan_evi
 from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError
 from lb.net.quic_steering import udp_addresses
-from lb.registry.commands import ApplyFile, RemoveUpstream
+from lb.registry.commands import ApplyFile, RemoveUpstream, SyncFile
 from lb.registry.serialize import to_full_dict
 from lb.registry.state import Registry
 from lb.registry.values import Actor
@@ -126,6 +126,7 @@ class Reloader:
         dry_run: bool = False,
         force: bool = False,
         undo: bool = False,
+        reapply: bool = False,
         after: Wait | None = None,
     ) -> api.Reload:
         """
@@ -134,6 +135,7 @@ class Reloader:
         Args:
             dry_run: Only report what would change.
             undo: Restore the previous config instead of reading the file.
+            reapply: Treat the config's backend lists as the newest, whatever other instances have applied.
             after: Awaited while holding the reload lock, so that an upgrade waits for this reload
                 instead of dropping it.
 
@@ -157,10 +159,10 @@ class Reloader:
             changes, config = await self._diff_with_active(loaded.config)
             loaded = replace(loaded, config=config)
             if dry_run:
-                return await self._dry_run(loaded, changes, by, force=force)
+                return await self._dry_run(loaded, changes, by, force=force, reapply=reapply)
             rolled_back_digest = self._active.loaded.digest if undo else ""
             return await self._apply_config(
-                loaded, changes, by, force=force, rolled_back_digest=rolled_back_digest
+                loaded, changes, by, force=force, reapply=reapply, rolled_back_digest=rolled_back_digest
             )
 
     def _refuse_rename(self, wanted: Config) -> None:
@@ -253,23 +255,6 @@ class Reloader:
             loaded = replace(self._active.loaded, rollout=None)
             self._set_active(replace(self._active, loaded=loaded))
 
-    async def sync(self, by: Actor, *, dry_run: bool = False) -> api.Reload:
-        """Reset the registry's file view to the backends in the active config."""
-        deps = self._deps
-        async with self._reload_lock():
-            config = self._active.loaded.config
-            declared = FileUpstreams.from_config(config)
-            commands = plan_sync_file_commands(declared, by=by, at=deps.wall())
-            if dry_run:
-                outcome, _ = dry_run_file_commands(deps.store.registry, commands)
-                live = _describe_backend_drift(config, deps.store.registry)
-                return _build_config_sync_response(outcome, dry_run=True) | {"live": live}
-            outcome = await propose_file_commands(deps.store, deps.memory, commands)
-            outcome.warnings += kept_backend_warnings(
-                declared, declared, deps.store.registry, outcome.pending
-            )
-            return _build_config_sync_response(outcome, dry_run=False)
-
     async def close(self) -> None:
         """Stop retrying pending proposals."""
         task, self._retry_task = self._retry_task, None
@@ -301,6 +286,7 @@ class Reloader:
         by: Actor,
         *,
         force: bool,
+        reapply: bool = False,
         rolled_back_digest: str = "",
     ) -> api.Reload:
         loop, deps, before = asyncio.get_running_loop(), self._deps, self._active
@@ -319,7 +305,7 @@ class Reloader:
                 deps.publisher.dry_run()
                 undo.pop_all()
             # From here on the config is active, even if the registry refuses the backend changes.
-            outcome = await self._propose(by, force=force)
+            outcome = await self._propose(by, force=force, reapply=reapply)
             outcome.warnings += await self._reset_splits(before.loaded.config, loaded, by)
             outcome.warnings += runtime_change_warnings(
                 before.loaded.config.upstream, FileUpstreams.from_config(loaded.config), deps.store.registry
@@ -370,10 +356,10 @@ class Reloader:
         return reply
 
     async def _dry_run(
-        self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool
+        self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool, reapply: bool
     ) -> api.Reload:
         """Return the response that a reload would give, as far as a dry run can tell."""
-        commands = self._plan_proposals(loaded, by, force=force)
+        commands = self._plan_proposals(loaded, by, force=force, reapply=reapply)
         _, registry = dry_run_file_commands(
             self._deps.store.registry, await self._plan_evictions(loaded, commands)
         )
@@ -386,30 +372,36 @@ class Reloader:
 
     # Backend changes from the config file
 
-    def _plan_proposals(self, loaded: LoadedConfig, by: Actor, *, force: bool) -> list[ApplyFile]:
-        deps = self._deps
-        if loaded.rollout is not None:
-            return []  # Its backends were applied in the revision that activated the rollout.
-        return plan_apply_file_commands(
-            deps.memory,
-            FileUpstreams.from_config(loaded.config),
-            deps.store.registry,
-            by=by,
-            at=deps.wall(),
-            force=force,
-        )
+    def _plan_proposals(
+        self, loaded: LoadedConfig, by: Actor, *, force: bool, reapply: bool
+    ) -> Sequence[ApplyFile | SyncFile]:
+        deps, file = self._deps, FileUpstreams.from_config(loaded.config)
+        at = deps.wall()
+        commands: dict[str, ApplyFile | SyncFile] = {}
+        if loaded.rollout is None:  # A rollout's backends were applied in the revision that activated it.
+            edits = plan_apply_file_commands(
+                deps.memory, file, deps.store.registry, by=by, at=at, force=force
+            )
+            commands |= {each.upstream: each for each in edits}
+        if reapply:
+            commands |= {
+                each.upstream: each for each in plan_sync_file_commands(file, by=by, at=at, force=force)
+            }
+        return list(commands.values())
 
     async def _plan_evictions(
-        self, loaded: LoadedConfig, commands: Sequence[ApplyFile]
+        self, loaded: LoadedConfig, commands: Sequence[ApplyFile | SyncFile]
     ) -> list[RemoveUpstream]:
         deps, own = self._deps, loaded.config.upstream
         return await plan_evictions(deps.store.registry, commands, own, deps.query_members)
 
-    async def _propose(self, by: Actor, *, force: bool) -> FileSyncResult:
+    async def _propose(self, by: Actor, *, force: bool, reapply: bool = False) -> FileSyncResult:
         """Propose the backend changes, and retry undecided ones in the background."""
         await self.close()
-        outcome = await self._propose_backend_changes_once(by, force=force)
+        outcome = await self._propose_backend_changes_once(by, force=force, reapply=reapply)
         _log_file_sync_warnings(outcome)
+        if outcome.pending and reapply:  # A later retry could overwrite a file that really is newer.
+            outcome.warnings.append("only the file's edits are retried; run `lb reload --reapply` again")
         if outcome.pending:
             loop = asyncio.get_running_loop()
             self._retry_task = loop.create_task(self._retry_proposals(by, force=force))
@@ -430,9 +422,11 @@ class Reloader:
                 log.info("pending backend changes from the config file have been processed")
                 return
 
-    async def _propose_backend_changes_once(self, by: Actor, *, force: bool) -> FileSyncResult:
+    async def _propose_backend_changes_once(
+        self, by: Actor, *, force: bool, reapply: bool = False
+    ) -> FileSyncResult:
         deps, loaded = self._deps, self._active.loaded
-        commands = self._plan_proposals(loaded, by, force=force)
+        commands = self._plan_proposals(loaded, by, force=force, reapply=reapply)
         await evict_upstreams(deps.store, await self._plan_evictions(loaded, commands))
         return await propose_file_commands(deps.store, deps.memory, commands)
 
@@ -548,18 +542,6 @@ def _describe_backend_drift(config: Config, registry: Registry) -> list[str]:
         for name, each in registry.upstreams.items()
     ]
     return find_backend_drift(config, upstreams)
-
-
-def _build_config_sync_response(outcome: FileSyncResult, *, dry_run: bool) -> api.Reload:
-    reply: api.Reload = {
-        "changed": [_format_backend_change(each) for each in outcome.changed()],
-        "refused": outcome.refused(),
-        "warnings": outcome.warnings,
-        "revision": max((each.revision for each in outcome.replies.values()), default=0),
-        "dry_run": dry_run,
-    }
-    _add_pending_upstreams(reply, outcome)
-    return reply
 
 
 def _add_pending_upstreams(reply: api.Reload, outcome: FileSyncResult) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS, RegistryStore
 from lb.cluster.membership.calls import StatusReport
 from lb.cluster.transport.rpc import Replies
-from lb.registry.commands import ApplyFile, RemoveUpstream
+from lb.registry.commands import RemoveUpstream, UpstreamCommand
 from lb.registry.state import Registry
 from lb.registry.values import UPSTREAMS_MAX, Source
 
@@ -28,14 +28,14 @@ REMOVAL_BATCH = 256
 QueryMembers = Callable[[], Awaitable[Replies[StatusReport]]]
 
 
-def count_excess_upstreams(registry: Registry, commands: Sequence[ApplyFile]) -> int:
+def count_excess_upstreams(registry: Registry, commands: Sequence[UpstreamCommand]) -> int:
     """Return how many new upstreams would not fit in the registry; zero or less if all fit."""
     new = sum(command.upstream not in registry.upstreams for command in commands)
     return new and len(registry.upstreams) + new - UPSTREAMS_MAX
 
 
 def select_evictions(
-    registry: Registry, commands: Sequence[ApplyFile], in_use: Collection[str]
+    registry: Registry, commands: Sequence[UpstreamCommand], in_use: Collection[str]
 ) -> list[RemoveUpstream]:
     """Return the removals needed to fit the new upstreams. `in_use` are those in any config."""
     free = [
@@ -55,7 +55,7 @@ def select_evictions(
 
 
 async def plan_evictions(
-    registry: Registry, commands: Sequence[ApplyFile], own: Collection[str], query: QueryMembers
+    registry: Registry, commands: Sequence[UpstreamCommand], own: Collection[str], query: QueryMembers
 ) -> list[RemoveUpstream]:
     """Return the removals needed, or none if a member does not report its upstreams."""
     if count_excess_upstreams(registry, commands) <= 0:

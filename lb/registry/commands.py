@@ -249,7 +249,7 @@ class ApplyFile(UpstreamCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncFile(UpstreamCommand):
-    """Unconditionally make this file the last-applied config (`lb config sync`)."""
+    """Unconditionally make this file the last-applied config (`lb reload --reapply`)."""
 
     kind: ClassVar[str] = "sync-file"
     needs_level_in_deploy: ClassVar[int] = DEPLOY_GUARDS_LEVEL

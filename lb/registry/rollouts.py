@@ -367,7 +367,7 @@ def _check_proposal(command: ProposeRollout) -> None:
     if not is_valid_text(command.name, NAME_LENGTH_MAX):
         raise InvalidCommandError(f"the file name must have at most {NAME_LENGTH_MAX} characters")
     if within and not CONFIRM_MIN <= within <= CONFIRM_MAX:
-        raise InvalidCommandError(f"confirm_within must be from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds")
+        raise InvalidCommandError(f"confirm_timeout must be from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds")
     if command.by.member not in voters or len(voters) > VOTERS_MAX or not all(map(is_valid_name, voters)):
         raise InvalidCommandError(
             "a rollout's voters (the instances that validate the new config) must include "

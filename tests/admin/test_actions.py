@@ -48,7 +48,7 @@ def test_invalid_config_returns_the_errors_of_lb_check(admin_api: AdminHarness) 
     assert 'did you mean "weight"?' in response.plain["text"]
 
 
-@pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain": "20s"}, 20.0)])
+@pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain_timeout": "20s"}, 20.0)])
 def test_stop_request_is_forwarded(
     admin_api: AdminHarness, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -63,7 +63,7 @@ def test_stop_request_is_forwarded(
     assert admin_api.instance.stopped_with == [drain]
 
 
-@pytest.mark.parametrize("body", [{"drain": 20}, {"drain": "soon"}, {"drian": "2s"}])
+@pytest.mark.parametrize("body", [{"drain_timeout": 20}, {"drain_timeout": "soon"}, {"drian": "2s"}])
 def test_malformed_stop_request_stops_nothing(admin_api: AdminHarness, body: dict[str, Any]) -> None:
     assert admin_api.ask("POST", "/v1/stop", body).code == "bad-request"
     assert admin_api.instance.stopped_with == []

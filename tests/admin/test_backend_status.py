@@ -31,11 +31,17 @@ def is_ejected(admin_api: AdminHarness) -> None:
 
 
 def is_forced_down(admin_api: AdminHarness) -> None:
-    admin_api.ask("POST", f"{PATH}/force", {"to": "down"})
+    admin_api.ask("POST", f"{PATH}/override", {"to": "down"})
 
 
 def is_drained(admin_api: AdminHarness) -> None:
     admin_api.ask("PATCH", f"{PATH}?note=new+kernel", {"state": "draining"})
+
+
+def is_draining(admin_api: AdminHarness) -> None:
+    is_drained(admin_api)
+    meters = admin_api.instance.meters
+    meters.view[meters.gauge("lb_backend_requests_in_flight", upstream="app", backend=KEY)] += 1
 
 
 def has_no_weight(admin_api: AdminHarness) -> None:
@@ -49,7 +55,7 @@ def fails_requests(admin_api: AdminHarness) -> None:
 
 def is_forced_up(admin_api: AdminHarness) -> None:
     fails_its_checks(admin_api)
-    admin_api.ask("POST", f"{PATH}/force", {"to": "up"})
+    admin_api.ask("POST", f"{PATH}/override", {"to": "up"})
 
 
 @pytest.mark.parametrize(
@@ -58,7 +64,8 @@ def is_forced_up(admin_api: AdminHarness) -> None:
         (fails_its_checks, False, "status 503"),
         (is_ejected, False, "ejected: its responses time out"),
         (is_forced_down, False, "forced down on this instance only"),
-        (is_drained, False, "new kernel"),
+        (is_draining, False, "new kernel"),
+        (is_drained, False, "drained"),
         (has_no_weight, False, "its weight is 0"),
         (fails_requests, True, "7 of its last 7 requests failed"),
         (is_forced_up, True, "forced up on this instance only"),

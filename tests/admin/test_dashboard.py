@@ -83,7 +83,7 @@ def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Back
     view.open("upstreams/app")
 
     view.click(f"Drain {second}")
-    view.expect_text(view.row(second), "draining")
+    view.expect_text(view.row(second), "drained")
     view.expect_text("#notes", f"{second} is draining")
     view.click("Undo")
     view.expect_text(view.row(second), "active")
@@ -119,18 +119,18 @@ def test_rejected_action_is_shown_and_can_be_forced(
     with view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/", 390, "dark") as view:
         view.open("upstreams")
         view.click(f"Drain {second}")
-        view.expect_text(view.row(second), "draining")
+        view.expect_text(view.row(second), "drained")
         view.click(f"Drain {first}")
         view.expect_text("#notes", "App would be left without an active backend")
         view.expect_text(view.row(first), "active")
         assert not view.is_wider_than_the_screen()
 
         view.click(f"Edit {first}")
-        view.tab.get_by_role("dialog").get_by_label("State").select_option("disabled")
+        view.tab.get_by_role("dialog").get_by_label("State").select_option("draining")
         view.click("Save")
         view.expect_text("dialog .trouble", "would be left without an active backend")
         view.click("Apply anyway")
-        view.expect_text(view.row(first), "disabled")
+        view.expect_text(view.row(first), "drained")
         for address in (first, second):
             view.click(f"Enable {address}")
             view.expect_text(view.row(address), "active")

@@ -267,7 +267,7 @@ def test_request_list_is_filtered_by_the_api(view: View, fake: SampleAdmin) -> N
     fake.says("GET /v1/requests", {"requests": [slow], "unreachable": ["lb-3"]})
     fake.says(f"GET /v1/requests/{slow['id']}", slow | {"candidates": []})
     typed = {"site": "shop", "route": "api", "backend": "b:80", "status": "2xx,404", "client": "::1/64"}
-    typed["min_duration"] = "500ms"
+    typed["duration_min"] = "500ms"
 
     for name, value in typed.items():
         view.tab.fill(f"#request-filters [name={name}]", value)
@@ -355,7 +355,7 @@ def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: S
 def test_site_in_maintenance_mode_is_shown(view: View, fake: SampleAdmin) -> None:
     now = dashboard_fixture.overview()
     changed = {"by": {"token": "ops", "note": "new schema"}}
-    now["maintenance"] = [{"site": "blog", "allow": [], "configured": True, "changed": changed}]
+    now["maintenance"] = [{"site": "blog", "exempt": [], "configured": True, "changed": changed}]
     now["routes"] = [dashboard_fixture.route("blog.feed", 1.0, 1.0, 1.0, site="blog", in_maintenance=True)]
     fake.says("GET /v1/overview", now)
     view.open()

@@ -28,14 +28,14 @@ def test_only_an_operators_host_name_prevents_a_deploy(
     store = admin_api.instance.memory_store
     store.registry = apply_accepted(store.registry, backend)
 
-    assert run("deploy", "app", "10.9.0.1:80", "--detach", admin_api=admin_api).exit_code == exit_code
+    assert run("deploy", "app", "10.9.0.1:80", "--no-wait", admin_api=admin_api).exit_code == exit_code
 
 
 @pytest.mark.parametrize("level", [1, DEPLOY_GUARDS_LEVEL])
 def test_an_abort_applies_only_to_the_deploy_that_it_names(admin_api: AdminHarness, level: int) -> None:
     store = admin_api.instance.memory_store
     store.registry = replace(store.registry, feature_level=level)
-    assert run("deploy", "app", "10.9.0.1:80", "--detach", admin_api=admin_api).exit_code == ExitCode.OK
+    assert run("deploy", "app", "10.9.0.1:80", "--no-wait", admin_api=admin_api).exit_code == ExitCode.OK
     running = store.registry.deploys["app"]
 
     refused = run("deploy", "app", "--abort", f"--id={running.id - 1}", admin_api=admin_api)

@@ -84,6 +84,16 @@ def test_backends_of_different_host_names_are_not_compared() -> None:
     assert not list(slow_backends(figures, {"app": UpstreamEntry(1, backends)}))
 
 
+def test_figures_cover_the_cluster_only_if_every_member_has_reported() -> None:
+    figures = figures_of({"x": FAST})
+    stats = TrafficStats(figures, figures.totals, Replies({"a": figures}, {}), {})
+    with_error = TrafficStats(figures, figures.totals, Replies({"a": figures}, {"b": "timeout"}), {})
+
+    assert stats.covers(["a"])
+    assert not stats.covers(["a", "b"])
+    assert not with_error.covers(["a"])
+
+
 def test_backend_that_is_slow_for_one_member_is_not_hidden_by_the_sum() -> None:
     good, bad = figures_of({"x": FAST, "z": FAST * 9}), figures_of({"x": FAST, "z": SLOW})
     seen_by_b = TrafficStats(bad, bad.totals, Replies({"b": bad}, {}), {}).worst_backends()

@@ -16,7 +16,7 @@ BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9001"
 
 
 def test_forcing_is_reported_and_needs_no_registry_write(admin_api: AdminHarness) -> None:
-    response = admin_api.ask("POST", f"{BACKEND}/force?note=it+lies", {"to": "down"})
+    response = admin_api.ask("POST", f"{BACKEND}/override?note=it+lies", {"to": "down"})
     assert response.status == 200
     assert response.plain == {
         "upstream": "app", "backend": "127.0.0.1:9001", "forced": "down", "member": "a",
@@ -27,15 +27,15 @@ def test_forcing_is_reported_and_needs_no_registry_write(admin_api: AdminHarness
     assert 'lb_backend_forced{backend="127.0.0.1:9001",to="down",upstream="app"} 1.0' in (
         admin_api.ask("GET", "/metrics").body.decode()
     )
-    admin_api.ask("POST", f"{BACKEND}/force", {"to": "auto"})
+    admin_api.ask("POST", f"{BACKEND}/override", {"to": "auto"})
     assert admin_api.ask("GET", "/v1/status").plain["forced"] == []
 
 
 def test_invalid_force_request_is_rejected(admin_api: AdminHarness) -> None:
-    assert admin_api.ask("POST", f"{BACKEND}/force", {"to": "sideways"}).status == 400
-    assert admin_api.ask("POST", f"{BACKEND}/force", {"up": True}).status == 400
-    assert admin_api.ask("POST", "/v1/upstreams/app/backends/1.1.1.1:1/force", {}).status == 404
-    assert admin_api.ask("POST", "/v1/upstreams/no/backends/1.1.1.1:1/force", {}).status == 404
+    assert admin_api.ask("POST", f"{BACKEND}/override", {"to": "sideways"}).status == 400
+    assert admin_api.ask("POST", f"{BACKEND}/override", {"up": True}).status == 400
+    assert admin_api.ask("POST", "/v1/upstreams/app/backends/1.1.1.1:1/override", {}).status == 404
+    assert admin_api.ask("POST", "/v1/upstreams/no/backends/1.1.1.1:1/override", {}).status == 404
 
 
 def test_removal_aborts_requests_only_if_asked_to(admin_api: AdminHarness) -> None:

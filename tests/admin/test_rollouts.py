@@ -23,7 +23,7 @@ def offer(admin_api: AdminHarness, config: object = CONFIG, **more: Any) -> Admi
 
 
 def test_config_is_rolled_out_shown_and_rolled_back(admin_api: AdminHarness) -> None:
-    response = offer(admin_api, confirm_within="5m")
+    response = offer(admin_api, confirm_timeout="5m")
     assert response.status == 201
     rollout = response.plain
     assert (rollout["state"], rollout["skipped_sections"]) == ("unconfirmed", ["admin"])
@@ -54,7 +54,7 @@ def test_one_veto_rejects_the_rollout_with_a_reason(admin_api: AdminHarness) -> 
 
 
 def test_concurrent_rollout_is_rejected(admin_api: AdminHarness) -> None:
-    first = offer(admin_api, confirm_within="5m").plain
+    first = offer(admin_api, confirm_timeout="5m").plain
     response = offer(admin_api)
     assert response.code == "rollout-in-progress"
     assert f"rollout {first['id']} (new.toml, by a)" in response.plain["detail"]
@@ -67,8 +67,8 @@ def test_concurrent_rollout_is_rejected(admin_api: AdminHarness) -> None:
         ({"config": 3}, "bad-request"),
         ({"config": " "}, "bad-request"),
         ({"config": CONFIG, "name": 3}, "bad-request"),
-        ({"config": CONFIG, "confirm_within": 5}, "bad-request"),
-        ({"config": CONFIG, "confirm_within": "100d"}, "invalid"),
+        ({"config": CONFIG, "confirm_timeout": 5}, "bad-request"),
+        ({"config": CONFIG, "confirm_timeout": "100d"}, "invalid"),
         ({"config": CONFIG, "x": 5}, "bad-request"),
         ({"config": "x = "}, "config-invalid"),
         ({"config": "x" * (5 << 20)}, "too-large"),

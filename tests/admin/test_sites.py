@@ -97,7 +97,7 @@ def test_invalid_maintenance_command_changes_nothing(
     assert not sites.instance.store.registry.maintenance
 
 
-@pytest.mark.parametrize("body", [{"allow": "10.0.0.1"}, {"allow": [1]}, {"allow": [[]]}, {"deny": []}])
+@pytest.mark.parametrize("body", [{"exempt": "10.0.0.1"}, {"exempt": [1]}, {"exempt": [[]]}, {"deny": []}])
 def test_invalid_maintenance_body_is_rejected(sites: AdminHarness, body: object) -> None:
     assert sites.ask("PUT", MAINTENANCE, body).status == 400
 
@@ -143,7 +143,7 @@ def test_explain_during_maintenance(
     sites: AdminHarness, url: str, client: str, status: int | None, reason: str
 ) -> None:
     for site in ("shop", "blog"):
-        assert sites.ask("PUT", f"/v1/sites/{site}/maintenance", {"allow": ["10.0.0.0/8"]}).status == 200
+        assert sites.ask("PUT", f"/v1/sites/{site}/maintenance", {"exempt": ["10.0.0.0/8"]}).status == 200
 
     result = sites.ask(
         "POST", "/v1/explain", {"method": "GET", "url": f"http://{url}", "client": client}

@@ -97,7 +97,7 @@ def requests_for(subject: str, addresses: Sequence[str]) -> Iterator[Request]:
             yield Request("DELETE", path, value=name)
             yield Request("DELETE", f"/v1/sites/apps/hosts/{name}?")
         elif subject == MAINTENANCE:
-            yield Request("PUT", "/v1/sites/shop/maintenance?", {"allow": [f"{ip}/32"]}, ip)
+            yield Request("PUT", "/v1/sites/shop/maintenance?", {"exempt": [f"{ip}/32"]}, ip)
             yield Request("DELETE", "/v1/sites/shop/maintenance?")
         elif subject == PRIMARY:
             yield Request("PUT", "/v1/upstreams/db/primary?", {"backend": server}, server)
@@ -120,7 +120,7 @@ def states_on(member: Instance) -> dict[str, str]:
     """Return the state of each subject on a member, in the form of `SentCommand.value`."""
     hosts = member.admin("/v1/hosts").json()["hosts"]
     names = {site: [each["name"] for each in hosts if each["site"] == site] for site in ("shop", "apps")}
-    allowed = [net for each in member.admin("/v1/status").json()["maintenance"] for net in each["allow"]]
+    allowed = [net for each in member.admin("/v1/status").json()["maintenance"] for net in each["exempt"]]
     deploy = member.admin("/v1/deploys/shop").json()
     return {
         HOST: " ".join(names["shop"]),

@@ -78,7 +78,6 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
             "`lb stop` and then `lb run`",
         ),  # An upgrade does not apply the settings that need a restart.
         (["drain", "app", "x"], 'use "lb backend drain"'),
-        (["backup"], 'use "lb backup"'),
         (["rollout", "start", "x.toml"], 'use "lb rollout apply"'),
         (["backend", "undrain", "app", "x"], 'use "lb backend enable"'),
         (["backend", "add", "app"], "Missing argument 'ADDRESS'"),
@@ -352,7 +351,7 @@ def test_stop_waits_for_a_remote_instance_to_exit(pid: int) -> None:
 
     assert result.exit_code == 0
     assert result.stderr == "stopped\n"
-    assert fake.asked[0].plain == {"drain": "2000ms"}
+    assert fake.asked[0].plain == {"drain_timeout": "2000ms"}
     assert [each.path for each in fake.asked[1:]] == ["/livez"] * 3
 
 
@@ -638,10 +637,6 @@ def test_drift_from_the_config_file_is_shown_with_its_author(admin_api: AdminHar
     assert "127.0.0.1:9001: state is draining in the running instance, but active in" in first
     assert "but active in the config file (changed by a via api " in first
     assert "10.9.9.9:80: in the running instance, but not in the config file (changed by a via api " in second
-
-
-def test_sync_sends_a_request(admin_api: AdminHarness) -> None:
-    assert run("config", "sync", "--dry-run", admin_api=admin_api).exit_code == 0
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")])

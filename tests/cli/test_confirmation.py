@@ -44,7 +44,7 @@ WRITES_THAT_CAN_WAIT = (
 OTHER_WRITES = (
     "host add shop new.example.org",
     "host sync shop names.txt --force",
-    "deploy app 10.9.0.2:80 --detach",
+    "deploy app 10.9.0.2:80 --no-wait",
     "deploy app --abort",
     "cluster bump-revision",
     "cluster remove d",

@@ -28,7 +28,7 @@ ACTED_ON = {"state", "health", "role", "kind", "ts", "id", "member", "leader", "
 
 BACKEND = "app 127.0.0.1:9001"
 TYPED = {
-    **dict.fromkeys(("check", "config diff", "config show", "config sync", "status"), ""),
+    **dict.fromkeys(("check", "config diff", "config show", "status"), ""),
     **dict.fromkeys(("reload", "upstream list", "cluster status", "cluster ok-to-stop"), ""),
     **dict.fromkeys(("cluster transfer-leader", "split list", "client list", "lock list", "events"), ""),
     **dict.fromkeys(("rollout status", "rollout confirm"), ""),
@@ -39,7 +39,7 @@ TYPED = {
     "backend list": "app",
     "upstream export": "app",
     "upstream switch": BACKEND,
-    "deploy": "app 127.0.0.1:9009 --detach",
+    "deploy": "app 127.0.0.1:9009 --no-wait",
     "upstream remove": "nothing",
     "explain": "GET http://a.example/",
     "cluster add": "b 127.0.0.1:1",

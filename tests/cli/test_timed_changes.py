@@ -31,9 +31,9 @@ def test_status_shows_override_expiry_and_forgotten_overrides(
     with admin_harness_in(tmp_path) as admin_api:
         run(admin_api, "backend", "drain", "app", ONE, "--for", "30m", "--note", "new disk")
         shown = run(admin_api, "status")
-        assert f"{ONE}  draining for " in shown
+        assert f"{ONE}  drained for " in shown
         assert " (api via a: new disk), until " in shown
-        assert f"{ONE}: draining for " in run(admin_api, "backend", "list", "app")
+        assert f"{ONE}: drained for " in run(admin_api, "backend", "list", "app")
 
         fields: dict[str, Any] = {"upstream": "app", "key": TWO, "force": True}
         fields |= {"by": Actor(token="ops"), "at": wall_time() - 2 * 86_400}

@@ -175,9 +175,9 @@ def test_it_works_in_a_terminal(terminal: list[str]) -> None:
         type_in(terminal, "Down", "d")
         shows(terminal, "refused: it is the last")
         fake.says(f"PATCH {SHOP_1}", {"revision": 32, "routed": True})
-        type_in(terminal, "x")
-        shows(terminal, "shop-1 is disabled")
-        assert fake.last("PATCH").plain == {"state": "disabled"}
+        type_in(terminal, "d")
+        shows(terminal, "shop-1 is draining")
+        assert fake.last("PATCH").plain == {"state": "draining"}
         type_in(terminal, "q")
         ends(terminal)
 

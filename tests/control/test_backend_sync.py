@@ -381,7 +381,7 @@ def test_damaged_last_applied_config_is_ignored_and_reported(tmp_path: Path, dat
 
     memory = LastAppliedStore.open(tmp_path)
 
-    assert "lb config sync" in memory.warning
+    assert "lb reload --reapply" in memory.warning
     assert LAST_APPLIED_FILE in memory.warning
     assert memory.last_applied("app", NEW, "a") is None
 

@@ -109,7 +109,7 @@ def test_undo_of_maintenance_mode_restores_the_allowed_networks(group: RegistryW
     assert [each["undo"] for each in group.told()] == [["DELETE", path, None]]
 
     group.do(SetMaintenance(site="shop", enabled=False, by=OPS, at=AT))
-    assert [each["undo"] for each in group.told()] == [None, ["PUT", path, {"allow": ["::1"]}]]
+    assert [each["undo"] for each in group.told()] == [None, ["PUT", path, {"exempt": ["::1"]}]]
 
 
 def test_undo_restores_the_previous_value(group: RegistryWithHistory) -> None:

@@ -35,8 +35,8 @@ from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotI
 from lb.ipc.message import Message
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.registry import upstream_edit
-from lb.registry.commands import BackendFields, Command, PatchBackend, PutBackend, Reply
-from lb.registry.values import Actor
+from lb.registry.commands import BackendFields, Command, PatchBackend, PutBackend, Reply, SyncFile
+from lb.registry.values import Actor, FileBackend
 
 FILE = """
 [listener.web]
@@ -535,18 +535,23 @@ def test_the_restart_keys_of_a_config_are_kept(tmp_path: Path) -> None:
     assert kept.admin.hosts == ["b.example"]
 
 
-async def test_sync_makes_the_registry_follow_the_file(tmp_path: Path) -> None:
+async def test_reapply_overrules_another_file_but_keeps_runtime_changes(tmp_path: Path) -> None:
     async with running_rig(tmp_path) as rig:
-        weight = PatchBackend(
-            upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
+        other = (FileBackend("10.0.0.1:80"), FileBackend("10.0.0.9:80"))
+        await rig.store.propose(SyncFile(upstream="app", by=BY, at=1.0, declared=other))
+        await rig.store.propose(
+            PatchBackend(upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7))
         )
-        await rig.store.propose(weight)
-        dry_run_reply = await rig.reloader.sync(BY, dry_run=True)
-        assert dry_run_reply["dry_run"]
-        reply = await rig.reloader.sync(BY)
-        assert reply["changed"] == dry_run_reply["changed"]
-        assert (reply["refused"], reply["dry_run"]) == ([], False)
-        assert reply["revision"] == rig.store.registry.revision
+        await rig.reloader.reload(BY)
+        rig.write(FILE.replace("10.0.0.2", "10.0.0.3"))
+
+        preview = await rig.reloader.reload(BY, dry_run=True, reapply=True)
+        assert backends(rig) == {"10.0.0.1:80": 7, "10.0.0.9:80": 1}
+        reply = await rig.reloader.reload(BY, reapply=True)
+
+        assert backends(rig) == {"10.0.0.1:80": 7, "10.0.0.3:80": 1}
+        assert reply["changed"] == preview["changed"]
+        assert "upstream.app.backends - 10.0.0.9:80" in reply["changed"]
 
 
 async def test_the_file_is_parsed_in_a_child(tmp_path: Path) -> None:

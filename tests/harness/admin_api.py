@@ -440,15 +440,14 @@ class FakeInstance:
     async def wait_routed(self, revision: int, seconds: float) -> bool:
         return self.routed_revision() >= revision
 
-    async def reload(self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False) -> Any:
+    async def reload(
+        self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False, reapply: bool = False
+    ) -> Any:
         loaded = load(str(self.path), {})
         changes = diff(self.config, loaded.config)
         if not dry_run:
             self.config = loaded.config
         return {"generation": 2, **changes.to_dict(), "refused": [], "warnings": [], "stale": []}
-
-    async def sync(self, by: Actor, *, dry_run: bool) -> Any:
-        return {"changed": [], "refused": [], "warnings": [], "dry_run": dry_run}
 
     async def stop(self, drain: float | None) -> None:
         self.stopped_with.append(drain)

@@ -1,4 +1,4 @@
-"""`lb plugin check` exercises every built-in plugin, including those that open connections."""
+"""`lb plugin test` exercises every built-in plugin, including those that open connections."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Raises(Plugin[None]):
     ],
 )
 def test_builtin_plugins_pass_the_check(name: str, settings: str) -> None:
-    command = ["plugin", "check", str(PLUGIN_DIR / f"{name}.py"), "--settings", settings]
+    command = ["plugin", "test", str(PLUGIN_DIR / f"{name}.py"), "--settings", settings]
 
     done = CliRunner().invoke(lb, command)
 
@@ -57,7 +57,7 @@ def test_plugin_exception_is_reported_with_its_line(tmp_path: Path) -> None:
     file = tmp_path / "raises.py"
     file.write_text(RAISES)
 
-    done = CliRunner().invoke(lb, ["plugin", "check", str(file)])
+    done = CliRunner().invoke(lb, ["plugin", "test", str(file)])
 
     assert done.exit_code == 3, done.output
     assert "no such luck" in done.output

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 from pathlib import Path
@@ -29,8 +30,12 @@ def test_commands_suggested_for_a_new_plugin_succeed() -> None:
 
     results = [CliRunner().invoke(lb, command) for command in re.findall(r"`lb (.+?)`", created.stderr)]
 
-    assert [result.exit_code for result in results] == [0, 0]
-    assert "Ran 2 tests" in results[1].stdout
+    assert [result.exit_code for result in results] == [0]
+    assert "plugin my-filter: ok" in results[0].stdout
+    assert "Ran 2 tests" in results[0].stdout
+    report = json.loads(CliRunner().invoke(lb, "plugin test plugins plugins/my_filter.py -o json").stdout)
+    assert (report["ok"], report["plugins"][0]["file"]) == (True, "plugins/my_filter.py")
+    assert CliRunner().invoke(lb, "plugin test --settings a=1").exit_code == 2
     plugin = Path("plugins/my_filter.py")
     plugin.write_text(plugin.read_text().replace("reply(403)", "reply(404)"))
     broken = CliRunner().invoke(lb, ["plugin", "test"])

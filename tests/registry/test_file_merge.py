@@ -411,7 +411,7 @@ def test_file_version_never_decreases() -> None:
     assert (after, reply.differs) == (registry, ("a",))
 
 
-# --- lb config sync ---------------------------------------------------------------------------
+# --- lb reload --reapply ----------------------------------------------------------------------
 
 
 def test_sync_sets_the_view_to_the_given_file() -> None:

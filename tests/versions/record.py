@@ -114,6 +114,8 @@ def seen_by(one: Daemon) -> dict[str, Any]:
         rows = one.admin(path).json()[name]
         if name == "upstreams":
             rows = [{**row, "upstream": each["name"]} for each in rows for row in each["backends"]]
+        if name == "maintenance":  # The recordings use the name that the field had in 1.0.0rc6.
+            rows = [{"allow": row.get("exempt"), **row} for row in rows]
         found[path] = sorted(({field: row.get(field) for field in fields} for row in rows), key=json.dumps)
     return found
 
@@ -133,7 +135,7 @@ def write_everything(one: Daemon) -> None:
     done(one.admin("/v1/splits/shop", "PUT", body={"shares": {"app": "50%", "next": "50%"}}))
     done(one.admin("/v1/clients/203.0.113.7/block?for=1h", "PUT"))
     done(one.admin("/v1/sites/customers/hosts/shop.example.com", "PUT", body={}))
-    done(one.admin("/v1/sites/customers/maintenance", "PUT", body={"allow": ["10.0.0.0/8"]}))
+    done(one.admin("/v1/sites/customers/maintenance", "PUT", body={"exempt": ["10.0.0.0/8"]}))
     done(one.admin("/v1/deploys/checked", "POST", body={"addresses": ["127.0.0.1:2"]}))
     done(one.admin("/v1/deploys/checked/abort", "POST", body={}))
     until(lambda: one.admin("/v1/deploys/checked").json()["stage"] == "aborted", "the end of the deploy")

@@ -114,7 +114,7 @@ class SiteMaintenance(TypedDict):
     """A site in maintenance mode. `configured` is false if this instance's config has no such site."""
 
     site: str
-    allow: list[str]
+    exempt: list[str]
     configured: bool
     changed: ChangeStamp
 

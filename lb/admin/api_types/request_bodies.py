@@ -54,7 +54,7 @@ class SplitsPatch(TypedDict):
 class MaintenanceRequest(TypedDict, total=False):
     """The clients that a site still serves in maintenance mode: IP addresses, networks or `unix`."""
 
-    allow: list[str]
+    exempt: list[str]
 
 
 class PrimaryRequest(TypedDict):
@@ -91,7 +91,7 @@ class TransferRequest(TypedDict, total=False):
 
 
 class MigrateRequest(TypedDict, total=False):
-    """The destination: a store's URL, `members` for the embedded log, or empty to undo."""
+    """The destination: a store's URL, `members` for the embedded log, or empty to abort."""
 
     to: Required[str]
     password: str
@@ -108,7 +108,7 @@ class Config(TypedDict, total=False):
 
     config: Required[Annotated[str, "The contents of a config file."]]
     name: Annotated[str, "The file name to show in messages."]
-    confirm_within: Annotated[Duration, "Roll back unless the rollout is confirmed within this duration."]
+    confirm_timeout: Annotated[Duration, "Roll back unless the rollout is confirmed within this duration."]
 
 
 class ExplainRequest(TypedDict, total=False):
@@ -130,7 +130,7 @@ class Force(TypedDict):
 class Stop(TypedDict, total=False):
     """How long in-flight requests may take to finish, instead of `instance.drain_timeout`."""
 
-    drain: Duration
+    drain_timeout: Duration
 
 
 class Token(TypedDict, total=False):

@@ -1,4 +1,4 @@
-"""Admin API actions on this instance: reload, sync, explain, force, stop and upgrade."""
+"""Admin API actions on this instance: reload, explain, override, stop and upgrade."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class ActionHandlers:
         self._plugin_lock = asyncio.Lock()  # Allows one plugin subprocess at a time.
         self._waiting = 0  # Requests that hold or wait for `_plugin_lock`.
 
-    @Operation("POST", "/v1/config/reload", Permission.ADMIN, params="dry_run undo force note")
+    @Operation("POST", "/v1/config/reload", Permission.ADMIN, params="dry_run undo reapply force note")
     async def reload(self, request: web.Request) -> JsonResponse[api.Reload]:
         """Reload the config file."""
         await read_json_body(request)
@@ -65,19 +65,9 @@ class ActionHandlers:
             dry_run=query_flag(request, "dry_run"),
             force=query_flag(request, "force"),
             undo=query_flag(request, "undo"),
+            reapply=query_flag(request, "reapply"),
         )
-        return self._respond_to_reload(reply)
-
-    @Operation("POST", "/v1/config/sync", Permission.ADMIN, params="dry_run note")
-    async def sync(self, request: web.Request) -> JsonResponse[api.Reload]:
-        """Reset the registry's last-applied config to this instance's config file."""
-        await read_json_body(request)
-        by = request_actor(request, self._instance)
-        reply = await self._instance.sync(by, dry_run=query_flag(request, "dry_run"))
-        return self._respond_to_reload(reply)
-
-    def _respond_to_reload(self, reply: api.Reload) -> JsonResponse[api.Reload]:
-        """Name the members that are out of contact, because the file's backends apply to all members."""
+        # Name the members that are out of contact, because the file's backends apply to all members.
         is_write = reply["changed"] and not reply.get("dry_run")
         return respond({**reply, **confirmation_dict(self._instance)} if is_write else reply)
 
@@ -112,7 +102,7 @@ class ActionHandlers:
             result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))
         return respond(cast("api.Explanation", result))
 
-    @Operation("POST", BACKEND + "/force", Permission.WRITE, body="Force", params="note")
+    @Operation("POST", BACKEND + "/override", Permission.WRITE, body="Force", params="note")
     async def force(self, request: web.Request) -> JsonResponse[api.ForceResult]:
         """Force a backend up or down on this instance only; works without a quorum."""
         upstream = require_upstream(self._instance, request.match_info["upstream"])
@@ -133,7 +123,8 @@ class ActionHandlers:
     async def stop(self, request: web.Request) -> JsonResponse[api.Stopping]:
         """Shut down this instance gracefully."""
         drain = parse_seconds(
-            reject_unknown_fields(await read_json_body(request), "drain").get("drain"), "drain"
+            reject_unknown_fields(await read_json_body(request), "drain_timeout").get("drain_timeout"),
+            "drain_timeout",
         )
         status, settings = self._instance.status(), self._instance.config.instance
         self._log_audit("shutdown", request)

@@ -30,12 +30,12 @@ class MaintenanceHandlers:
         """Turn on a site's maintenance mode: all instances return 503 for its requests."""
         site = self._require_site(request.match_info["name"])
         body = await read_json_body(request)
-        networks = body.get("allow", [])
-        if body.keys() - {"allow"} or not isinstance(networks, list):
+        networks = body.get("exempt", [])
+        if body.keys() - {"exempt"} or not isinstance(networks, list):
             raise ApiProblem(
                 "bad-request",
-                'the body may have only the field "allow", which is a list of networks',
-                'for example {"allow": ["203.0.113.7", "10.0.0.0/8"]}',
+                'the body may have only the field "exempt", which is a list of networks',
+                'for example {"exempt": ["203.0.113.7", "10.0.0.0/8"]}',
             )
         allow = tuple(dict.fromkeys(parse_config_value_or_400(Network(), each) for each in networks))
         common = self._writes.common_command_fields(request)

@@ -170,8 +170,9 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "backend": (str, "Return only requests that were sent to this backend."),
         "status": (str, "Return only requests with these statuses or classes, such as `404,5xx`."),
         "client": (str, "Return only requests from this IP address or network."),
-        "min_duration": (Duration, "Return only requests that took at least this long."),
+        "duration_min": (Duration, "Return only requests that took at least this long."),
         "dry_run": (bool, "Report what would change, without applying it."),
+        "reapply": (bool, "Apply the file's backend lists even if the cluster considers them outdated."),
         "undo": (bool, "Revert to the previously active config, ignoring the config file."),
     },
 }

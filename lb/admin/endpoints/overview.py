@@ -278,8 +278,13 @@ class _UpstreamRowBuilder:
         """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
         statuses = StatusReader(self._instance, name)
+        is_complete = self._stats.covers(self._instance.store.registry.members)
         state = {
-            key: statuses.status(each, self._problems.get((name, key), ""))
+            key: statuses.status(
+                each,
+                self._problems.get((name, key), ""),
+                is_idle=is_complete and not self._active.get((name, key)),
+            )
             for key, each in entry.backends.items()
         }
         found = [

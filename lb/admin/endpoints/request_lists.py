@@ -61,7 +61,7 @@ class RequestListHandlers:
         "GET",
         "/v1/requests",
         Permission.READ,
-        params="select follower instance_member site route backend status client min_duration",
+        params="select follower instance_member site route backend status client duration_min",
     )
     async def list(self, request: web.Request) -> JsonResponse[api.Requests]:
         """List recent failed or slow requests, or follow all requests."""
@@ -150,7 +150,7 @@ def _parse_call(query: Mapping[str, str], member: str, token: str) -> ListReques
         backend=query.get("backend", ""),
         status=_parse_statuses(query.get("status", "")),
         client=_parse_client(query.get("client", "")),
-        min_duration_s=parse_seconds(query.get("min_duration") or None, "min_duration") or 0.0,
+        min_duration_s=parse_seconds(query.get("duration_min") or None, "duration_min") or 0.0,
     )
     return ListRequests(member, cast("Selection", selection), wanted, follower, token)
 

@@ -84,7 +84,7 @@ class RolloutHandlers:
             await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S),
             "config",
             "name",
-            "confirm_within",
+            "confirm_timeout",
         )
         name = body.get("name", "config")
         if not isinstance(name, str):
@@ -98,7 +98,7 @@ class RolloutHandlers:
             idempotency_key=idempotency_key(request),
             name=name,
             config=text,
-            confirm_within=parse_seconds(body.get("confirm_within"), "confirm_within") or 0.0,
+            confirm_within=parse_seconds(body.get("confirm_timeout"), "confirm_timeout") or 0.0,
             voters=(),
         )
         rollout = await self._instance.rollouts.offer(command)

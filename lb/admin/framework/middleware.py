@@ -73,7 +73,7 @@ PROXY_HEADERS = frozenset(
 WRITE_OPTIONS = {
     "?force": {"force", "force_member", "force_host", "force_order"},
     "?wait": {"wait", "wait_lock"},
-    **{f"?{name}": {name} for name in ("for", "local", "now", "dry_run", "undo", "allow_shared")},
+    **{f"?{name}": {name} for name in ("for", "local", "now", "dry_run", "undo", "reapply", "allow_shared")},
     "If-Match": {"if_match"},
     "If-None-Match": {"if_none_match"},
 }

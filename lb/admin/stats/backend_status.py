@@ -36,6 +36,7 @@ class BackendStatus(NamedTuple):
     `reason` is the reason that it is unusable or, for a usable backend, an optional warning.
     `role` is set for a backend that is in good order in an upstream with `primary`. It then counts as
     usable, although only the primary gets connections. `replaced` is as in `is_replaced`.
+    `drained` means that the backend is draining and that no instance has requests in flight to it.
     """
 
     usable: bool
@@ -49,6 +50,7 @@ class BackendStatus(NamedTuple):
     down_s: float
     role: str = ""
     replaced: bool = False
+    drained: bool = False
 
     def to_dict(self) -> api.HealthRow:
         """Return the status fields for the dashboard."""
@@ -59,6 +61,7 @@ class BackendStatus(NamedTuple):
             "health": self.health,
             "ejected": self.ejected,
             "replaced": self.replaced,
+            "drained": self.drained,
             "check": None if last is None else {"ok": last["ok"], "reason": last["reason"]},
             "since": self.since,
             "down_s": round(self.down_s, 1),
@@ -90,12 +93,12 @@ class StatusReader:
         self._deploy = instance.store.registry.deploys.get(upstream)
         self._follows_role = configured is not None and configured.primary == FOLLOW
 
-    def status(self, backend: BackendEntry, problem: str = "") -> BackendStatus:
+    def status(self, backend: BackendEntry, problem: str = "", *, is_idle: bool = False) -> BackendStatus:
         """
         Compute a backend's status.
 
         `problem` describes recent failures or slowness seen by the workers; see
-        `TrafficStats.problem_backends`.
+        `TrafficStats.problem_backends`. `is_idle` means that no instance has requests in flight to it.
         """
         instance, address, ejections = self._instance, backend.address, self._ejections
         endpoints = self._check_statuses(backend)
@@ -104,8 +107,9 @@ class StatusReader:
         forced = self._forced.get(backend.key)
         barred = instance.barred_endpoints(self._upstream, backend)
         is_replica = self._follows_role and all(each.denied for each in endpoints.values())
+        drained = is_idle and backend.state is State.DRAINING and forced != UP
         unusable = ""
-        if excluded := self._reason_excluded_by_operator(backend, forced):
+        if excluded := self._reason_excluded_by_operator(backend, forced, drained=drained):
             unusable = excluded
         elif not endpoints and not barred.all:
             unusable = instance.dns_problem(address) or "its host name has not been resolved yet"
@@ -139,6 +143,7 @@ class StatusReader:
             down_s,
             role,
             replaced,
+            drained,
         )
 
     def _resolved_for(self, backend: BackendEntry) -> Resolved:
@@ -200,13 +205,15 @@ class StatusReader:
             return _NOT_CHECKED
         return next(iter(checks)) if len(checks) == 1 else combine_check_statuses(checks)
 
-    def _reason_excluded_by_operator(self, backend: BackendEntry, forced: str | None) -> str:
+    def _reason_excluded_by_operator(
+        self, backend: BackendEntry, forced: str | None, *, drained: bool = False
+    ) -> str:
         """Return why the config or an operator's command keeps traffic from a backend, or ""."""
         if forced == DOWN:
             return "forced down on this instance only"
         if backend.state is not State.ACTIVE and forced != UP:
-            note = backend.changed.by.note
-            return f"{backend.state.value}: {note}" if note else backend.state.value
+            state, note = "drained" if drained else backend.state.value, backend.changed.by.note
+            return f"{state}: {note}" if note else state
         if not self._is_configured:  # The registry retains it for the other members.
             return "its upstream is not in this instance's config"
         if self._is_divided and not backend.host:

@@ -143,7 +143,7 @@ function offer() {
     fields: [label("File", file), label("Config", text), label("Confirmation", within)],
     verb: "Roll out",
     submit: () => ["/v1/rollouts", "POST",
-      { config: text.value, name, ...(within.value ? { confirm_within: within.value } : {}) }],
+      { config: text.value, name, ...(within.value ? { confirm_timeout: within.value } : {}) }],
     done: (response) => ({ text: `${response.name} is active on all instances.` }),
   });
 }

@@ -125,8 +125,8 @@ function columnsOf(upstream) {
     {
       title: "State",
       fill: wordCell((backend) => [
-        backend.state,
-        backend.replaced ? "faint" : { active: "good", draining: "warn", disabled: "faint" }[backend.state],
+        backend.drained ? "drained" : backend.state,
+        backend.replaced || backend.drained ? "faint" : { active: "good", draining: "warn", disabled: "faint" }[backend.state],
         stateMore(backend),
       ]),
     },
@@ -248,8 +248,9 @@ function editBackend(upstream, latest) {
   let refused = false; // After a conflict is reported, a retry applies to the current state.
   const path = pathOf(upstream.name, backend.key);
   const weight = input("number", backend.weight, { min: 0, max: 1000, required: true });
-  const state = choice([["active", "active: receives requests"], ["draining", "draining: no new requests"],
-    ["disabled", "disabled: no requests"]], backend.state);
+  const states = [["active", "active: receives requests"], ["draining", "draining: no new requests"]];
+  if (backend.state === "disabled") states.push(["disabled", "disabled: no requests"]); // Only the API sets it.
+  const state = choice(states, backend.state);
   const lasts = choice(FOR, "");
   const note = input("text", "", { placeholder: "Reason (optional)" });
   const known = make("dl", "facts");

@@ -47,7 +47,6 @@ def rollout() -> None:
 @note_option
 @click.option(
     "--confirm-timeout",
-    "confirm_within",
     type=DURATION,
     help="Restore the previous config automatically unless `lb rollout confirm` is run within this time.",
 )
@@ -55,7 +54,7 @@ def rollout() -> None:
     "--force", is_flag=True, help="Apply the config even if it leaves an upstream without an active backend."
 )
 @click.argument("file", type=click.Path(dir_okay=False))
-def apply(file: str, confirm_within: float | None) -> None:
+def apply(file: str, confirm_timeout: float | None) -> None:
     """Apply a config file to all instances, or to none if any instance rejects it.
 
     FILE must be the main config file, because it replaces the whole config. The files that it includes are
@@ -75,12 +74,12 @@ def apply(file: str, confirm_within: float | None) -> None:
     """
     _require_whole_config(file)
     body: api.Config = {"config": _read_config_text(file), "name": os.path.basename(file)}
-    if confirm_within is not None:
-        if not confirm_within:
+    if confirm_timeout is not None:
+        if not confirm_timeout:
             raise UsageError(
                 "--confirm-timeout must be greater than zero", "omit it to apply the config permanently"
             )
-        body["confirm_within"] = to_api_duration(confirm_within)
+        body["confirm_timeout"] = to_api_duration(confirm_timeout)
     try:
         data = _post_rollout("", body)
     except ApiProblemError as error:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
+from typing import ClassVar
 
 import click
 
 from lb.admin import api_types as api
-from lb.cli.instance.lifecycle import print_config_diff, print_reload_result
-from lb.cli.toolkit.admin_client import resolve_admin_client, send_write_request
+from lb.cli.instance.lifecycle import print_config_diff
+from lb.cli.toolkit.admin_client import resolve_admin_client
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import CONFIG_HELP, admin_options, get_option, output_option, query_param_option
+from lb.cli.toolkit.options import CONFIG_HELP, admin_options, get_option, output_option
 from lb.cli.toolkit.output import echo, echo_err, echo_text, print_json, print_result, wants_json
 from lb.config.display import toml_writer
 from lb.config.display.diff import diff as compare
@@ -24,7 +25,7 @@ from lb.config.load import ConfigErrors, LoadedConfig, find_config, load
 from lb.config.sections.schema import Config
 from lb.config.source.sources import CandidateFile, ConfigFiles
 from lb.config.values.secrets import ALLOW_REDACTED
-from lb.errors import ExistsError, ExitCode, OperatorError, StartError, error_reason
+from lb.errors import ExistsError, OperatorError, StartError, error_reason
 
 
 @click.command()
@@ -146,7 +147,13 @@ def _validate_as_service_user(path: str, config: Config) -> list[str]:
     return warnings
 
 
-@click.group(cls=SuggestingCommandGroup)
+class ConfigCommandGroup(SuggestingCommandGroup):
+    """The `lb config` group, with hints for command names that users often try."""
+
+    SUGGESTIONS: ClassVar[dict[str, str]] = {"apply": "rollout apply", "check": "check", "reload": "reload"}
+
+
+@click.group(cls=ConfigCommandGroup)
 def config() -> None:
     """Show, compare and look up configuration settings.
 
@@ -251,29 +258,6 @@ def doc(key: str) -> None:
     """
     text = describe_key(key).rstrip("\n")
     print_result({"key": key, "text": text}, lambda: echo_text(text))
-
-
-@config.command()
-@admin_options
-@output_option
-@query_param_option(
-    "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
-)
-def sync(dry_run: bool) -> None:
-    """Apply the backends in this instance's config to the cluster.
-
-    Use this command if a reload reports that the config file and the cluster have different backends. The
-    command takes the backends from the running config, so run `lb reload` first if you have edited the
-    file.
-
-    \b
-    Examples:
-      lb config sync --dry-run
-      lb config sync
-    """
-    data = send_write_request(api.Reload, "POST", "/v1/config/sync").data
-    status = ExitCode.REFUSED if data["refused"] else ExitCode.OK
-    print_result(data, lambda: print_reload_result(data, dry_run), status=status)
 
 
 def _print_warnings(loaded: LoadedConfig) -> None:

@@ -22,7 +22,7 @@ from lb.cli.toolkit.admin_client import (
     send_write_request,
 )
 from lb.cli.toolkit.coverage import format_scope, missing_member_warnings
-from lb.cli.toolkit.formats import format_admin_state, format_change, now
+from lb.cli.toolkit.formats import format_admin_state, format_backend_state, format_change, now
 from lb.cli.toolkit.options import (
     ALL_INSTANCES,
     admin_options,
@@ -111,6 +111,12 @@ def status(wait: str | None, member: str | None, within: float | None) -> None:
     help="Restore the config that was active before the last reload.",
 )
 @query_param_option(
+    "--reapply",
+    is_flag=True,
+    help="Apply the file's backend lists even if the cluster considers them outdated. Changes made with"
+    " `lb backend` to other backends are kept.",
+)
+@query_param_option(
     "--force", is_flag=True, help="Reload even if that leaves an upstream without an active backend."
 )
 @note_option
@@ -147,14 +153,13 @@ def reload(dry_run: bool, undo: bool) -> None:
 @output_option
 @click.option(
     "--drain-timeout",
-    "drain",
     type=DURATION,
     help="Maximum time to wait for in-flight requests. Defaults to instance.drain_timeout.",
 )
 @click.option(
     "--no-wait", is_flag=True, help="Return immediately instead of waiting for the instance to exit."
 )
-def stop(drain: float | None, no_wait: bool) -> None:
+def stop(drain_timeout: float | None, no_wait: bool) -> None:
     """Shut down the instance gracefully.
 
     The instance fails its readiness check, stops accepting connections, finishes in-flight
@@ -166,7 +171,7 @@ def stop(drain: float | None, no_wait: bool) -> None:
       lb stop --drain-timeout 10s
     """
     instance = resolve_admin_client()
-    body = {} if drain is None else {"drain": to_api_duration(drain)}
+    body = {} if drain_timeout is None else {"drain_timeout": to_api_duration(drain_timeout)}
     data = instance.request(api.Stopping, "POST", "/v1/stop", body).data
     print_result(data)
     if no_wait:
@@ -209,7 +214,7 @@ def print_config_diff(data: api.ConfigChanges) -> None:
 
 
 def print_reload_result(data: api.Reload, dry_run: bool) -> None:
-    """Print the result of a reload or sync, or of its dry run."""
+    """Print the result of a reload, or of its dry run."""
     print_config_diff(data)
     for line in data["warnings"]:
         echo_err(f"warning: {line}")
@@ -222,7 +227,7 @@ def print_reload_result(data: api.Reload, dry_run: bool) -> None:
         echo_err(
             f"{each['upstream']}: {each['backend']} differs from the cluster's backend "
             "list, which takes precedence the first time that an instance loads a config "
-            "file; to apply the file, run `lb config sync`"
+            "file; to apply the file, run `lb reload --reapply`"
         )
     for refusal in data["refused"]:
         echo_err(f"refused: {refusal['upstream']} keeps its backends: {refusal['detail']}")
@@ -409,7 +414,7 @@ def _print_cluster(data: api.Status) -> None:
 
 def _format_maintenance(entry: api.SiteMaintenance) -> str:
     site = entry["site"]
-    exceptions = f" (except for {', '.join(entry['allow'])})" if entry["allow"] else ""
+    exceptions = f" (except for {', '.join(entry['exempt'])})" if entry.get("exempt") else ""
     since = format_admin_state(f"in maintenance mode{exceptions}", entry["changed"])
     subject = f"site {site}" if entry["configured"] else f"site {site}, which is not in this config,"
     return f"{subject} is {since}; to end it, run `lb maintenance off {site}`"
@@ -490,5 +495,6 @@ def _format_backend_problem(backend: api.Backend) -> str:
         return f"in use, but {backend['reason']}"
     health = colourize_state(backend["health"])
     if backend["state"] != "active" and not backend["forced"]:
-        return f"{format_admin_state(backend['state'], backend['changed'], backend['until'])}, {health}"
+        state = format_admin_state(format_backend_state(backend), backend["changed"], backend["until"])
+        return f"{state}, {health}"
     return f"{colourize_state(backend['state'])}, {health}: {backend['reason']}"

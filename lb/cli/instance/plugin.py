@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 import tomllib
+from contextlib import redirect_stdout
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -15,7 +16,7 @@ import click
 
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import CONFIG_HELP, output_option
-from lb.cli.toolkit.output import echo, echo_err, print_json, print_result, print_table, wants_json
+from lb.cli.toolkit.output import echo, echo_err, print_result, print_table, wants_json
 from lb.config.load import load
 from lb.config.plugins.discovery import discover_plugins, plugin_error_to_diagnostic, read_plugin_file
 from lb.config.plugins.plugin_settings import check_settings
@@ -23,7 +24,7 @@ from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.source.find_file import find_config
 from lb.config.values.value_types import NAME
-from lb.errors import ExitCode, OperatorError
+from lb.errors import ExitCode, OperatorError, UsageError
 from lb.plugin.api import HOOKS, Plugin, is_async_hook
 from lb.plugin.loader import (
     PluginError,
@@ -116,58 +117,6 @@ def list_(path: str | None) -> None:
 
 
 @plugin.command()
-@click.argument("file")
-@click.option(
-    "--settings",
-    metavar="TOML",
-    default="",
-    help=("Plugin settings in TOML, as in the config file. Separate several settings with semicolons."),
-)
-@output_option
-def check(file: str, settings: str) -> None:
-    """Load a plugin file and test it with sample requests.
-
-    Reports errors and the average time that each synchronous hook takes.
-
-    \b
-    Examples:
-      lb plugin check plugins/my_filter.py
-      lb plugin check plugins/my_filter.py --settings 'blocked = ["/admin"]'
-    """
-    try:
-        found = read_plugin_file(file, builtin=True)
-        module = load_module(found.to_dict())
-        names = [name for kind, name in found.names if kind == "plugin"]
-        others = [each for each in found.names if each[0] != "plugin"]
-        if not names and not others:
-            raise PluginError("the file defines no plugin", "define a subclass of Plugin", file)
-        for kind, name in others:
-            if name not in find_balancers_or_health_checks(module, kind):
-                raise PluginError(
-                    f"{name} cannot be used: its registration appears in the plugin file "
-                    "but did not run when the file was imported; register it at the top "
-                    "level of the file",
-                    file=file,
-                )
-        cls = load_plugin_class(found.to_dict(), names[0]) if names else None
-        timings = None if cls is None else _run_sample_requests(cls, _parse_settings(settings), file)
-    except PluginError as error:
-        raise ConfigErrors([plugin_error_to_diagnostic(error)]) from None
-    if wants_json():
-        print_json({"ok": True, "file": file, "names": list(found.names), "hooks": timings or {}})
-        return
-    for kind, name in found.names:
-        echo(f"{file}: {kind.replace('_', ' ')} {name}: ok")
-    for hook, (calls, seconds) in (timings or {}).items():
-        echo(f"  {hook}: {calls} calls, {seconds / calls * 1e6:.1f} us each")
-        if seconds / calls > SLOW_HOOK_S:
-            echo_err(
-                f"warning: {hook} is slow and blocks all other requests in its worker; make it"
-                " async or faster"
-            )
-
-
-@plugin.command()
 @click.argument("name")
 @click.option(
     "--dir",
@@ -207,35 +156,95 @@ def new(name: str, directory_name: str) -> None:
     except OSError as error:
         raise OperatorError(f"cannot write to {directory}: {error.strerror}") from None
     echo_err(f"wrote {', '.join(map(str, files))}")
-    plugin_file, test_file = (shlex.quote(str(each)) for each in files)
-    echo_err(f"test it with `lb plugin check {plugin_file}` and `lb plugin test {test_file}`")
+    echo_err(f"test it with `lb plugin test {shlex.join(map(str, files))}`")
     echo_err(f'to use it, set dirs = ["{directory_name}"] in [plugins] and plugins = ["{name}"] in a route')
 
 
 @plugin.command(name="test")
 @click.argument("paths", metavar="[PATH]...", nargs=-1)
-def run_tests(paths: tuple[str, ...]) -> None:
-    """Run the tests of your plugins.
+@click.option(
+    "--settings",
+    metavar="TOML",
+    default="",
+    help="Settings for a plugin file, as in the config file. Separate several settings with semicolons.",
+)
+@output_option
+def run_tests(paths: tuple[str, ...], settings: str) -> None:
+    """Run the tests of your plugins, or try a plugin with sample requests.
 
-    Each PATH is a test file, or a directory with files named test_*.py. The default is the
-    directory "plugins". Tests are functions named test_*, and do not need pytest.
+    Each PATH is a file named test_*.py or *_test.py, a directory with files named test_*.py, or a plugin
+    file. The default is the directory "plugins". Tests are functions named test_*, and do not need pytest.
+
+    A plugin file is loaded and receives sample requests. The command reports errors and the average time
+    that each synchronous hook takes.
 
     \b
     Examples:
       lb plugin test
       lb plugin test plugins/test_my_filter.py
+      lb plugin test plugins/my_filter.py --settings 'blocked = ["/admin"]'
     """
+    plugin_files = [each for each in paths if _is_plugin_file(Path(each))]
+    test_paths = [each for each in paths or ["plugins"] if each not in plugin_files]
+    if settings and not plugin_files:
+        raise UsageError("--settings has no effect on tests", "give the path of a plugin file, or remove it")
+    reports = [_try_plugin_file(each, settings) for each in plugin_files]
+    passed = not test_paths or _run_test_files(test_paths)
+    print_result({"ok": passed, "plugins": reports}, status=ExitCode.OK if passed else ExitCode.FAILURE)
+
+
+def _is_plugin_file(path: Path) -> bool:
+    return path.suffix == ".py" and not (path.stem.startswith("test_") or path.stem.endswith("_test"))
+
+
+def _run_test_files(paths: list[str]) -> bool:
+    """Run the tests in these files and directories, and return whether all of them passed."""
     import unittest  # noqa: PLC0415  # Only this command needs it.
 
     from lb.cli.instance.plugin_tests import find_tests  # noqa: PLC0415
 
     if sys.flags.optimize:
         raise OperatorError("Python ignores assertions, so no test could fail", "unset PYTHONOPTIMIZE")
-    suite = unittest.TestSuite(find_tests(paths or ["plugins"]))
-    # A failed `assert` does not show the values that it compared, but the local variables do.
-    result = unittest.TextTestRunner(sys.stdout, verbosity=2, tb_locals=True).run(suite)
-    if not result.wasSuccessful():
-        sys.exit(ExitCode.FAILURE)
+    with redirect_stdout(sys.stderr if wants_json() else sys.stdout):
+        suite = unittest.TestSuite(find_tests(paths))
+        # A failed `assert` does not show the values that it compared, but the local variables do.
+        return unittest.TextTestRunner(sys.stdout, verbosity=2, tb_locals=True).run(suite).wasSuccessful()
+
+
+def _try_plugin_file(file: str, settings: str) -> dict[str, Any]:
+    """Run sample requests through a plugin file, print the timings, and return them for `-o json`."""
+    try:
+        found = read_plugin_file(file, builtin=True)
+        module = load_module(found.to_dict())
+        names = [name for kind, name in found.names if kind == "plugin"]
+        others = [each for each in found.names if each[0] != "plugin"]
+        if not names and not others:
+            raise PluginError("the file defines no plugin", "define a subclass of Plugin", file)
+        for kind, name in others:
+            if name not in find_balancers_or_health_checks(module, kind):
+                raise PluginError(
+                    f"{name} cannot be used: its registration appears in the plugin file "
+                    "but did not run when the file was imported; register it at the top "
+                    "level of the file",
+                    file=file,
+                )
+        cls = load_plugin_class(found.to_dict(), names[0]) if names else None
+        timings = None if cls is None else _run_sample_requests(cls, _parse_settings(settings), file)
+    except PluginError as error:
+        raise ConfigErrors([plugin_error_to_diagnostic(error)]) from None
+    report = {"file": file, "names": list(found.names), "hooks": timings or {}}
+    if wants_json():
+        return report
+    for kind, name in found.names:
+        echo(f"{file}: {kind.replace('_', ' ')} {name}: ok")
+    for hook, (calls, seconds) in (timings or {}).items():
+        echo(f"  {hook}: {calls} calls, {seconds / calls * 1e6:.1f} us each")
+        if seconds / calls > SLOW_HOOK_S:
+            echo_err(
+                f"warning: {hook} is slow and blocks all other requests in its worker; make it"
+                " async or faster"
+            )
+    return report
 
 
 def _plugin_summary(code: dict[str, str], kind: str, name: str) -> str:

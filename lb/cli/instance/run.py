@@ -65,7 +65,7 @@ PORT = click.IntRange(1, 65535)
     "--http-listen",
     "http",
     metavar="ADDRESS",
-    help="Plain HTTP address for redirects and ACME challenges, instead of :80. Requires --tls.",
+    help="Address to listen on for HTTP redirects and ACME challenges, instead of :80. Requires --tls.",
 )
 @click.option(
     "--acme",

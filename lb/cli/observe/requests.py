@@ -31,13 +31,10 @@ filter_options = combine_options(
     click.option("--client", metavar="ADDRESS", help="Show only requests from this IP address or network."),
     click.option(
         "--duration-min",
-        "min_duration",
         type=DURATION,
         help="Show only requests that took at least this long.",
     ),
-    click.option(
-        "--instance", metavar="NAME", help="Show only the requests that this cluster member handled."
-    ),
+    click.option("--instance", metavar="NAME", help="Show only the requests that this instance handled."),
 )
 
 

@@ -39,10 +39,10 @@ def top(member: str | None) -> None:
     Keys:
       up, down  select a row            d    drain the backend
       enter     show or hide details    e    enable the backend
-      /         find a backend          x    disable the backend
-      c         switch between clients  + -  raise or lower the weight
-                and backends            b    block the client for an hour
-      i         show the next instance  u    unblock the client
+      /         find a backend          + -  raise or lower the weight
+      c         switch between clients  b    block the client for an hour
+                and backends            u    unblock the client
+      i         show the next instance
       q         quit
 
     \b

@@ -10,11 +10,16 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import api_path
 from lb.cli.toolkit.coverage import format_scope, missing_member_warnings
-from lb.cli.toolkit.formats import format_actor, format_admin_state, format_backend_health_on_member
+from lb.cli.toolkit.formats import (
+    format_actor,
+    format_admin_state,
+    format_backend_health_on_member,
+    format_backend_state,
+)
 from lb.cli.toolkit.options import ALL_INSTANCES
 from lb.cli.toolkit.output import format_ms, format_short_duration, format_utc
 
-KEY_HELP: Final = "enter info  d drain  e enable  x disable  +- weight  / find  c clients  q quit"
+KEY_HELP: Final = "enter info  d drain  e enable  +- weight  / find  c clients  q quit"
 CLIENT_KEY_HELP: Final = "enter info  b block for an hour  u unblock  c backends  q quit"
 NAME_WIDTH_MIN: Final = 16
 REASON_WIDTH_MAX: Final = 22  # Optional columns are dropped to fit names and this much of the problem text.
@@ -48,7 +53,7 @@ class Column(NamedTuple, Generic[Row]):
 
 
 COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
-    Column("STATE", "<8", 0, lambda each: each["state"]),
+    Column("STATE", "<8", 0, format_backend_state),
     Column(
         "HEALTH", "<9", 4, lambda each: "ejected" if each["ejected"] else each.get("role", each["health"])
     ),
@@ -181,7 +186,7 @@ class TopViewState:
                 self.clients, self.selected = ([] if self.clients is None else None), None
             case "b" | "u" if self.clients is not None and self.selected:
                 return self._block_or_unblock_request(key, self.selected[1])
-            case "d" | "e" | "x" | "+" | "-" if self.clients is None:
+            case "d" | "e" | "+" | "-" if self.clients is None:
                 return self._backend_request_for_key(key)
             case _:
                 pass  # Ignore other keys.
@@ -278,7 +283,6 @@ class TopViewState:
         state, done = {
             "d": ("draining", "is draining"),
             "e": ("active", "is active"),
-            "x": ("disabled", "is disabled"),
         }[key]
         return "PATCH", path, {"state": state}, f"{name} {done}"
 
@@ -371,7 +375,9 @@ def _backend_detail_lines(
             "upstream": upstream,
             "backend": row["key"],
             "address": row["address"],
-            "state": format_admin_state(row["state"], details["changed"] if details else None, row["until"]),
+            "state": format_admin_state(
+                format_backend_state(row), details["changed"] if details else None, row["until"]
+            ),
             "weight": f"{row['weight']}{', backup' if row['backup'] else ''}",
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {format_utc(check['at'])}" if check else "",

@@ -20,6 +20,11 @@ def format_change(change: api.Change | api.Event) -> str:
     return f"{change['text']}  {format_actor(change['by'])}".rstrip()
 
 
+def format_backend_state(backend: api.Backend | api.BackendRow) -> str:
+    """Return a backend's state, in which "draining" becomes "drained" once its requests have finished."""
+    return "drained" if backend.get("drained") else backend["state"]
+
+
 def format_admin_state(state: str, changed: api.ChangeStamp | None, until: float | None = None) -> str:
     """Describe an administrative state, such as a backend's: its age, author, note and expiry."""
     if changed is None:

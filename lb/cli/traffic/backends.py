@@ -21,7 +21,7 @@ from lb.cli.toolkit.admin_client import (
 )
 from lb.cli.toolkit.completion import backend_names, upstream_names
 from lb.cli.toolkit.coverage import missing_member_warnings
-from lb.cli.toolkit.formats import format_admin_state, format_backend_health_on_member
+from lb.cli.toolkit.formats import format_admin_state, format_backend_health_on_member, format_backend_state
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import (
     ALL_INSTANCES,
@@ -180,7 +180,8 @@ def list_backends(upstream: str | None, consistent: bool, per_instance: bool, me
 
     Requests, errors and latency are summed over all cluster members. REQUESTS and ERRORS are totals
     since each member started. P50 and P99 are latency percentiles for about the last 30 seconds. HEALTH
-    is the result of this instance's own health checks.
+    is the result of this instance's own health checks. STATE changes from "draining" to "drained" when no
+    instance has requests in flight to the backend.
 
     \b
     Examples:
@@ -231,7 +232,7 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
         print_table(headers, rows)
     for each in data["backends"]:
         if each["changed"] and (each["state"] != "active" or each["until"]):
-            state = format_admin_state(each["state"], each["changed"], each["until"])
+            state = format_admin_state(format_backend_state(each), each["changed"], each["until"])
             echo_err(f"{each['name'] or each['address']}: {state}")
     for removed in data["leaving"]:
         echo_err(f"being removed: {removed['address']}, {removed['in_flight']} requests in flight")
@@ -335,6 +336,7 @@ ttl_option = click.option(
 )
 @click.option(
     "--name",
+    metavar="NAME",
     help=(
         "Stable name that identifies the backend in commands, API URLs, metrics and hashing."
         " Defaults to the address."
@@ -342,7 +344,7 @@ ttl_option = click.option(
 )
 @click.option(
     "--state",
-    type=click.Choice(["active", "draining", "disabled"]),
+    type=click.Choice(["active", "draining"]),
     help="State of the backend. A new backend is active by default.",
 )
 @click.option(
@@ -503,7 +505,7 @@ def override(upstream: str, address: str, to: str) -> None:
       lb backend override app 10.0.0.4:8080 auto
     """
     data = send_write_request(
-        api.ForceResult, "POST", f"{_backend_path(upstream, address)}/force", {"to": to}
+        api.ForceResult, "POST", f"{_backend_path(upstream, address)}/override", {"to": to}
     ).data
     where = f"on instance {data['member']} only"
     message = (
@@ -600,7 +602,7 @@ def _backend_row(entry: api.Backend) -> tuple[str, ...]:
         entry["name"] or entry["address"],
         entry["address"],
         f"{entry['weight']}{' backup' if entry['backup'] else ''}",
-        entry["state"],
+        format_backend_state(entry),
         format_health(entry),
         str(entry["in_flight"]),
         str(entry["requests"]),

@@ -41,7 +41,7 @@ def cache() -> None:
 @click.option("--path", metavar="PATH", help="Path prefix to purge. Use =PATH to match only that exact path.")
 @click.option(
     "--route",
-    metavar="ROUTE",
+    metavar="NAME",
     shell_complete=route_names,
     help="Name of the route whose cached responses are purged.",
 )

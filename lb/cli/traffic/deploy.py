@@ -24,6 +24,7 @@ from lb.cli.toolkit.admin_client import (
 from lb.cli.toolkit.completion import upstream_names
 from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option
 from lb.cli.toolkit.output import echo_err, format_ms, print_result, print_table, show_progress
+from lb.cli.toolkit.param_types import DURATION, LABEL, to_api_duration
 from lb.cli.toolkit.writes import describe_unconfirmed, require_confirmation, warn_if_unconfirmed
 from lb.errors import ExitCode, OperatorError, UsageError
 
@@ -50,7 +51,7 @@ EXIT_CODES: Final = {
     "--allow-shared", is_flag=True, help="Deploy even if other upstreams continue to use the old backends."
 )
 @click.option(
-    "--label", metavar="KEY=VALUE", help="Use the backends that register with this label as the new version."
+    "--label", type=LABEL, help="Use the backends that register with this label as the new version."
 )
 @click.option(
     "--expect", type=int, metavar="COUNT", help="Number of new backends to wait for when you use --label."
@@ -58,12 +59,13 @@ EXIT_CODES: Final = {
 @click.option(
     "--steps",
     metavar="PERCENT,...",
-    help="Percentage of clients that get the new version in each step. Defaults to 10,50.",
+    help="Percentage of clients that get the new version in each step. A step with 100% always follows."
+    " Defaults to 10%,50%.",
 )
-@click.option("--step-time", metavar="DURATION", help="Duration of each step. Defaults to 1m.")
+@click.option("--step-time", type=DURATION, help="Duration of each step. Defaults to 1m.")
 @click.option(
     "--health-timeout",
-    metavar="DURATION",
+    type=DURATION,
     help="How long to wait for the new backends to become healthy. Defaults to 2m.",
 )
 @click.option(
@@ -84,7 +86,7 @@ EXIT_CODES: Final = {
     help="Abort the deploy unless a client's request succeeds on the new version.",
 )
 @click.option(
-    "--detach",
+    "--no-wait",
     is_flag=True,
     help="Return without waiting for the deploy to finish and the replaced backends to drain.",
 )
@@ -94,7 +96,7 @@ EXIT_CODES: Final = {
     help="Skip the remaining steps of the running deploy, and switch all traffic to the new version.",
 )
 @click.option("--abort", is_flag=True, help="Abort the running deploy.")
-@click.option("--follow", is_flag=True, help="Show the progress and the result of the latest deploy.")
+@click.option("-f", "--follow", is_flag=True, help="Show the progress and the result of the latest deploy.")
 @click.option(
     "--id",
     type=click.IntRange(1),
@@ -103,7 +105,7 @@ EXIT_CODES: Final = {
 )
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("addresses", metavar="[ADDRESS]...", nargs=-1)
-def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool, **options: Any) -> None:
+def deploy(upstream: str, no_wait: bool, promote: bool, abort: bool, follow: bool, **options: Any) -> None:
     """Replace an upstream's backends in steps, with automatic rollback.
 
     Use this command to release a new version of an application. To change Accord's own config on all
@@ -111,7 +113,7 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool
 
     Exit status 0 means that the deploy succeeded, and you can stop the old backends. The exit status is
     9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. It is 11 if an
-    instance has not confirmed the outcome; then stop neither version. With --detach or --abort, exit
+    instance has not confirmed the outcome; then stop neither version. With --no-wait or --abort, exit
     status 0 means only that Accord accepted the command.
 
     \b
@@ -140,7 +142,7 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, follow: bool
             raise OperatorError(
                 f"the latest deploy of {upstream} is {data['id']}, not {deploy_id}", "see `lb events`"
             )
-        if detach or abort:
+        if no_wait or abort:
             print_result(data, _headline(data))
             _print_purge_hints(data)
             warn_if_unconfirmed(_absent_members(data))
@@ -185,6 +187,9 @@ def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
     now, steps = options["now"], options["steps"]
     given = {name: value for name, value in options.items() if value not in (None, ())}
     body = {name: value for name, value in given.items() if name not in ("steps", "now")}
+    body |= {name: to_api_duration(value) for name, value in body.items() if isinstance(value, float)}
+    if label := options["label"]:
+        body["label"] = f"{label[0]}={label[1] or ''}"
     if now:
         if steps is not None or body.keys() & {"step_time", "by", "require_traffic"}:
             raise UsageError(
@@ -195,7 +200,9 @@ def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
         try:
             body["steps"] = [int(each.removesuffix("%")) for each in steps.split(",")]
         except ValueError:
-            raise UsageError(f'"{steps}" is not a list of percentages', "for example --steps 10,50") from None
+            raise UsageError(
+                f'"{steps}" is not a list of percentages', "for example --steps 10%,50%"
+            ) from None
     return body
 
 

@@ -43,7 +43,9 @@ def on(site: str, exempt: tuple[str, ...]) -> None:
     Examples:
       lb maintenance on shop --exempt 203.0.113.7 --note "database upgrade"
     """
-    response = send_write_request(api.WriteResult, "PUT", _api_path(site), {"allow": list(exempt)})
+    response = send_write_request(
+        api.WriteResult, "PUT", _api_path(site), {"exempt": list(exempt)} if exempt else {}
+    )
     exceptions = f", except for {', '.join(exempt)}" if exempt else ""
     print_write_result(response, f"site {site} is in maintenance mode{exceptions}")
 

@@ -115,7 +115,7 @@ async def _require_unused_store(journal: Journal, registry: Registry, *, undo: b
     if replay.registry.id != registry.id or await journal.last_position():
         if undo:
             raise StoreError(
-                f"cannot undo the migration: an instance has already switched to {registry.migrated_to}",
+                f"cannot abort the migration: an instance has already switched to {registry.migrated_to}",
                 "switch the other instances too; you can then migrate back with `lb cluster migrate "
                 "--to members`",
             )

@@ -213,7 +213,7 @@ def test_the_leader_dies_while_others_vote(three: Cluster, config: str) -> None:
 def test_the_leader_dies_before_it_is_confirmed(three: Cluster, config: str) -> None:
     """The new leader rolls back on all members."""
     leader, member = three.leader(), three.followers()[0]
-    response = offer(member, config, confirm_within="2s")
+    response = offer(member, config, confirm_timeout="2s")
     assert response.status == 201, response.text
     leader.end()
     others = [each for each in three if each is not leader]

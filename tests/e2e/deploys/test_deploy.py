@@ -131,7 +131,7 @@ def test_a_deploy_without_traffic_reports_that_it_could_not_compare(
 
 
 @pytest.mark.parametrize(
-    "words", [(), ("",), ("--now",), ("--detach",), ("--follow", "--abort"), ("10.0.0.1:80", "--id=3")]
+    "words", [(), ("",), ("--now",), ("--no-wait",), ("--follow", "--abort"), ("10.0.0.1:80", "--id=3")]
 )
 def test_a_command_that_names_no_single_action_is_a_usage_error(words: tuple[str, ...]) -> None:
     result = CliRunner().invoke(lb, ["deploy", "app", *words], env={"LB_ADMIN": "127.0.0.1:9"})
@@ -227,7 +227,7 @@ def test_clients_keep_their_version_through_a_reload_and_a_split_until_promotion
     config += f'[upstream.other]\nbackends = ["{old.address}"]\n'
     instance = shared(config)
     options = ("--steps=50,51,52,53,54,55,56,57,58", "--step-time=4s", "--by=header:X-User", "--allow-shared")
-    assert run_lb(instance, "deploy", "app", new.address, "--detach", *options).exit_code == ExitCode.OK
+    assert run_lb(instance, "deploy", "app", new.address, "--no-wait", *options).exit_code == ExitCode.OK
     wait_for_stage(instance, "shifting")
 
     def clients_on_new() -> set[int]:
@@ -326,7 +326,7 @@ def test_mistakes_with_a_label_are_explained(shared: Shared, backends: list[Back
     path = f"/v1/upstreams/app/backends/{new.address}"
     assert instance.admin(path, "PUT", body={"labels": {"release": "9"}}).status == 201
 
-    too_late = run_lb(instance, "deploy", "app", "--label=release=9", "--expect=1", "--detach")
+    too_late = run_lb(instance, "deploy", "app", "--label=release=9", "--expect=1", "--no-wait")
     misspelt = run_lb(instance, "deploy", "app", "--label=lb.release=9", "--expect=2", "--health-timeout=1s")
 
     assert instance.admin(path, "DELETE").status == 200
@@ -463,7 +463,7 @@ def test_a_deploy_token_is_limited_to_its_upstreams_and_networks(
         == 201
     )
     env = {"LB_ADMIN": f"127.0.0.1:{instance.admin_port}", "LB_TOKEN": token}
-    by_label = CliRunner().invoke(lb, ["deploy", "app", "--label=zone=b", "--expect=1", "--detach"], env=env)
+    by_label = CliRunner().invoke(lb, ["deploy", "app", "--label=zone=b", "--expect=1", "--no-wait"], env=env)
     assert "outside this token's allowed networks" in f"{by_label.output}{by_label.exception}"
     result = CliRunner().invoke(lb, ["deploy", "app", "--now", new.address], env=env)
     assert result.exit_code == ExitCode.OK, result.output

@@ -68,7 +68,7 @@ def test_a_tcp_upstream_switches_with_now_and_waits_for_open_connections(
     instance = shared(config_of([old], HEALTH, TCP_LISTENER))
     assert "use --now" in instance.admin(PATH, "POST", body={"addresses": [new.address]}).text
 
-    assert run_lb(instance, "deploy", "app", "--now", "--detach", new.address).exit_code == ExitCode.OK
+    assert run_lb(instance, "deploy", "app", "--now", "--no-wait", new.address).exit_code == ExitCode.OK
     with contextlib.closing(connection_to(instance.port, WAIT_TIMEOUT_S)) as connection:
         assert (backend_of(connection), serving(instance)) == ("a", {"a"})
         new.healthy = True

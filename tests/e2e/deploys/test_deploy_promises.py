@@ -239,7 +239,7 @@ def test_a_deploy_keeps_its_promises(scenario: Scenario, tmp_path: Path) -> None
         if scenario.clients:  # This request keeps the drain from ending before its events have happened.
             held.request("GET", "/hold")
             assert old.holding.wait(WAIT_TIMEOUT_S)
-        options = ["--step-time=2s", "--by=header:X-User", "--detach"]
+        options = ["--step-time=2s", "--by=header:X-User", "--no-wait"]
         options += ["--health-timeout=5s"] if scenario.release == "dead" else []
 
         with play.traffic():

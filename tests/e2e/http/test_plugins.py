@@ -99,7 +99,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     )  # fmt: skip
     assert checked.returncode == 0, checked.stdout
     assert "2 passed" in checked.stdout
-    result = lb(made, "plugin", "check", "plugins/tea.py")
+    result = lb(made, "plugin", "test", "plugins/tea.py")
     assert "plugin tea: ok" in result.out, result
     made.start()
 

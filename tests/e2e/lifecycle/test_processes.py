@@ -287,7 +287,7 @@ def test_immediate_stop_aborts_partial_responses(daemon: Make) -> None:
 
 def test_a_stop_via_admin_api(daemon: Make, plain: str) -> None:
     one = daemon(plain, node='shutdown_delay = "0s"').start()
-    assert one.admin("/v1/stop", "POST", body={"drain": "1s"}).status == 202
+    assert one.admin("/v1/stop", "POST", body={"drain_timeout": "1s"}).status == 202
     assert one.wait() == 0
 
 

@@ -159,7 +159,7 @@ def change_backends(call: GeneratedClient) -> None:
     assert call(f"post_{backend}_renew", *path).ttl == 3600
     for operation in ("get_agents_agent", "post_agents_agent_renew"):
         assert call(operation, "a").upstreams["app"].backends[0].name == "leased"
-    assert call(f"post_{backend}_force", *path, body={"to": "down"}).forced == "down"
+    assert call(f"post_{backend}_override", *path, body={"to": "down"}).forced == "down"
     assert "b" in call(f"get_{backend}", *path, view="cluster").members
     call("get_status")
     assert call("patch_upstreams_upstream", "app", body={"backends": {"leased": {"weight": 2}}}).upstream
@@ -188,7 +188,7 @@ def change_traffic(call: GeneratedClient) -> None:
     assert call("post_cache_purges", body={"tag": ["a", "b"]}).revision
     call("delete_clients_client_block", "203.0.113.0/24")
     call("delete_splits_name", "shop")
-    call("put_sites_name_maintenance", "blog", body={"allow": ["10.0.0.0/8"]})
+    call("put_sites_name_maintenance", "blog", body={"exempt": ["10.0.0.0/8"]})
     assert call("get_status").maintenance[0].site == "blog"
     feed = call("post_explain", body={"method": "GET", "url": "http://blog.example/feed"})
     assert (feed.site, feed.status, feed.inherited["upstream"]) == ("blog", 503, "app")
@@ -230,10 +230,10 @@ def change_config(call: GeneratedClient) -> None:
     assert call("get_plugins").plugins[0].name == "headers"
     for dry_run in (True, False):
         call("post_config_reload", dry_run=dry_run)
-        call("post_config_sync", dry_run=dry_run)
+        call("post_config_reload", dry_run=dry_run, reapply=True)
     assert call("post_rollouts", body={"config": "[route.x]\nupstream = 1"}, fails=422).errors
     config = call.instance.config
-    first = call("post_rollouts", body={"config": config, "confirm_within": "1h"})
+    first = call("post_rollouts", body={"config": config, "confirm_timeout": "1h"})
     assert call("post_rollouts_id_confirm", str(first.id)).active == first.id
     second = call(
         "post_rollouts", body={"config": f"{config}\n[upstream.unused]\nbackends = ['127.0.0.1:4']"}
@@ -295,7 +295,7 @@ def upgrade_and_stop(call: GeneratedClient) -> None:
         watcher = GeneratedClient(call.instance)
         events = pool.submit(watcher, "get_events")
         until(lambda: watcher.responded, "the event stream")
-        assert call("post_stop", body={"drain": "1s"}).stopping
+        assert call("post_stop", body={"drain_timeout": "1s"}).stopping
         assert "event: closed" in events.result(WAIT_TIMEOUT_S)
     call.succeeded |= watcher.succeeded
 

@@ -164,7 +164,7 @@ def test_event_stream_is_not_slow(shared: Shared, backend: SlowBackend) -> None:
     [
         "status=5x",
         "client=host",
-        "min_duration=soon",
+        "duration_min=soon",
         "select=all",
         "select=tail",
         "follower=x",

@@ -154,7 +154,7 @@ def test_maintenance_protects_files_while_it_is_on(site: Daemon) -> None:
     assert statuses() == [200, 200, 200]
     site.admin("/v1/sites/closed/maintenance", "PUT")
     until(lambda: statuses() == [503, 200, 404], lambda: str(statuses()))
-    site.admin("/v1/sites/closed/maintenance", "PUT", body={"allow": ["127.0.0.1"]})
+    site.admin("/v1/sites/closed/maintenance", "PUT", body={"exempt": ["127.0.0.1"]})
     until(lambda: get(site, "closed/missing").status == 200, "the fallback for an allowed client")
     site.admin("/v1/sites/closed/maintenance", "DELETE")
     until(lambda: statuses() == [200, 200, 200], lambda: str(statuses()))
