@@ -425,7 +425,7 @@ def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[Inef
                 "tls",
                 "here, because no backend uses TLS, so requests would be sent as plain text",
                 "put https:// before each backend's address, set health.tls = true if only the health"
-                " checks use TLS, or remove tls",
+                " checks use TLS, or remove this table",
             )
 
 

@@ -23,7 +23,7 @@ from lb.config.sections.schema import (
     Target,
     Upstream,
 )
-from lb.config.sections.sites_schema import Site
+from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, Site, SiteHandling
 from lb.config.sites.routes import INHERITED_KEYS
 from lb.config.validation.migration_hints import KEY_HINTS
 from lb.config.values.section import config_keys, find_section_type, fixed_default
@@ -183,13 +183,14 @@ def _builtin_names_only_schema(plugin_names: list[str]) -> dict[str, Any]:
     upstream = table(
         balance=only_options(Upstream, "balance"), health=table(type=only_options(Health, "type"))
     )
+    in_site = {"plugins": entries, **upstream["properties"]}
     return {
         "if": {"required": ["listener"]} | table(include=False, plugins=table(dirs=False, enable=False)),
         "then": table(
             plugins=table(use=entries),
             listener={"additionalProperties": table(plugins=entries)},
             route=routes,
-            site={"additionalProperties": table(plugins=entries, route=routes)},
+            site={"additionalProperties": table(**in_site, route={"additionalProperties": table(**in_site)})},
             upstream={"additionalProperties": upstream},
             upstream_defaults=upstream,
         ),
@@ -215,7 +216,10 @@ def _walk_keys(prefix: str, section: type[Section]) -> Iterator[str]:
     for name, field in config_keys(section).items():
         yield prefix + name
         inner = find_section_type(field.annotation)
-        if inner is not None and name != "upstream_defaults":  # It repeats the keys of an upstream.
+        repeats_upstream = name == "upstream_defaults" or (
+            issubclass(section, SiteHandling) and name in UPSTREAM_OPTIONS
+        )
+        if inner is not None and not repeats_upstream:
             yield from _walk_keys(f"{prefix}{name}.", inner)
 
 

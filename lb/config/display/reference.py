@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 
 from lb.config.display.key_docs import HOST_NAME_DEFAULT, REQUIRED, SITE_DEFAULT, describe_key, list_keys
+from lb.config.sections.sites_schema import UPSTREAM_OPTIONS
 
 PAGE_HEADER = """\
 # Configuration reference
@@ -42,6 +43,9 @@ def _page_lines() -> Iterator[str]:
     top = ""
     named: list[str] = []  # Nested tables such as [acme_dns.providers.NAME].
     for key in list_keys():
+        name = key.rpartition(".")[2]
+        if key in (f"site.{name}", f"site.route.{name}") and UPSTREAM_OPTIONS.get(name) == name:
+            continue  # It is listed under [upstream.NAME].
         text = describe_key(key)
         description = " ".join(re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M))
         first, _, rest = key.partition(".")

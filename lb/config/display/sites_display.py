@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.sections.schema import Config
-from lb.config.sections.sites_schema import Site, SiteRoute
+from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, Site, SiteRoute
 from lb.config.sites.output import Table, Written
 from lb.config.source.sources import ConfigFiles
 from lb.config.values.secrets import redact_passwords
@@ -39,7 +39,13 @@ def with_written_sites(dump: Table, config: Config, path: str, environ: Mapping[
     secrets: dict[str, set[str]] = {}
     for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         secrets.setdefault(entry.use, set()).update(entry.secrets)
-    result = dump | {"site": redact_passwords({name: _dump(site, secrets) for name, site in sites.items()})}
+    tables = {name: _dump(site, secrets) for name, site in sites.items()}
+    for name, table in tables.items():
+        site = tree["site"][name]
+        table.update(_upstream_options(site, dump["upstream"].get(name)))
+        for route, nested in table.get("route", {}).items():
+            nested.update(_upstream_options(site["route"][route], dump["upstream"].get(f"{name}.{route}")))
+    result = dump | {"site": redact_passwords(tables)}
     for kind in ("listener", "route", "upstream"):
         result[kind] = {name: table for name, table in dump[kind].items() if name in tree.get(kind, {})}
     for name, table in result["listener"].items():
@@ -59,6 +65,16 @@ def _dump(section: Site | SiteRoute, secrets: Mapping[str, set[str]]) -> Table:
     if isinstance(section, Site) and section.route:
         table["route"] = {name: _dump(route, secrets) for name, route in section.route.items()}
     return table
+
+
+def _upstream_options(written: Table, upstream: Any) -> Table:
+    """Return the upstream's keys that a site or route has, with the values of its dumped `upstream`."""
+    keys = (key for key in written if key in UPSTREAM_OPTIONS)
+    return {key: _only_written(upstream[UPSTREAM_OPTIONS[key]], written[key]) for key in keys}
+
+
+def _only_written(value: Any, written: Any) -> Any:
+    return {key: value[key] for key in written} if isinstance(written, dict) else value
 
 
 def _dump_plugin(entry: PluginEntry, secrets: Mapping[str, set[str]]) -> Table:

@@ -16,13 +16,17 @@ from lb.config.sections.acme import Certificate
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import RouteHandling, RouteMatch
 from lb.config.sections.runtime_hosts import RuntimeHosts
-from lb.config.sections.upstreams import Backend, Health
+from lb.config.sections.upstreams import Backend, UpstreamKeys, UpstreamTls
 from lb.config.values.http_types import HostPattern, PathPattern
-from lb.config.values.section import Bool, NameStr, OneOrMany, Section, setting
+from lb.config.values.section import Bool, NameStr, OneOrMany, Section, config_keys, setting
 from lb.config.values.value_types import Flag, value_error
 from lb.support.fast_dataclass import dataclass
 
 ANY_HOST: Final = "*"  # As a site's `host`: all names that no other site or route has.
+# The keys of a site or nested route that tune its own upstream, each with its name in that upstream.
+UPSTREAM_OPTIONS: Final = {key: key for key in config_keys(UpstreamKeys) if key != "backends"} | {
+    "backend_tls": "tls"
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,18 +42,34 @@ class SiteHost(HostPattern):
         return ANY_HOST if value == ANY_HOST else HostPattern.parse(self, value)
 
 
-class SiteHandling(RouteHandling):
-    """The keys that sites and nested routes have in common."""
+class SiteHandling(UpstreamKeys, RouteHandling):
+    """
+    The keys that sites and nested routes have in common.
+
+    The attributes named in `UPSTREAM_OPTIONS` keep their defaults; the generated upstream has the values.
+    """
 
     backends: OneOrMany[Backend] | None = setting(
         None,
         "Backends that receive the requests. They form an upstream named SITE or SITE.ROUTE, such as"
-        ' "shop.api". For upstream settings other than `health`, define [upstream.NAME] and set `upstream`'
-        " instead.",
+        ' "shop.api". Next to this key, you can set the keys of [upstream.NAME], such as `balance` and'
+        " `health`, except `primary` and `without_quorum`. The upstream's `tls` is called `backend_tls`.",
         "127.0.0.1:8000",
         ["10.0.0.11:8000", "10.0.0.12:8000"],
     )
-    health: Health | None = setting(None, "Active health check of the backends.", {"path": "/healthz"})
+    backend_tls: UpstreamTls = setting(
+        UpstreamTls(discovered=False),
+        "TLS settings for connections to the backends. This table has the keys of an upstream's `tls`.",
+        {"ca": "backends-ca.pem"},
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _omit_upstream_options(cls, value: object) -> object:
+        """Leave these keys to the generated upstream, where they are combined with `[upstream_defaults]`."""
+        if not isinstance(value, dict):
+            return value
+        return {key: each for key, each in value.items() if key not in UPSTREAM_OPTIONS}
 
     @model_validator(mode="after")
     def _check_backends(self) -> SiteHandling:
@@ -58,12 +78,6 @@ class SiteHandling(RouteHandling):
                 raise value_error(
                     f"{self.noun} must not have both backends and {key}", "remove one of them", at=(key,)
                 )
-        if self.health is not None and not self.creates_upstream:
-            raise value_error(
-                "health has no effect without backends",
-                "move it to the table that lists the backends",
-                at=("health",),
-            )
         return self
 
     @property

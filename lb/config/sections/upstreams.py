@@ -478,10 +478,8 @@ class PrimaryMode(Choice):
         return Choice.parse(self, value)
 
 
-class Upstream(Section):
-    """An upstream, which is a named pool of backends with a load balancing algorithm."""
-
-    noun = "an upstream"
+class UpstreamKeys(Section):
+    """The keys of an upstream that a site, or a site's route, accepts under the same names."""
 
     balance: Annotated[str, KeywordOrPluginName(tuple(POLICIES), aliases=(("weighted", "round_robin"),))] = (
         setting("round_robin", "Load balancing algorithm. All algorithms take backend weights into account.")
@@ -500,20 +498,6 @@ class Upstream(Section):
     )
     health: Health | None = setting(
         None, "Active health checks, which probe each backend periodically.", {"path": "/healthz"}
-    )
-    primary: Annotated[str, PrimaryMode((FOLLOW, "elect"))] | None = setting(
-        None,
-        'Make all instances send their TCP connections to a single backend, the primary. With "follow", the'
-        ' primary is the one backend that passes the health check. With "elect", Accord picks one of the'
-        ' healthy backends. If this key is set, health.interval defaults to "1s" and limits.wait_for_backend'
-        " defaults to true.",
-        FOLLOW,
-    )
-    without_quorum: Annotated[str, Choice(("serve", STOP))] = setting(
-        "serve",
-        'How an upstream with `primary` behaves after 5 seconds without a cluster quorum. With "serve", the'
-        " instance chooses the primary from its own health checks, so other instances may choose a different"
-        ' one. With "stop", the instance resets the upstream\'s connections and queues new connections.',
     )
     outlier: Outlier = setting(
         Outlier(),
@@ -545,11 +529,6 @@ class Upstream(Section):
     drain: Drain = setting(
         Drain(), "Time limits for the in-flight requests of a backend that is drained or removed."
     )
-    tls: UpstreamTls = setting(
-        UpstreamTls(discovered=False),
-        "TLS settings for https:// backends. This table, even if empty, also enables TLS for kubernetes://"
-        " and srv:// backends.",
-    )
     host_header: Annotated[str, BackendHostHeader()] = setting(
         "preserve",
         'Host header to send to backends: "preserve" passes on the client\'s Host header,'
@@ -575,6 +554,32 @@ class Upstream(Section):
         False,
         "Forward request headers with an underscore in their name, such as api_key. Accord still drops a"
         " header that a WSGI or CGI application would confuse with another header, such as X_Forwarded_For.",
+    )
+
+
+class Upstream(UpstreamKeys):
+    """An upstream, which is a named pool of backends with a load balancing algorithm."""
+
+    noun = "an upstream"
+
+    tls: UpstreamTls = setting(
+        UpstreamTls(discovered=False),
+        "TLS settings for https:// backends. This table, even if empty, also enables TLS for kubernetes://"
+        " and srv:// backends.",
+    )
+    primary: Annotated[str, PrimaryMode((FOLLOW, "elect"))] | None = setting(
+        None,
+        'Make all instances send their TCP connections to a single backend, the primary. With "follow", the'
+        ' primary is the one backend that passes the health check. With "elect", Accord picks one of the'
+        ' healthy backends. If this key is set, health.interval defaults to "1s" and limits.wait_for_backend'
+        " defaults to true.",
+        FOLLOW,
+    )
+    without_quorum: Annotated[str, Choice(("serve", STOP))] = setting(
+        "serve",
+        'How an upstream with `primary` behaves after 5 seconds without a cluster quorum. With "serve", the'
+        " instance chooses the primary from its own health checks, so other instances may choose a different"
+        ' one. With "stop", the instance resets the upstream\'s connections and queues new connections.',
     )
 
     @model_validator(mode="before")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from lb.config.sections.plugin_sections import PluginEntry
-from lb.config.sections.sites_schema import SiteHandling, SiteRoute
+from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, SiteHandling, SiteRoute
 from lb.config.sites.listeners import https_redirect
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
 from lb.config.sites.plugins import inherited_plugins, site_plugins
@@ -38,7 +38,7 @@ INHERITED_KEYS: Final = {
     "access_log": DESTINATIONS,
     "client_auth": DESTINATIONS,
 }
-_UPSTREAM_KEYS: Final = ("backends", "health")
+_UPSTREAM_KEYS: Final = {"backends": "backends"} | UPSTREAM_OPTIONS
 _NOT_COPIED: Final = (*_UPSTREAM_KEYS, "plugins", "skip")
 NOT_FOUND: Final = {"respond": {"status": 404}}
 _BEFORE_MAINTENANCE: Final = internal_keys(skipped=[MAINTENANCE])  # For refusals and redirects.
@@ -96,14 +96,40 @@ class SiteRoutes:
 
     def _add_upstream(self, name: str, settings: SiteHandling, written: Written) -> Table:
         """Create the upstream for `backends` or `own_backends`, if any. Return the key that refers to it."""
+        keys = {key: _UPSTREAM_KEYS[key] for key in written.value if key in _UPSTREAM_KEYS}
         if not settings.creates_upstream:
+            self._reject_upstream_options(keys, settings, written)
             return {}
-        table = {key: written.value[key] for key in _UPSTREAM_KEYS if key in written.value}
+        self._reject_overridden_timeouts(written)
+        table = {new: written.value[key] for key, new in keys.items()}
         origin = written.get("backends" if "backends" in table else "runtime_hosts").path
         if not self._expansion.add("upstream", name, table, origin):
             return NOT_FOUND
         self._expansion.origins.add(("upstream", name), written.path)
+        self._expansion.origins.add(("upstream", name, "tls"), written.get("backend_tls").path)
         return {"upstream": name}
+
+    def _reject_upstream_options(self, keys: Iterable[str], settings: SiteHandling, written: Written) -> None:
+        """Report the upstream's keys in a table that creates no upstream."""
+        reason, hint = "without backends", "move it to the table that lists the backends"
+        if settings.upstream is not None:
+            reason = "with upstream, because that upstream has its own settings"
+            hint = "move it to the table that defines the upstream"
+        for key in keys:
+            self._expansion.fail(written.get(key).path, f"{key} has no effect {reason}", hint)
+
+    def _reject_overridden_timeouts(self, written: Written) -> None:
+        """Report the keys of `timeouts` that the table's own or inherited `response_timeout` replaces."""
+        timeouts = written.get("timeouts")
+        if not isinstance(timeouts.value, dict):
+            return  # Validation reports any other value.
+        if "response_timeout" in written.value or "response_timeout" in self._written.value:
+            for key in timeouts.value.keys() & {"response_header", "stall"}:
+                self._expansion.fail(
+                    timeouts.get(key).path,
+                    f"timeouts.{key} has no effect, because response_timeout overrides it",
+                    "remove it, and set only response_timeout here",
+                )
 
     def _add_nested(self, short_name: str, route: SiteRoute, destination: Table) -> None:
         name, written = f"{self._site.name}.{short_name}", self._written.get("route").get(short_name)

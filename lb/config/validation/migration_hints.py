@@ -123,9 +123,51 @@ _ROUTE_HINTS: Final[Mapping[str, str]] = {
     **_PLUGIN_HINTS,
 }
 
-# Sites and their routes take the keys of a flat route, and can also list their own backends.
+_UPSTREAM_HINTS: Final[Mapping[str, str]] = {
+    "server": "write backends",
+    "servers": "write backends",
+    "nodes": "write backends",
+    "algorithm": "write balance",
+    "policy": "write balance",
+    "check": 'write health = { path = "/healthz" }',
+    "health_check": 'write health = { path = "/healthz" }',
+    "httpchk": 'write health = { path = "/healthz" }',
+    "max_fails": "write outlier = { errors = 5 }",
+    "fail_timeout": 'write outlier = { within = "10s", eject = "10s" }',
+    "max_conns": "write limits = { requests_per_backend = 100 }",
+    "maxconn": "write limits = { requests_per_backend = 100 }",
+    "proxy_connect_timeout": 'write timeouts = { connect = "3s" }',
+    "proxy_read_timeout": 'write timeouts = { response_header = "30s", stall = "60s" }',
+    "hosts": "write backends",
+    "endpoints": "write backends",
+    "targets": "write backends",
+    "lb_policy": "write balance",
+    "strategy": "write balance",
+    "least_conn": 'write balance = "least_requests"',
+    "ip_hash": 'write balance = "hash"',
+    "health_uri": 'write health = { path = "/healthz" }',
+    "healthCheck": 'write health = { path = "/healthz" }',
+    "health_checks": 'write health = { path = "/healthz" }',
+    "timeout": 'write timeouts = { response_header = "30s" }',
+    "proxy_next_upstream": "write retries = { statuses = [502, 503] }",
+    "resolver": "set resolver in [instance]; it applies to all upstreams",
+    "header_up": (
+        'write plugins = [{ use = "headers", ... }] in the route, or host_header to set the Host header'
+    ),
+    "passHostHeader": 'write host_header = "preserve", or "backend"',
+    "send_proxy": 'write proxy_protocol = "v1", or "v2"',
+    "sticky": 'write plugins = ["sticky"] in the route',
+    "cookie": 'write plugins = ["sticky"] in the route',
+}
+
+# Sites and their routes take the keys of a flat route, and those of an upstream.
 _SITE_ROUTE_HINTS: Final[Mapping[str, str]] = {
+    **{key: hint for key, hint in _UPSTREAM_HINTS.items() if key not in ("hosts", "timeout", "cookie")},
     **_ROUTE_HINTS,
+    **dict.fromkeys(
+        ("primary", "without_quorum"),
+        "it applies only to TCP connections, so set it in the [upstream.NAME] of a TCP listener",
+    ),
     **dict.fromkeys(("proxy_pass", "reverse_proxy", "backend"), 'write backends = "127.0.0.1:8000"'),
     "error_page": 'write error_pages = { 503 = "error.html" }',
     "auth_basic_user_file": 'write plugins = [{ use = "basic_auth", file = "users.htpasswd" }]',
@@ -201,6 +243,10 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "redirect": 'write plugins = [{ use = "redirect", https = true }]',
         **_PLUGIN_HINTS,
     },
+    "a certificate": dict.fromkeys(
+        ("verify", "ca", "server_name", "discovered"),
+        "for connections to backends, write backend_tls in a site, or tls in an upstream",
+    ),
     "a fixed response": {
         "code": "write status",
         "content_type": (
@@ -216,6 +262,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
     "a site's route": {
         **_SITE_ROUTE_HINTS,
         **dict.fromkeys(("host", "server_name"), "set host in the site, which owns the host names"),
+        "tls": "for connections to the backends, write backend_tls; set certificates in the site",
         "deny": "to deny paths, set deny in the site; to deny clients, use the ip_filter plugin",
         "entryPoints": "set listener in the site",
         "root": "write files; the route's path prefix is removed before the file is looked up",
@@ -241,42 +288,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "path": "remove it: responses are cached in memory",
         "keys_zone": "remove it: responses are cached in memory",
     },
-    "an upstream": {
-        "server": "write backends",
-        "servers": "write backends",
-        "nodes": "write backends",
-        "algorithm": "write balance",
-        "policy": "write balance",
-        "check": 'write health = { path = "/healthz" }',
-        "health_check": 'write health = { path = "/healthz" }',
-        "httpchk": 'write health = { path = "/healthz" }',
-        "max_fails": "write outlier = { errors = 5 }",
-        "fail_timeout": 'write outlier = { within = "10s", eject = "10s" }',
-        "max_conns": "write limits = { requests_per_backend = 100 }",
-        "maxconn": "write limits = { requests_per_backend = 100 }",
-        "proxy_connect_timeout": 'write timeouts = { connect = "3s" }',
-        "proxy_read_timeout": 'write timeouts = { response_header = "30s", stall = "60s" }',
-        "hosts": "write backends",
-        "endpoints": "write backends",
-        "targets": "write backends",
-        "lb_policy": "write balance",
-        "strategy": "write balance",
-        "least_conn": 'write balance = "least_requests"',
-        "ip_hash": 'write balance = "hash"',
-        "health_uri": 'write health = { path = "/healthz" }',
-        "healthCheck": 'write health = { path = "/healthz" }',
-        "health_checks": 'write health = { path = "/healthz" }',
-        "timeout": 'write timeouts = { response_header = "30s" }',
-        "proxy_next_upstream": "write retries = { statuses = [502, 503] }",
-        "resolver": "set resolver in [instance]; it applies to all upstreams",
-        "header_up": (
-            'write plugins = [{ use = "headers", ... }] in the route, or host_header to set the Host header'
-        ),
-        "passHostHeader": 'write host_header = "preserve", or "backend"',
-        "send_proxy": 'write proxy_protocol = "v1", or "v2"',
-        "sticky": 'write plugins = ["sticky"] in the route',
-        "cookie": 'write plugins = ["sticky"] in the route',
-    },
+    "an upstream": {**_UPSTREAM_HINTS, "backend_tls": "write tls"},
     "an upstream's tls": {
         "sni": 'write server_name; server_name = "host" takes it from each request',
         "serverName": 'write server_name; server_name = "host" takes it from each request',
@@ -285,6 +297,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
     "an upstream's timeouts": {
         "server": 'write response_header = "50s", stall = "50s"',
         "read": 'write response_header = "60s", stall = "60s"',
+        "total": 'set it in the site or route: timeout = "30s"',
         "client": 'set it in the listener: timeouts = { stall = "30s" }',
         "queue": 'write limits = { requests_per_backend = 100, queue_timeout = "1s" }',
         "check": 'write health = { timeout = "2s" }',
