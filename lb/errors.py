@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from lb.support.linux import is_journal_stream
 
@@ -29,25 +29,57 @@ class ExitCode(IntEnum):
     ROLLED_BACK = 9
     ABORTED = 10
     UNCONFIRMED = 11
+    DENIED = 12
+    NO_QUORUM = 13
+    MISSING = 14
+
+
+class ExitCodeMeaning(NamedTuple):
+    """What an exit code means, and whether it helps to run the same command again."""
+
+    text: str
+    try_again: str
 
 
 # The source of every list of exit codes in the documentation.
-EXIT_CODE_MEANINGS: Final[Mapping[ExitCode, str]] = {
-    ExitCode.OK: "The command succeeded.",
-    ExitCode.FAILURE: "The command failed, or the condition that it checks is not met.",
-    ExitCode.USAGE: "The command line is invalid, or the admin API rejected one of its values.",
-    ExitCode.INVALID_CONFIG: "The config file or a plugin is invalid, so nothing was changed.",
-    ExitCode.UNREACHABLE: "The admin API is unreachable, or it rejected the credentials.",
-    ExitCode.REFUSED: "The change was refused, or the cluster has no quorum.",
-    ExitCode.UNKNOWN_OUTCOME: "The change was sent, but it is unknown whether it was applied.",
-    ExitCode.CANNOT_START: (
-        "Accord cannot start, for example because a port or the data directory is in use."
+EXIT_CODE_MEANINGS: Final[Mapping[ExitCode, ExitCodeMeaning]] = {
+    ExitCode.OK: ExitCodeMeaning("The command succeeded.", "No"),
+    ExitCode.FAILURE: ExitCodeMeaning(
+        "The command failed, or the condition that it checks is not met.", "Only to repeat a check"
     ),
-    ExitCode.LOCK_HELD: "Another owner holds the lock, so `lb lock run` did not run its command.",
-    ExitCode.ROLLED_BACK: "`lb deploy` found a fault in the new backends, and rolled back.",
-    ExitCode.ABORTED: "The deploy was aborted, for example because its backends did not become healthy.",
-    ExitCode.UNCONFIRMED: (
-        "The change was committed, but an instance that may still be serving has not confirmed it."
+    ExitCode.USAGE: ExitCodeMeaning(
+        "The command line is invalid, or the admin API rejected one of its values.", "No"
+    ),
+    ExitCode.INVALID_CONFIG: ExitCodeMeaning(
+        "The config file or a plugin is invalid, so nothing was changed.", "No"
+    ),
+    ExitCode.UNREACHABLE: ExitCodeMeaning("The admin API is unreachable or busy.", "Yes"),
+    ExitCode.REFUSED: ExitCodeMeaning("Accord refused the change.", "No"),
+    ExitCode.UNKNOWN_OUTCOME: ExitCodeMeaning(
+        "The change was sent, but it is unknown whether it was applied.", "Only if it was not applied"
+    ),
+    ExitCode.CANNOT_START: ExitCodeMeaning(
+        "Accord cannot start, for example because a port or the data directory is in use.", "No"
+    ),
+    ExitCode.LOCK_HELD: ExitCodeMeaning(
+        "`lb lock run` did not get the lock, so it did not run its command.", "Yes"
+    ),
+    ExitCode.ROLLED_BACK: ExitCodeMeaning(
+        "`lb deploy` found a fault in the new backends, and rolled back.", "No"
+    ),
+    ExitCode.ABORTED: ExitCodeMeaning(
+        "The deploy was aborted, for example because its backends did not become healthy.", "No"
+    ),
+    ExitCode.UNCONFIRMED: ExitCodeMeaning(
+        "The change was committed, but it is not known to have taken effect on every instance.",
+        "No, the change stays committed",
+    ),
+    ExitCode.DENIED: ExitCodeMeaning(
+        "Authentication failed, or the credentials do not permit the command.", "No"
+    ),
+    ExitCode.NO_QUORUM: ExitCodeMeaning("The cluster has no quorum, so the request had no effect.", "Yes"),
+    ExitCode.MISSING: ExitCodeMeaning(
+        "Something that the command names or requires does not exist, such as a backend or a setting.", "No"
     ),
 }
 
@@ -101,9 +133,27 @@ class StartError(OperatorError):
 
 
 class UnconfirmedError(OperatorError):
-    """A command has waited for all instances, and one of them has not confirmed the change."""
+    """A change is committed, but the command has stopped waiting for it to take effect on every instance."""
 
     exit_status = ExitCode.UNCONFIRMED
+
+
+class BusyError(OperatorError):
+    """The instance has no capacity for the request at the moment, and nothing changed."""
+
+    exit_status = ExitCode.UNREACHABLE
+
+
+class MissingError(OperatorError):
+    """Something that the command names or requires does not exist."""
+
+    exit_status = ExitCode.MISSING
+
+
+class ChangeRefusedError(OperatorError):
+    """The change is not permitted in the current state."""
+
+    exit_status = ExitCode.REFUSED
 
 
 class InternalError(AccordError):

@@ -29,7 +29,7 @@ def main() -> None:
         lines += command_section(command, context)
     lines += [".SH FILES", *paragraphs(FILES), ".SH EXIT STATUS"]
     for code, meaning in EXIT_CODE_MEANINGS.items():
-        lines += [".TP", f".B {code:d}", meaning]
+        lines += [".TP", f".B {code:d}", f"{meaning.text} Try again: {meaning.try_again.lower()}."]
     click.echo("\n".join(lines))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
@@ -39,12 +40,16 @@ from lb.registry.commands import (
     PutBackend,
     Reply,
     Restore,
+    command_digest,
+    idempotency_cache_key,
 )
 from lb.registry.deploys import StartDeploy
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
 from lb.registry.hosts import HostTable
+from lb.registry.idempotency import RecordedResult
 from lb.registry.ownership import force_if_deregistration, removed_backend_keys
 from lb.registry.restore import restorable_parts, split_restore
+from lb.registry.state_machine import replay_idempotent_result
 from lb.registry.type_check import INTEGER_MAX
 from lb.registry.values import Actor
 from lb.support.fair_limiter import LimitReachedError
@@ -63,6 +68,9 @@ RESTORE_BODY_TIMEOUT_S: Final = 60.0
 
 
 ROUTED_TIMEOUT_S = 1.0  # How long a response waits for the workers to apply the write.
+
+# The idempotency key of a request that is a retry, and the result of its first attempt.
+RECORDED: Final[web.RequestKey[tuple[str, RecordedResult]]] = web.RequestKey("recorded")
 
 
 class RegistryWriter:
@@ -88,16 +96,44 @@ class RegistryWriter:
             "idempotency_key": idempotency_key(request),
         }
 
+    def is_retry(self, request: web.Request) -> bool:
+        """
+        Return whether the request's idempotency key has a recorded result.
+
+        `write` then only repeats that result, so a handler must skip the checks that the first attempt's
+        success could have made fail. The request keeps the result, because the registry may evict it.
+        """
+        if RECORDED not in request and (key := request.headers.get("Idempotency-Key")):
+            results = self._instance.store.registry.idempotency_results
+            if result := results.get(idempotency_cache_key(caller_name(request), key)):
+                request[RECORDED] = key, result
+        return RECORDED in request
+
+    def is_retry_of(self, request: web.Request, command: BackendCommand) -> bool:
+        """Return whether the first attempt of a request has proposed `command`."""
+        command = authorize_host_labels(self._instance, request[CALLER], command)
+        return self.is_retry(request) and request[RECORDED][1].digest == command_digest(command)
+
     async def write(self, request: web.Request, command: Command) -> JsonResponse[api.WriteResult]:
         """Check and propose a command, and return the response. Raise ApiProblem if it is refused."""
         instance = self._instance
         await self._wait_for_upstream_in_registry(command.upstream)
-        self._check_request(request, command)
+        key, recorded = request[RECORDED] if self.is_retry(request) else ("", None)
+        if key != command.idempotency_key or query_flag(request, "dry_run"):
+            recorded = None
+        self._check_wait(request)
+        if recorded is None:
+            self._check_request(request, command)
         if isinstance(command, BackendCommand):
             command = authorize_host_labels(instance, request[CALLER], command)
             if query_flag(request, "dry_run"):
                 return await self._dry_run(command)
-        reply = await propose_command(instance, await self._force_if_deregistration(command))
+        command = await self._force_if_deregistration(command)
+        if recorded is None:
+            reply = await propose_command(instance, command)
+        else:  # This needs no quorum. The digest of a backup takes long to compute.
+            replay = partial(replay_idempotent_result, instance.store.registry, command, recorded)
+            reply = await run_in_thread(replay) if isinstance(command, Restore) else replay()
         return await self._respond(request, command, reply)
 
     async def restore(
@@ -109,9 +145,11 @@ class RegistryWriter:
         if len(hosts) <= ATOMIC_HOSTS_MAX:
             try:
                 return await self.write(request, command)
-            except RefusedError as error:
-                if error.code != "too-large" or len(hosts) <= HOSTS_PER_COMMAND_MAX:
+            except (RefusedError, ApiProblem) as error:
+                # If this is a retry of a restore in batches, the key belongs to its first command.
+                if error.code not in ("too-large", "key-reused") or len(hosts) <= HOSTS_PER_COMMAND_MAX:
                     raise
+        self._check_wait(request)
         self._check_request(request, command)
         # The backup is tried as a whole, so that no batch is found to be invalid halfway through.
         data = await run_in_thread(lambda: encode_command(command))
@@ -136,10 +174,12 @@ class RegistryWriter:
             data["backend"] = registration_dict(reply.backend)
         return respond(data)
 
-    def _check_request(self, request: web.Request, command: Command) -> None:
+    def _check_wait(self, request: web.Request) -> None:
         wait = request.query.get("wait")
         if wait not in (None, "all"):
             raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
+
+    def _check_request(self, request: web.Request, command: Command) -> None:
         if is_anonymous(request):
             check_anonymous_write(self._instance.store.registry, command)
         if isinstance(command, PutBackend | StartDeploy) and command.networks is not None:
@@ -171,10 +211,7 @@ class RegistryWriter:
         members = (
             await wait_all_members_applied(instance, reply.revision) if waits else confirmation_dict(instance)
         )
-        if not is_register:
-            data = {**data, **members}
-        elif any(members.values()):  # This role must not learn the members' names.
-            data["confirmed"] = False
+        data = {**data, **visible_confirmation(request, members)}
         if is_register and waits:
             data["routed"] = "confirmed" not in data
         if reply.backend is not None and is_register:
@@ -233,6 +270,13 @@ class RegistryWriter:
             return not instance.cluster.status().quorum  # `propose` reports the missing quorum.
 
         await instance.cluster.member.wait_until(can_proceed, UPSTREAM_TIMEOUT_S)
+
+
+def visible_confirmation(request: web.Request, members: api.Confirmation) -> api.VisibleConfirmation:
+    """Return `members` as the caller may see them: the role `register` must not learn their names."""
+    if request[CALLER].role != "register":
+        return {**members}
+    return {"confirmed": False} if any(members.values()) else {}
 
 
 def request_actor(request: web.Request, instance: ControllerApi) -> Actor:

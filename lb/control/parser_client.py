@@ -34,7 +34,7 @@ from lb.control.parser_process import (
     loaded_config_from_dict,
     send_parse_request,
 )
-from lb.errors import InternalError, OperatorError
+from lb.errors import BusyError, InternalError, OperatorError
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.message import decode_message
 from lb.support.gc_control import gc_paused
@@ -92,7 +92,7 @@ class ParserClient:
                 complete = True
                 raise
             except TimeoutError:
-                raise OperatorError(
+                raise BusyError(
                     f"parsing {self._path} timed out after {timeout_s:.0f} s",
                     "try again when this machine is less busy, or simplify the config",
                 ) from None

@@ -46,7 +46,7 @@ from lb.control.split_reset import latest_mtime, reset_superseded_splits
 from lb.control.supervisor_client import SupervisorClient
 from lb.control.upstream_eviction import QueryMembers, evict_upstreams, plan_evictions
 from lb.discovery.resolver import Resolver
-from lb.errors import OperatorError
+from lb.errors import BusyError
 from lb.net.quic_steering import udp_addresses
 from lb.registry.commands import ApplyFile, RemoveUpstream, SyncFile
 from lb.registry.serialize import to_full_dict
@@ -264,9 +264,9 @@ class Reloader:
 
     @asynccontextmanager
     async def _reload_lock(self) -> AsyncIterator[None]:
-        """Acquire the reload lock. Raise OperatorError if too many reloads are queued."""
+        """Acquire the reload lock. Raise BusyError if too many reloads are queued."""
         if self._queue_length >= RELOADS_MAX:
-            raise OperatorError(
+            raise BusyError(
                 f"too many reloads are queued (limit {RELOADS_MAX})",
                 "wait for a reload to finish, then try again",
             )

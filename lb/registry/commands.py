@@ -117,8 +117,8 @@ class Command:
 
     @property
     def idempotency_cache_key(self) -> str:
-        """Where its result is recorded. Each token has its own keys, so none can read another's."""
-        return f"{self.by.token}/{self.idempotency_key}"
+        """Where its result is recorded."""
+        return idempotency_cache_key(self.by.token, self.idempotency_key)
 
     @property
     def token_name(self) -> str:
@@ -506,6 +506,11 @@ def required_feature_level(command: Command) -> int:
     if isinstance(command, Restore):
         used.append(command.content.get("feature_level", 1))
     return max(used)
+
+
+def idempotency_cache_key(token: str, key: object) -> str:
+    """Return where a result is recorded. Each token has its own keys, so none can read another's."""
+    return f"{token}/{key}"
 
 
 def command_digest(command: Command) -> str:

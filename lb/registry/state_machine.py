@@ -106,7 +106,7 @@ def _apply_once(registry: Registry, command: Command, term: int) -> tuple[Regist
     key = command.idempotency_cache_key
     result = registry.idempotency_results.get(key)
     if result is not None:
-        return registry, _replay_idempotent_result(registry, command, result)
+        return registry, replay_idempotent_result(registry, command, result)
     after, reply = _apply_command(registry, command, term)
     if reply.refusal is not None and reply.refusal.code is RefusalCode.INVALID:
         # Not recorded: a retry is refused again anyway, and the key itself may be invalid.
@@ -547,7 +547,8 @@ def _unknown_upstream_error(command: Command) -> RefusalError:
     )
 
 
-def _replay_idempotent_result(registry: Registry, command: Command, result: RecordedResult) -> Reply:
+def replay_idempotent_result(registry: Registry, command: Command, result: RecordedResult) -> Reply:
+    """Return the reply to a command whose idempotency key has the recorded `result`."""
     if result.digest != command_digest(command):
         reused = Refusal(
             RefusalCode.KEY_REUSED,

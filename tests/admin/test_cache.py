@@ -45,7 +45,7 @@ def told(admin_api: AdminHarness) -> list[list[str]]:
     ],
 )
 def test_workers_receive_the_purge(admin_api: AdminHarness, words: list[str], rows: list[list[str]]) -> None:
-    result = purge(admin_api, *words, "--wait", "all")
+    result = purge(admin_api, *words, "--wait", "30s")
 
     assert result.exit_code == 0, result.stderr
     assert told(admin_api) == rows
@@ -173,7 +173,7 @@ def ask(admin_api: AdminHarness, host: str, target: str, **fields: str) -> int:
 def test_unconfirmed_purges_are_reported_to_scripts(admin_api: AdminHarness) -> None:
     admin_api.instance.cluster.add_fake_member("b")
 
-    result = purge(admin_api, "--tag", "a", "--wait", "all")
+    result = purge(admin_api, "--tag", "a", "--wait", "30s")
 
     assert result.exit_code == ExitCode.UNCONFIRMED
     assert "b (out of contact)" in result.stderr

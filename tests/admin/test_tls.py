@@ -195,7 +195,7 @@ def test_cli_sends_its_token(tmp_path: Path) -> None:
         assert lb_says(admin_api, "status", *ca).exit_code == 4
         assert lb_says(admin_api, "status", *ca, LB_TOKEN=TOKENS["read"]).exit_code == 0
         assert lb_says(admin_api, "status", LB_CA="ca.pem", LB_TOKEN_FILE="my.token").exit_code == 0
-        waiting = lb_says(admin_api, "status", "--wait", "ready", "60s", *ca)
+        waiting = lb_says(admin_api, "status", "--wait", "60s", *ca)
         drain = ("backend", "drain", "app", "127.0.0.1:9001", *ca)
         refused = lb_says(admin_api, *drain, LB_TOKEN=TOKENS["read"])
 

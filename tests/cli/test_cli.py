@@ -29,7 +29,6 @@ from lb.cli.root import lb
 from lb.cli.toolkit.admin_client import (
     AdminClient,
     UnreachableError,
-    exit_code_for_status,
     resolve_admin_client,
 )
 from lb.cli.toolkit.groups import LazyGroup
@@ -82,8 +81,8 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
         (["backend", "undrain", "app", "x"], 'use "lb backend enable"'),
         (["backend", "add", "app"], "Missing argument 'ADDRESS'"),
         (["status", "--wait", "happy"], "'happy' is not"),
-        (["status", "60s"], "requires --wait ready"),
-        (["status", "--wait", "ready", "60"], '"60" is not a duration'),
+        (["status", "60s"], "requires --wait 60s"),
+        (["status", "--wait", "60"], '"60" is not a duration'),
         (["explain", "GET", "/", "-H", "x"], '"x" is not a header'),
         (["backend", "add", "app", "x:1", "--weight", "1001"], "1001 is not in the range"),
         (["backend", "set", "app", "x:1"], "nothing to set"),
@@ -200,27 +199,6 @@ def test_admin_api_is_reached_over_a_unix_socket(tmp_path: Path) -> None:
         assert run("backend", "drain", "app", "127.0.0.1:9001", admin_api=admin_api).exit_code == 0
 
 
-@pytest.mark.parametrize(
-    ("status", "exit_status"),
-    [
-        (400, 2),
-        (401, 4),
-        (403, 4),
-        (404, 1),
-        (409, 5),
-        (412, 5),
-        (415, 2),
-        (422, 3),
-        (500, 1),
-        (501, 1),
-        (503, 5),
-        (504, 6),
-    ],
-)
-def test_http_status_maps_to_an_exit_status(status: int, exit_status: int) -> None:
-    assert exit_code_for_status(status) == exit_status
-
-
 # --- The instance -----------------------------------------------------------------------------
 
 
@@ -279,14 +257,14 @@ def test_not_ready_is_exit_status_1(admin_api: AdminHarness) -> None:
     assert result.exit_code == 1
     assert "not ready: health checks are pending" in result.stdout
     assert "lb.toml:1:1: error: no" in result.stdout
-    waited = run("status", "--wait", "ready", "50ms", admin_api=admin_api)
+    waited = run("status", "--wait", "50ms", admin_api=admin_api)
     assert waited.exit_code == 1
     assert "not ready after 0.05 s: health checks are pending" in waited.stderr
 
 
 def test_waiting_ends_with_readiness(admin_api: AdminHarness) -> None:
-    assert run("status", "--wait", "ready", "5s", admin_api=admin_api).exit_code == 0
-    unreachable = run("status", "--wait", "ready", "50ms", "--admin", "127.0.0.1:1")
+    assert run("status", "--wait", "5s", admin_api=admin_api).exit_code == 0
+    unreachable = run("status", "--wait", "50ms", "--admin", "127.0.0.1:1")
     assert unreachable.exit_code == 4
 
 

@@ -305,14 +305,14 @@ def test_a_write_may_wait_for_all_and_be_a_lease(fake: FakeAdmin) -> None:
     fake.says("PUT /v1/upstreams/app/backends/x:1", done, status=201)
     fake.says("PATCH /v1/upstreams/app/backends/x:1", {"revision": 19, "routed": True})
 
-    added = run(fake, "backend", "add", "app", "x:1", "--ttl", "15s", "--wait", "all")
+    added = run(fake, "backend", "add", "app", "x:1", "--ttl", "15s", "--wait", "30s")
 
     assert added.exit_code == 11
     assert fake.last("PUT").query == {"wait": "all"}
     assert fake.last("PUT").plain == {"ttl": "15000ms"}
     assert added.stderr.startswith("added x:1 (revision 18)\n")
     assert "not confirmed by c (out of contact), b (has not applied it)" in added.stderr
-    assert run(fake, "backend", "drain", "app", "x:1", "--wait", "all").exit_code == 0
+    assert run(fake, "backend", "drain", "app", "x:1", "--wait", "30s").exit_code == 0
     assert fake.last("PATCH").query == {"wait": "all"}
     assert run(fake, "backend", "drain", "app", "x:1", "--wait", "some").exit_code == 2
 

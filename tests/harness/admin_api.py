@@ -183,7 +183,7 @@ class FakeCluster(ClusterOperations):
     async def bootstrap(self, by: Actor) -> dict[str, Any]:
         return await self._note("found")
 
-    async def bump_revision(self, by: Actor) -> dict[str, Any]:
+    async def bump_revision(self, by: Actor, idempotency_key: str) -> dict[str, Any]:
         return await self._note("renumber")
 
     async def recover(self, lost: tuple[str, ...], by: Actor) -> dict[str, Any]:

@@ -16,10 +16,28 @@ from typing import Final, NamedTuple
 import click
 
 from lb.cli.root import RootGroup, lb
+from lb.cli.toolkit.admin_client import RETRY_DELAYS_S, RETRY_TIME_MAX_S
 from lb.errors import EXIT_CODE_MEANINGS
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/cli.md"
 EXAMPLES: Final = "\b\nExamples:\n"
+WAITS_AND_RETRIES: Final = f"""
+## Waiting and retries
+
+On a command that changes something, `--wait DURATION` waits until the change has taken effect on every \
+instance.
+If the time runs out first, the exit code is 11.
+A request that is under way at that moment is still answered, so that the command can report its outcome.
+
+If the outcome of a write is unknown, `lb` repeats it with the same [idempotency \
+key](admin-api.md#idempotency-keys), so it is applied only once.
+It retries up to {len(RETRY_DELAYS_S)} times within {RETRY_TIME_MAX_S:.0f} seconds, and not after the \
+`--wait` time.
+If the outcome is still unknown, the exit code is 6.
+These commands cannot be repeated safely, and are sent only once: `lb stop`, `lb upgrade`, `lb reload \
+--rollback`, `lb cluster bootstrap`, `lb cluster recover`, `lb cluster migrate`, and `lb cluster \
+transfer-leader` without a name.
+"""
 INTRODUCTION: Final = """\
 # Command-line reference
 
@@ -77,8 +95,9 @@ def page() -> str:
     lines += _option_table(common)
     for each in commands():
         lines += ["", *_section(each, common)]
-    lines += ["", "## Exit codes", "", "| Code | Meaning |", "|---|---|"]
-    lines += [f"| {code:d} | {meaning} |" for code, meaning in EXIT_CODE_MEANINGS.items()]
+    lines += ["", "## Exit codes", "", "| Code | Meaning | Try again? |", "|---|---|---|"]
+    lines += [f"| {code:d} | {each.text} | {each.try_again} |" for code, each in EXIT_CODE_MEANINGS.items()]
+    lines += ["", WAITS_AND_RETRIES.strip()]
     return "\n".join(lines) + "\n"
 
 

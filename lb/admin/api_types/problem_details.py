@@ -34,6 +34,7 @@ PROBLEM_KINDS = {
     "would-empty": ProblemKind(409, "Too few active backends would remain"),
     "upstream-in-use": ProblemKind(409, "The upstream is still in a config"),
     "conflict": ProblemKind(409, "The request conflicts with the current state"),
+    "missing-prerequisite": ProblemKind(409, "The config lacks a setting that the request requires"),
     "name-taken": ProblemKind(409, "The member name is already in use"),
     "removed": ProblemKind(409, "The member was removed from the cluster"),
     "registry-full": ProblemKind(409, "The cluster's backend list (registry) is full"),

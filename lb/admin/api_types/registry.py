@@ -38,6 +38,16 @@ class Confirmation(TypedDict, total=False):
     unreachable: Annotated[list[str], "The members that are out of contact."]
 
 
+class VisibleConfirmation(Confirmation, total=False):
+    """A confirmation. A token with the role `register` gets `confirmed` instead of member names."""
+
+    confirmed: Annotated[bool, "False if a member has not confirmed the change, and otherwise absent."]
+
+
+class RevisionConfirmation(Revision, VisibleConfirmation):
+    """A revision, and the members whose workers do not use it yet."""
+
+
 class Committed(Revision, Confirmation):
     """The revision of a change, and the members that are known to lack it."""
 
@@ -255,11 +265,10 @@ class Upstreams(Revision):
     coverage: NotRequired[Coverage]
 
 
-class WriteResult(Committed, total=False):
-    """The result of a write. A token with the role `register` gets `confirmed` instead of member names."""
+class WriteResult(RevisionConfirmation, total=False):
+    """The result of a write."""
 
     routed: Required[Annotated[bool, "Whether every worker of this instance has applied the change."]]
-    confirmed: Annotated[bool, "False if a member has not confirmed the change, and otherwise absent."]
     backend: Backend | Registered
     upstream: Upstream
 

@@ -78,16 +78,20 @@ def check_register_ttl_and_weight(caller: Caller, fields: BackendFields) -> None
         )
 
 
+def may_renew_lease(fields: BackendFields) -> bool:
+    """Return whether a PUT sets a TTL, and at most an address besides."""
+    return bool(fields.ttl) and fields == BackendFields(address=fields.address, ttl=fields.ttl)
+
+
 def is_lease_renewal(existing: BackendEntry, fields: BackendFields, networks: tuple[str, ...] | None) -> bool:
     """
     Return whether a PUT merely re-registers a leased backend, and so counts as a renewal.
 
     Scripts do this every few seconds, and must not undo an operator's changes.
     """
-    minimal = BackendFields(address=fields.address, ttl=fields.ttl)
     return (
-        bool(existing.ttl and fields.ttl)
-        and fields == minimal
+        bool(existing.ttl)
+        and may_renew_lease(fields)
         and fields.address in (None, existing.address)
         and networks == existing.networks
     )

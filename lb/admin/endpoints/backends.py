@@ -17,6 +17,7 @@ from lb.admin.auth.register_token import (
     check_register_token_scope,
     check_register_ttl_and_weight,
     is_lease_renewal,
+    may_renew_lease,
 )
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import (
@@ -94,18 +95,20 @@ class BackendHandlers:
             common["by"] = _renewal_actor(common["by"], key)
         entry = self._instance.store.registry.upstreams.get(common["upstream"])
         existing = entry.backends.get(key) if entry and not none_match else None
-        if existing is not None and is_lease_renewal(existing, fields, networks):
+        put = PutBackend(key=key, fields=fields, if_none_match=none_match == "*", networks=networks, **common)
+        renewal = PatchBackend(key=key, fields=BackendFields(ttl=fields.ttl), **common)
+        if self._writes.is_retry(request):  # The backend may have come or gone since the first attempt.
+            renews = may_renew_lease(fields) and self._writes.is_retry_of(request, renewal)
+        else:
+            renews = existing is not None and is_lease_renewal(existing, fields, networks)
+        if renews:
             try:
-                renewal = PatchBackend(key=key, fields=BackendFields(ttl=fields.ttl), **common)
                 return await self._writes.write(request, renewal)
             except ApiProblem as problem:
                 if problem.code != "not-found":
                     raise
-                common["idempotency_key"] = secrets.token_hex(16)  # The lease has just expired.
-        return await self._writes.write(
-            request,
-            PutBackend(key=key, fields=fields, if_none_match=none_match == "*", networks=networks, **common),
-        )
+                put = replace(put, idempotency_key=secrets.token_hex(16))  # The lease has just expired.
+        return await self._writes.write(request, put)
 
     @Operation("PATCH", BACKEND, Permission.WRITE, body="BackendSpec", params=f"for {WRITE_PARAMS}")
     async def patch_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:

@@ -20,16 +20,25 @@ from lb.admin.auth.untrusted_writes import check_rollout
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.framework.middleware import (
     JsonResponse,
+    idempotency_key,
     is_unix_socket,
     parse_config_value_or_400,
+    parse_seconds,
     query_flag,
     read_json_body,
     reject_unknown_fields,
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.admin.peers.peer_calls import wait_all_members_applied
 from lb.admin.views import cluster_status_dict, confirmation_dict
-from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, ROUTED_TIMEOUT_S, RegistryWriter, request_actor
+from lb.admin.writes import (
+    RESTORE_BODY_TIMEOUT_S,
+    ROUTED_TIMEOUT_S,
+    RegistryWriter,
+    request_actor,
+    visible_confirmation,
+)
 from lb.cluster.log.status import ClusterStatus
 from lb.cluster.membership.calls import TransferLeadership
 from lb.cluster.operations.migration import EMBEDDED_LOG
@@ -37,6 +46,7 @@ from lb.config.sections.cluster import MemberAddress
 from lb.config.values.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry.restore import parse_new_backup, restorable_parts
+from lb.registry.type_check import INTEGER_MAX
 from lb.storage.data_format import DATA_FORMAT, UnsupportedFormatError, require_backup_format
 from lb.support.json_types import JsonDict
 
@@ -57,6 +67,16 @@ class ClusterHandlers:
     async def get(self, request: web.Request) -> JsonResponse[api.Cluster]:
         """Get the cluster's status as seen by this instance."""
         return respond({"name": self._instance.name, **cluster_status_dict(self._instance.cluster.status())})
+
+    @Operation("GET", "/v1/confirmation", Permission.ANY, params="revision wait_up_to")
+    async def confirmation(self, request: web.Request) -> JsonResponse[api.RevisionConfirmation]:
+        """Wait up to 5 seconds until every member has applied a revision, and list those that have not."""
+        text = request.query.get("revision", str(self._instance.store.registry.revision))
+        if not (text.isascii() and text.isdigit() and len(text) < 20 and int(text) <= INTEGER_MAX):
+            raise ApiProblem("bad-request", "?revision must be a revision number")
+        seconds = parse_seconds(request.query.get("wait"), "wait") or 0.0
+        members = await wait_all_members_applied(self._instance, int(text), seconds)
+        return respond({"revision": int(text), **visible_confirmation(request, members)})
 
     @Operation("PUT", "/v1/cluster/members/{name}", Permission.ADMIN, body="Address", params="note")
     async def put_member(self, request: web.Request) -> JsonResponse[api.AddedMember]:
@@ -134,12 +154,12 @@ class ClusterHandlers:
             self._instance.cluster.recover(names, self._actor(request))
         )
 
-    @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note")
+    @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note key")
     async def bump_revision(self, request: web.Request) -> JsonResponse[api.Committed]:
         """Bump the revision after machines were restored from snapshots."""
         reject_unknown_fields(await read_json_body(request))
         return await self._await_with_timeout_and_respond(
-            self._instance.cluster.bump_revision(self._actor(request))
+            self._instance.cluster.bump_revision(self._actor(request), idempotency_key(request))
         )
 
     @Operation("POST", "/v1/store/migrate", Permission.ADMIN, body="MigrateRequest", params="note")

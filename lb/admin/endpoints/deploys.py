@@ -119,11 +119,12 @@ class DeployHandlers:
             require_traffic=require_traffic,
             **self._writes.common_command_fields(request),
         )
-        self._check_can_deploy(command)
-        self._check_addresses(command)
-        self._check_not_shared(command)
-        await self._check_for_loops(command)
-        self._check_labelled_backends(command)
+        if not self._writes.is_retry(request):
+            self._check_can_deploy(command)
+            self._check_addresses(command)
+            self._check_not_shared(command)
+            await self._check_for_loops(command)
+            self._check_labelled_backends(command)
         return await self._writes.write(request, command)
 
     @Operation(
@@ -191,7 +192,7 @@ class DeployHandlers:
             )
         if not has_health_check(configured.health):
             raise ApiProblem(
-                "conflict",
+                "missing-prerequisite",
                 f"upstream {name} has no health check, so a deploy cannot tell when a backend is ready",
                 "set health.path on the site or upstream to a path that returns 200, and run `lb reload`",
             )
@@ -228,7 +229,7 @@ class DeployHandlers:
         instance, name = self._instance, command.upstream
         running = instance.store.registry.deploys.get(name)
         if command.allow_shared or (running is not None and running.is_running):
-            return  # The registry refuses a second deploy, or recognises a retry of the first.
+            return  # The registry refuses a second deploy.
         deploy = Deploy(
             0, command.settings, token=command.token_name, changed=ChangeStamp(command.by, 0, 0.0)
         )

@@ -47,7 +47,7 @@ class MaintenanceHandlers:
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Turn off a site's maintenance mode. This also works after the site was removed from the config."""
         site = request.match_info["name"]
-        if site not in self._instance.store.registry.maintenance:
+        if site not in self._instance.store.registry.maintenance and not self._writes.is_retry(request):
             self._require_site(site)
         common = self._writes.common_command_fields(request)
         return await self._writes.write(request, SetMaintenance(site=site, enabled=False, **common))

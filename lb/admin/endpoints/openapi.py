@@ -128,6 +128,8 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "now": (bool, "Abort the backend's in-flight requests instead of letting them finish."),
         "note": (str, "A reason for the change, which is recorded with it."),
         "wait": (Literal["all"], "Wait until every member has applied the change; see `behind`."),
+        "wait_up_to": (Duration, "The longest time to wait for the members, if that is below the limit."),
+        "revision": (Count, "The revision to wait for. By default, it is this instance's latest."),
         "wait_lock": (Duration, "How long to wait for the lock if it is held, such as `30s`."),
         "token": (Count, "The fencing token that was returned when the lock was acquired."),
         "consistent": (bool, "Confirm with the leader that the data is current; 503 without a quorum."),

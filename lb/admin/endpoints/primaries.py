@@ -52,7 +52,7 @@ class PrimaryHandlers:
         state = instance.primaries().get(name)
         if state is None:
             raise ApiProblem(
-                "conflict",
+                "missing-prerequisite",
                 f"upstream {name} balances over all of its backends, so it has no primary to switch",
                 'set primary = "follow" or "elect" in its config',
             )

@@ -76,7 +76,12 @@ class RolloutHandlers:
         return respond(await self._rollout_dict_with_member_states(self._require_rollout(request)))
 
     @Operation(
-        "POST", "/v1/rollouts", Permission.ADMIN, body="Config", params="force note key", statuses="201"
+        "POST",
+        "/v1/rollouts",
+        Permission.ADMIN,
+        body="Config",
+        params="force note wait_up_to key",
+        statuses="201",
     )
     async def post(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll out a config to all instances; it is applied on all of them or on none."""
@@ -101,6 +106,7 @@ class RolloutHandlers:
             confirm_within=parse_seconds(body.get("confirm_timeout"), "confirm_timeout") or 0.0,
             voters=(),
         )
+        seconds = _apply_timeout(request)
         rollout = await self._instance.rollouts.offer(command)
         if rollout.state is RolloutState.ABORTED:
             raise ApiProblem(
@@ -109,21 +115,21 @@ class RolloutHandlers:
                 "fix the problem and start the rollout again",
                 rollout=rollout_dict(rollout),
             )
-        data = await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S)
+        data = await self._rollout_dict_with_member_states(rollout, seconds)
         changed = self._changes_by_rollout([rollout]).get(rollout.id, "")
         return respond({**data, "changed": changed, "skipped_sections": own}, 201)
 
-    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note key")
+    @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note wait_up_to key")
     async def confirm(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Confirm a rollout, so that it is not rolled back automatically."""
         return await self._end_rollout(request, "confirm")
 
-    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, params="note key")
+    @Operation("POST", "/v1/rollouts/{id}/rollback", Permission.ADMIN, params="note wait_up_to key")
     async def roll_back(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll back to the previous config, or cancel a rollout that is still in voting."""
         return await self._end_rollout(request, "rollback")
 
-    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, params="note key")
+    @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, params="note wait_up_to key")
     async def detach(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Detach from a rollout: each instance uses its own config file from its next reload."""
         return await self._end_rollout(request, "detach")
@@ -131,8 +137,9 @@ class RolloutHandlers:
     async def _end_rollout(self, request: web.Request, action: str) -> JsonResponse[api.Rollout]:
         reject_unknown_fields(await read_json_body(request))
         id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
+        seconds = _apply_timeout(request)
         rollout = await self._instance.rollouts.end(id_, action, by, idempotency_key(request))
-        return respond(await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S))
+        return respond(await self._rollout_dict_with_member_states(rollout, seconds))
 
     async def _rollout_dict_with_member_states(self, rollout: Rollout, seconds: float = 0.0) -> api.Rollout:
         before = self._active_id()
@@ -161,6 +168,12 @@ class RolloutHandlers:
                 "not-found", f"there is no rollout {text}", "list the rollouts with GET /v1/rollouts"
             )
         return known[text]
+
+
+def _apply_timeout(request: web.Request) -> float:
+    """Return the seconds that the response waits for the instances to apply the decision."""
+    wait = parse_seconds(request.query.get("wait"), "wait")
+    return APPLY_TIMEOUT_S if wait is None else min(wait, APPLY_TIMEOUT_S)
 
 
 def rollout_dict(rollout: Rollout) -> api.Rollout:

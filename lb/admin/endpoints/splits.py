@@ -42,7 +42,7 @@ class SplitHandlers:
                 'for example {"splits": {"shop": {"green": "100%"}, "api": null}}',
             )
         splits = tuple(
-            (self._require_split_or_route(route), ())
+            (self._require_split_or_route(request, route), ())
             if shares is None
             else (self._require_forwarding_route(route), self._parse_shares(route, shares))
             for route, shares in wanted.items()
@@ -62,7 +62,7 @@ class SplitHandlers:
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Reset a route's traffic split to the one in the config file."""
         return await self._propose_split(
-            request, self._require_split_or_route(request.match_info["name"]), ()
+            request, self._require_split_or_route(request, request.match_info["name"]), ()
         )
 
     async def _propose_split(
@@ -87,9 +87,11 @@ class SplitHandlers:
         order += [name for name in shares if name not in order]
         return tuple((name, parse_config_value_or_400(Percentage(), shares[name])) for name in order)
 
-    def _require_split_or_route(self, name: str) -> str:
+    def _require_split_or_route(self, request: web.Request, name: str) -> str:
         """Like `_require_forwarding_route`, but a split can also be reset after its route was removed."""
-        return name if name in self._instance.store.registry.splits else self._require_forwarding_route(name)
+        if name in self._instance.store.registry.splits or self._writes.is_retry(request):
+            return name
+        return self._require_forwarding_route(name)
 
     def _require_forwarding_route(self, name: str) -> str:
         route = self._instance.config.route.get(name)

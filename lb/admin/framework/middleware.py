@@ -24,10 +24,10 @@ from pydantic_core import PydanticCustomError
 
 from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem
 from lb.admin.framework.operation_decorator import PURGE
-from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
+from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored, WriteNotStoredNow
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.values.value_types import Duration, ValueType
-from lb.errors import AccordError
+from lb.errors import AccordError, BusyError
 from lb.http.routes.route_patterns import host_matches
 from lb.registry.commands import RefusalError
 from lb.support.fair_limiter import LimitReachedError
@@ -72,7 +72,7 @@ PROXY_HEADERS = frozenset(
 # Options that change what a write does, and the `Operation.params` that declare support for each.
 WRITE_OPTIONS = {
     "?force": {"force", "force_member", "force_host", "force_order"},
-    "?wait": {"wait", "wait_lock"},
+    "?wait": {"wait", "wait_lock", "wait_up_to"},
     **{f"?{name}": {name} for name in ("for", "local", "now", "dry_run", "undo", "reapply", "allow_shared")},
     "If-Match": {"if_match"},
     "If-None-Match": {"if_none_match"},
@@ -161,8 +161,9 @@ def error_to_api_problem(error: AccordError) -> ApiProblem:
             return ApiProblem("config-invalid", error.message, error.hint, **data)
         case NoQuorum():
             return ApiProblem("no-quorum", error.message, error.hint)
-        case WriteNotStored():
-            return ApiProblem("not-applied", error.message, error.hint)
+        case BusyError() | WriteNotStored():
+            is_busy = isinstance(error, BusyError | WriteNotStoredNow)
+            return ApiProblem("busy" if is_busy else "not-applied", error.message, error.hint)
         case UnknownOutcome():
             hint = error.hint or "retry with the same idempotency_key; the change will not be applied twice"
             return ApiProblem("unknown-outcome", error.message, hint)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
+from math import inf
 from typing import Any, Final
 
 import orjson
@@ -159,9 +160,11 @@ async def backend_statuses_by_member(instance: ControllerApi, upstream: str) -> 
     return await instance.cluster.member.ask_all(GetBackendViews(upstream), own, VIEW_TIMEOUT_S)
 
 
-async def wait_all_members_applied(instance: ControllerApi, revision: int) -> api.Confirmation:
+async def wait_all_members_applied(
+    instance: ControllerApi, revision: int, seconds: float = inf
+) -> api.Confirmation:
     """Wait until every member's workers have applied `revision`, and return the members that have not."""
-    seconds = WAIT_ALL_TIMEOUT_S
+    seconds = min(seconds, WAIT_ALL_TIMEOUT_S)
     request = WaitRouted(revision, seconds)
     own = _wait_routed_locally(instance, request)
     replies = await instance.cluster.member.ask_all(request, own, seconds + VIEW_TIMEOUT_S)

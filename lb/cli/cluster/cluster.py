@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import ClassVar
 
 import click
 
 from lb.admin import api_types as api
 from lb.cli.cluster.cluster_status import describe_cluster
-from lb.cli.toolkit.admin_client import T, api_path, resolve_admin_client, send_write_request
+from lb.cli.toolkit.admin_client import (
+    AdminClient,
+    T,
+    UnknownOutcomeError,
+    api_path,
+    resolve_admin_client,
+    send_write_request,
+)
 from lb.cli.toolkit.completion import member_names
 from lb.cli.toolkit.groups import LazyGroup
 from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option, yes_option
@@ -20,7 +28,8 @@ from lb.cli.toolkit.output import (
     print_result,
     print_table,
 )
-from lb.cli.toolkit.writes import warn_if_unconfirmed
+from lb.cli.toolkit.writes import finish_write, is_waiting, wait_for_effect, wait_option, warn_if_unconfirmed
+from lb.errors import OperatorError, UnconfirmedError
 
 CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
 HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")
@@ -92,6 +101,7 @@ def status() -> None:
 @click.command()
 @admin_options
 @output_option
+@wait_option
 @note_option
 @click.argument("name", shell_complete=member_names)
 @click.argument("address")
@@ -113,13 +123,19 @@ def add(name: str, address: str) -> None:
         api.AddedMember, "PUT", api_path("v1", "cluster", "members", name), {"address": address}
     )
     message = f"invited {name} at {address}; run `lb cluster status` to see its progress"
-    print_result(data, f"{name} is already a member" if data["state"] == "member" else message)
-    warn_if_unconfirmed(data)
+    if data["state"] == "member":
+        message = f"{name} is already a member"
+    elif is_waiting():
+        if not wait_for_effect(lambda client: _is_member(client, name)):
+            raise UnconfirmedError(f"{name} was invited, but has not joined yet", "see `lb cluster status`")
+        data["state"], message = "member", f"{name} has joined the cluster"
+    finish_write(data, message)
 
 
 @click.command()
 @admin_options
 @output_option
+@wait_option
 @note_option
 @query_param_option(
     "--force", is_flag=True, help="Remove the member even if the remaining voters would have no quorum."
@@ -135,9 +151,14 @@ def remove(name: str) -> None:
     Examples:
       lb cluster remove c
     """
-    data = _send_cluster_op(api.Committed, "DELETE", api_path("v1", "cluster", "members", name))
-    print_result(data, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
-    warn_if_unconfirmed(data)
+    try:
+        data = _send_cluster_op(api.Committed, "DELETE", api_path("v1", "cluster", "members", name))
+    except UnknownOutcomeError as error:
+        # A membership change has no idempotency key, so a retry finds the member already gone.
+        if error.last_code != "not-found" or (revision := _revision_without(name)) is None:
+            raise
+        data = {"revision": revision}
+    finish_write(data, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
 
 
 @click.command("transfer-leader")
@@ -154,7 +175,9 @@ def transfer(name: str | None) -> None:
     Examples:
       lb cluster transfer-leader b
     """
-    data = _send_cluster_op(api.Leader, "POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
+    data = _send_cluster_op(
+        api.Leader, "POST", "/v1/cluster/transfer-leader", {"to": name} if name else {}, retry=bool(name)
+    )
     print_result(data, f"{data['leader']} is now the leader")
     warn_if_unconfirmed(data)
 
@@ -170,7 +193,7 @@ def ok_to_stop() -> None:
 
     \b
     Examples:
-      lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
+      lb cluster ok-to-stop && systemctl restart lb && lb status --wait 60s
     """
     data = resolve_admin_client().get(api.OkToStop, "/v1/cluster/ok-to-stop")
     message = data["reason"] if data["ok"] else f"do not stop this instance now: {data['reason']}"
@@ -200,7 +223,7 @@ def bootstrap(yes: bool) -> None:
         " any of them already belongs to a cluster, there will be two independent clusters.",
         yes,
     )
-    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/bootstrap", {})
+    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/bootstrap", {}, retry=False)
     print_result(data, "bootstrapped the cluster; the remaining members will join automatically")
 
 
@@ -238,7 +261,7 @@ def recover(lost: str, yes: bool) -> None:
         " raft/ in its data_dir.",
         yes,
     )
-    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/recover", {"lost": names})
+    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/recover", {"lost": names}, retry=False)
     message = (
         f"recovered as a single-member cluster; {_join_names(names)} can "
         "rejoin after you delete raft/"
@@ -253,6 +276,7 @@ def recover(lost: str, yes: bool) -> None:
 @click.command("bump-revision")
 @admin_options
 @output_option
+@wait_option
 @note_option
 def bump_revision() -> None:
     """Bump the revision after restoring machines from snapshots.
@@ -267,8 +291,7 @@ def bump_revision() -> None:
       lb cluster bump-revision
     """
     data = _send_cluster_op(api.Committed, "POST", "/v1/cluster/bump-revision", {})
-    print_result(data, f"bumped the registry to revision {data['revision']}")
-    warn_if_unconfirmed(data)
+    finish_write(data, f"bumped the registry to revision {data['revision']}")
 
 
 def is_healthy(data: api.Cluster) -> bool:
@@ -312,6 +335,21 @@ def _join_names(names: list[str]) -> str:
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
 
 
-def _send_cluster_op(returns: type[T], method: str, path: str, body: dict[str, object] | None = None) -> T:
+def _is_member(client: AdminClient, name: str) -> bool:
+    return any(each["name"] == name for each in client.get(api.Cluster, "/v1/cluster")["members"])
+
+
+def _revision_without(name: str) -> int | None:
+    """Return the instance's revision if it is known to have no member `name`, and otherwise None."""
+    with suppress(OperatorError):
+        data = resolve_admin_client().get(api.Cluster, "/v1/cluster")
+        if all(each["name"] != name for each in data["members"]):
+            return data["revision"]
+    return None
+
+
+def _send_cluster_op(
+    returns: type[T], method: str, path: str, body: dict[str, object] | None = None, *, retry: bool = True
+) -> T:
     """Send a cluster operation with the longer timeout, and return the response body."""
-    return send_write_request(returns, method, path, body, timeout_s=CLUSTER_TIMEOUT_S).data
+    return send_write_request(returns, method, path, body, timeout_s=CLUSTER_TIMEOUT_S, retry=retry).data

@@ -13,7 +13,7 @@ from lb.cli.toolkit.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client
 from lb.cli.toolkit.formats import now
 from lb.cli.toolkit.options import admin_options, note_option, output_option, yes_option
 from lb.cli.toolkit.output import confirm, echo, echo_err, print_json, print_result, wants_json
-from lb.cli.toolkit.writes import warn_if_unconfirmed
+from lb.cli.toolkit.writes import finish_write, wait_option
 from lb.errors import OperatorError, UsageError
 from lb.storage.atomic_file import write_atomically
 from lb.storage.data_format import require_backup_format
@@ -74,6 +74,7 @@ def backup(file: str) -> None:
 @output_option
 @yes_option
 @click.option("--dry-run", is_flag=True, help="Show what would change without applying it.")
+@wait_option
 @note_option
 @click.argument("file")
 def restore(file: str, dry_run: bool, yes: bool) -> None:
@@ -108,7 +109,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
             if changes
             else "nothing to restore: the registry already matches the backup"
         )
-        print_result({"changes": changes, "dry_run": dry_run}, message)
+        (print_result if dry_run else finish_write)({"changes": changes, "dry_run": dry_run}, message)
         return
     confirm(
         "This replaces the registry (backends and other runtime changes) with the "
@@ -121,8 +122,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     messages = [f"restored (revision {data['revision']})"]
     if saved.get("locks"):
         messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
-    print_result({**data, "changes": changes}, *messages)
-    warn_if_unconfirmed(data)
+    finish_write({**data, "changes": changes}, *messages)
 
 
 def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:

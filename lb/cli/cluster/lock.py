@@ -14,9 +14,9 @@ import subprocess
 import sys
 import threading
 import time
-import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -26,7 +26,6 @@ from lb.cli.toolkit.admin_client import (
     REQUEST_TIMEOUT_S,
     AdminClient,
     ApiProblemError,
-    UnknownOutcomeError,
     api_path,
     resolve_admin_client,
     send_write_request,
@@ -42,8 +41,8 @@ from lb.cli.toolkit.output import (
     print_result,
     print_table,
 )
-from lb.cli.toolkit.param_types import DURATION, to_api_duration
-from lb.cli.toolkit.writes import warn_if_unconfirmed
+from lb.cli.toolkit.param_types import DURATION, WAIT, to_api_duration
+from lb.cli.toolkit.writes import finish_write, wait_option
 from lb.errors import AccordError, OperatorError
 
 RENEW_FRACTION = 1 / 3  # The renewal interval. All four values are fractions of the TTL.
@@ -51,7 +50,7 @@ SIGTERM_FRACTION = 2 / 3  # Send SIGTERM to COMMAND after this long without a re
 SIGKILL_FRACTION = 0.9  # Send SIGKILL, before another owner can acquire the lock.
 RETRY_FRACTION = 1 / 20  # Retry interval after a failed renewal.
 POLL_INTERVAL_S = 0.2
-ATTEMPTS_MAX = 5  # Maximum attempts while a request's outcome is unknown.
+QUEUE_TIME_MAX_S = 3_600.0  # The admin API's limit for one wait. A longer --wait rejoins the queue.
 REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
 SIGNAL_EXIT_BASE = 128  # Shell convention: the exit status is 128 plus the signal number.
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -81,7 +80,7 @@ def lock() -> None:
 )
 @click.option(
     "--wait",
-    type=DURATION,
+    type=WAIT,
     default="0s",
     show_default=True,
     help="Maximum time to wait for the lock if another owner holds it.",
@@ -155,38 +154,28 @@ class AutoRenewingLock:
         deadline, remaining = now() + wait, wait
         while True:
             try:
-                self._request_lock(owner, remaining)
+                self._request_lock(owner, min(remaining, QUEUE_TIME_MAX_S))
                 break
             except ApiProblemError as error:
-                # The lock may have expired while this machine was paused. If time remains, queue
+                # The lock may also have expired while this machine was paused. If time remains, queue
                 # again.
+                may_queue = error.code == "lock-lost" or (
+                    error.code == "lock-held" and remaining > QUEUE_TIME_MAX_S
+                )
                 remaining = deadline - now()
-                if error.code != "lock-lost" or remaining < REQUEUE_MIN_S:
+                if not may_queue or remaining < REQUEUE_MIN_S:
                     raise
         self._thread.start()
 
     def _request_lock(self, owner: str, wait: float) -> None:
         body: api.LockRequest = {"owner": owner, "ttl": to_api_duration(self.ttl)}
-        key = {"Idempotency-Key": uuid.uuid4().hex}
         query = {"wait": to_api_duration(wait) if wait else None}
-        for remaining in reversed(range(ATTEMPTS_MAX)):
-            self.renewed_at = now()
-            try:
-                response = self._instance.request(
-                    api.Lock,
-                    "PUT",
-                    self._path,
-                    body,
-                    query=query,
-                    headers=key,
-                    timeout_s=wait + REQUEST_TIMEOUT_S,
-                )
-            except (UnknownOutcomeError, ApiProblemError) as error:
-                if error.exit_status != UnknownOutcomeError.exit_status or not remaining:
-                    raise
-            else:
-                self.token = response.data["token"]
-                break
+        timeout_s = wait + REQUEST_TIMEOUT_S
+        self.renewed_at = now()
+        # A retry must repeat the same wait, so only the client can keep it within the limit.
+        instance = replace(self._instance, deadline=time.monotonic() + timeout_s)
+        response = instance.write(api.Lock, "PUT", self._path, body, query=query, timeout_s=timeout_s)
+        self.token = response.data["token"]
         if now() > self.renewed_at + self.ttl * RENEW_FRACTION:
             self._renew()  # After a long wait, the start of the TTL is unknown.
 
@@ -197,8 +186,9 @@ class AutoRenewingLock:
         if self.lost_reason or remaining <= 0:
             return
         query = {"token": str(self.token)}
+        instance = replace(self._instance, deadline=time.monotonic() + remaining)
         try:
-            self._instance.request(api.Revision, "DELETE", self._path, query=query, timeout_s=remaining)
+            instance.write(api.Revision, "DELETE", self._path, query=query, timeout_s=remaining)
         except AccordError as error:
             echo_err(
                 f"cannot release lock {self._name}, so it is held until its TTL expires: {error.message}"
@@ -319,6 +309,7 @@ def list_locks() -> None:
 @lock.command("break")
 @admin_options
 @yes_option
+@wait_option
 @note_option
 @click.argument("name", shell_complete=lock_names)
 def break_(name: str, yes: bool) -> None:
@@ -335,8 +326,7 @@ def break_(name: str, yes: bool) -> None:
     owner = resolve_admin_client().get(api.Lock, path)["owner"]
     confirm(f"{name} is held by {owner}, which may still be running.", yes)
     data = send_write_request(api.Committed, "POST", f"{path}/break").data
-    echo_err(f"{name} is no longer held by {owner} (revision {data['revision']})")
-    warn_if_unconfirmed(data)
+    finish_write(data, f"{name} is no longer held by {owner} (revision {data['revision']})")
 
 
 def now() -> float:

@@ -9,15 +9,29 @@ from typing import ClassVar
 import click
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.admin_client import ApiProblemError, Body, resolve_admin_client, send_write_request
+from lb.cli.toolkit.admin_client import (
+    AdminClient,
+    ApiProblemError,
+    Body,
+    resolve_admin_client,
+    send_write_request,
+)
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import admin_options, get_option, note_option, output_option, query_param_option
+from lb.cli.toolkit.options import admin_options, get_option, output_option, query_param_option
 from lb.cli.toolkit.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.toolkit.param_types import DURATION, to_api_duration
-from lb.cli.toolkit.writes import describe_unconfirmed, require_confirmation
+from lb.cli.toolkit.writes import (
+    describe_unconfirmed,
+    is_waiting,
+    remaining_wait,
+    require_confirmation,
+    update_confirmation,
+    wait_for_effect,
+    write_options,
+)
 from lb.config.source.find_file import find_config
 from lb.config.source.rollout import inline_includes, is_partial_config
-from lb.errors import OperatorError, UsageError
+from lb.errors import MissingError, OperatorError, UsageError
 
 ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
 
@@ -42,9 +56,7 @@ def rollout() -> None:
 
 
 @rollout.command()
-@admin_options
-@output_option
-@note_option
+@write_options
 @click.option(
     "--confirm-timeout",
     type=DURATION,
@@ -118,9 +130,7 @@ def status() -> None:
 
 
 @rollout.command()
-@admin_options
-@output_option
-@note_option
+@write_options
 def confirm() -> None:
     """Confirm the active rollout so that it is not reverted automatically.
 
@@ -136,9 +146,7 @@ def confirm() -> None:
 
 
 @rollout.command()
-@admin_options
-@output_option
-@note_option
+@write_options
 def rollback() -> None:
     """Restore the previous config on all instances, or cancel a pending rollout.
 
@@ -155,9 +163,7 @@ def rollback() -> None:
 
 
 @rollout.command()
-@admin_options
-@output_option
-@note_option
+@write_options
 def detach() -> None:
     """Return control of the config to each instance's own config file.
 
@@ -182,14 +188,26 @@ def _post_current_rollout_action(action: str) -> api.Rollout:
     known = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")
     id_ = (known["voting"] if action == "rollback" else None) or known["active"]
     if id_ is None:
-        raise OperatorError(f"`lb rollout {action}` requires an active rollout, but there is none")
+        raise MissingError(f"`lb rollout {action}` requires an active rollout, but there is none")
     return _post_rollout(f"/{id_}/{action}", {})
 
 
 def _post_rollout(path: str, body: Body) -> api.Rollout:
-    return send_write_request(
-        api.Rollout, "POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S
+    """Send a change. The API waits a few seconds for the instances to apply it, and --wait replaces that."""
+    wait = to_api_duration(remaining_wait()) if is_waiting() else None
+    data = send_write_request(
+        api.Rollout, "POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S, wait=wait
     ).data
+
+    def is_applied(client: AdminClient) -> bool:
+        latest = client.get(api.Rollout, f"/v1/rollouts/{data['id']}")
+        update_confirmation(data, latest)
+        data["members"] = latest["members"]
+        return not describe_unconfirmed(_unconfirmed_members(data))
+
+    if is_waiting() and describe_unconfirmed(_unconfirmed_members(data)):
+        wait_for_effect(is_applied)
+    return data
 
 
 def _print_status(data: api.Rollouts) -> None:

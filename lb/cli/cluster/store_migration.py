@@ -67,8 +67,9 @@ def migrate(to: str | None, abort: bool, password_file: str | None) -> None:
             body["password"] = read_secret_file(password_file).strip()
         except (OSError, ValueError) as error:
             raise UsageError(f"cannot read {password_file}: {error}") from None
+    # A retry could race with the first attempt's copy, and whichever lost would cancel the migration.
     data = send_write_request(
-        api.Migration, "POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S
+        api.Migration, "POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S, retry=False
     ).data
     message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if abort:

@@ -112,7 +112,7 @@ CLUSTER_BANNER = """
   Try these commands in another terminal:
 
     {lb} cluster status{first}
-    {lb} backend add demo 127.0.0.1:{spare} --name d --wait all{first}
+    {lb} backend add demo 127.0.0.1:{spare} --name d --wait 10s{first}
     {lb} backend list demo{last}
     {loop}
     {lb} backend drain demo b{last}

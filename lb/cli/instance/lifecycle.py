@@ -17,11 +17,11 @@ from lb.cli.cluster.cluster_status import cluster_warnings, format_cluster_summa
 from lb.cli.toolkit.admin_client import (
     AdminClient,
     ApiProblemError,
-    UnreachableError,
     resolve_admin_client,
     send_write_request,
 )
 from lb.cli.toolkit.coverage import format_scope, missing_member_warnings
+from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.formats import format_admin_state, format_backend_state, format_change, now
 from lb.cli.toolkit.options import (
     ALL_INSTANCES,
@@ -40,14 +40,20 @@ from lb.cli.toolkit.output import (
     print_result,
     wants_json,
 )
-from lb.cli.toolkit.param_types import DURATION, to_api_duration
+from lb.cli.toolkit.param_types import DURATION, WAIT, to_api_duration
 from lb.cli.toolkit.polling import poll_until
-from lb.cli.toolkit.writes import warn_if_unconfirmed
-from lb.errors import AccordError, OperatorError, UsageError
+from lb.cli.toolkit.writes import (
+    is_waiting,
+    require_confirmation,
+    update_confirmation,
+    wait_for_confirmation,
+    wait_option,
+    warn_if_unconfirmed,
+)
+from lb.errors import AccordError, ExitCode, OperatorError, UnconfirmedError
 
 POLL_TIMEOUT_S = 2.0  # Timeout of one polling request.
 STOP_MARGIN_S = 10.0  # Extra seconds allowed for a stop, beyond the grace and drain periods.
-READY_TIMEOUT_S = 60.0
 RELOAD_TIMEOUT_S = 60.0  # Covers the separate timeouts for parsing, binding, DNS and workers.
 FIRST_CHECK_WAIT_S = 1.5  # After a reload, wait this long for new backends' first health checks.
 UNDO_HINT = "; if this reload is the cause, revert it with `lb reload --rollback`"
@@ -59,15 +65,9 @@ CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
 @click.command()
 @admin_options
 @output_option
-@click.option(
-    "--wait",
-    metavar="ready",
-    type=click.Choice(["ready"]),
-    help="Wait up to DURATION (default: 60s) until the instance is ready.",
-)
+@click.option("--wait", type=WAIT, help="Wait up to this long, such as 60s, until the instance is ready.")
 @instance_option
-@click.argument("within", metavar="[DURATION]", type=DURATION, required=False)
-def status(wait: str | None, member: str | None, within: float | None) -> None:
+def status(wait: float | None, member: str | None) -> None:
     """Show the status of the instance, or wait until it is ready.
 
     Shows readiness, config, workers, the cluster, traffic, and any backends with problems. The
@@ -80,14 +80,12 @@ def status(wait: str | None, member: str | None, within: float | None) -> None:
     Examples:
       lb status
       lb status --instance lb-2
-      lb status --wait ready 60s
+      lb status --wait 60s
     """
-    if within is not None and wait is None:
-        raise UsageError("a duration requires --wait ready", "for example: lb status --wait ready 60s")
     instance = resolve_admin_client()
-    if wait:
-        wait_until_ready(instance, READY_TIMEOUT_S if within is None else within)
-    selection = member or (None if wait else ALL_INSTANCES)
+    if wait is not None:
+        wait_until_ready(instance, wait)
+    selection = member or (ALL_INSTANCES if wait is None else None)
     upstreams = None if wants_json() else _prefetch_upstreams(instance, selection)
     data = instance.get(api.Status, "/v1/status", instance=selection)
     print_result(
@@ -119,6 +117,7 @@ def status(wait: str | None, member: str | None, within: float | None) -> None:
 @query_param_option(
     "--force", is_flag=True, help="Reload even if that leaves an upstream without an active backend."
 )
+@wait_option
 @note_option
 def reload(dry_run: bool, undo: bool) -> None:
     """Reload the config file without dropping requests.
@@ -135,17 +134,24 @@ def reload(dry_run: bool, undo: bool) -> None:
       lb reload --rollback
     """
     try:
-        data = send_write_request(api.Reload, "POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S).data
+        data = send_write_request(
+            api.Reload, "POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S, retry=not undo
+        ).data
     except ApiProblemError as error:
         if error.status == 422:
             print_result(error.problem)
         raise
+    if waits := is_waiting() and not dry_run:
+        update_confirmation(data, wait_for_confirmation())
     print_result(data, lambda: print_reload_result(data, dry_run))
     if data["changed"] and not dry_run and not wants_json():
         _warn_unusable_upstreams(resolve_admin_client(), "" if undo else UNDO_HINT)
     if undo and not dry_run:
         echo_err("the config file was not changed: fix it before the next reload or restart")
-    click.get_current_context().exit(5 if data["refused"] else 0)
+    if data["refused"]:
+        click.get_current_context().exit(ExitCode.REFUSED)
+    if waits:
+        _require_effect(data)
 
 
 @click.command()
@@ -172,7 +178,7 @@ def stop(drain_timeout: float | None, no_wait: bool) -> None:
     """
     instance = resolve_admin_client()
     body = {} if drain_timeout is None else {"drain_timeout": to_api_duration(drain_timeout)}
-    data = instance.request(api.Stopping, "POST", "/v1/stop", body).data
+    data = instance.write(api.Stopping, "POST", "/v1/stop", body, retry=False).data
     print_result(data)
     if no_wait:
         return
@@ -186,12 +192,14 @@ def stop(drain_timeout: float | None, no_wait: bool) -> None:
 def wait_until_ready(instance: AdminClient, timeout_s: float) -> None:
     """Wait until the instance is ready. Retry connection errors, because it may be starting."""
     last = ["the instance does not respond"]
-    unreachable: list[UnreachableError] = []
+    unreachable: list[OperatorError] = []
 
     def ready() -> bool:
         try:
             is_ready, last[0] = instance.check_ready(max(1.0, min(5.0, timeout_s)))
-        except UnreachableError as error:
+        except OperatorError as error:
+            if error.exit_status not in TEMPORARY:
+                raise
             unreachable[:] = [error]
             return False
         unreachable.clear()
@@ -211,6 +219,14 @@ def print_config_diff(data: api.ConfigChanges) -> None:
         echo(f"{line} (needs a restart)")
     for line in data.get("live", []):
         echo(line)
+
+
+def _require_effect(data: api.Reload) -> None:
+    """Raise UnconfirmedError unless the backends of a reload have reached every instance."""
+    if pending := data.get("pending"):
+        problem = f"the backends of {', '.join(pending['upstreams'])} have not reached the cluster yet"
+        raise UnconfirmedError(problem, "see `lb cluster status`")
+    require_confirmation(data)
 
 
 def print_reload_result(data: api.Reload, dry_run: bool) -> None:
@@ -239,7 +255,8 @@ def print_reload_result(data: api.Reload, dry_run: bool) -> None:
     if data["refused"]:
         message = "done, except for the refused changes"
     echo_err("nothing was changed: this was a dry run" if dry_run else message)
-    warn_if_unconfirmed(data)
+    if not is_waiting():
+        warn_if_unconfirmed(data)
 
 
 def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
@@ -263,10 +280,9 @@ def _has_exited(instance: AdminClient, pid: int) -> bool:
     try:
         # Avoid /readyz, because readiness probes make a stop wait for `instance.shutdown_delay`.
         instance.request(api.Liveness, "GET", "/livez", timeout_s=POLL_TIMEOUT_S)
-    except UnreachableError:
-        return not is_local_lb_process(pid)
-    except ApiProblemError:
-        pass  # An error response means that it is still running.
+    except OperatorError as error:  # Any error that the instance itself sends means that it is still running.
+        is_gone = error.status > 500 and not error.code if isinstance(error, ApiProblemError) else True
+        return is_gone and not is_local_lb_process(pid)
     return False
 
 

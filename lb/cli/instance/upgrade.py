@@ -10,7 +10,13 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.instance.lifecycle import is_local_lb_process
-from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
+from lb.cli.toolkit.admin_client import (
+    AdminClient,
+    ApiProblemError,
+    UnknownOutcomeError,
+    UnreachableError,
+    resolve_admin_client,
+)
 from lb.cli.toolkit.options import admin_options, get_option, output_option
 from lb.cli.toolkit.output import echo_err, print_result
 from lb.cli.toolkit.polling import poll_until
@@ -39,9 +45,10 @@ def upgrade() -> None:
     previous = None
     try:
         previous = instance.get(api.Status, "/v1/status")["upgrade"]
-        pid = instance.request(api.Upgrading, "POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data[
-            "pid"
-        ]
+        response = instance.write(
+            api.Upgrading, "POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S, retry=False
+        )
+        pid = response.data["pid"]
     except UnreachableError:
         pid = 0
         _request_upgrade_by_signal(get_option("config"))
@@ -75,9 +82,7 @@ def _wait_for_upgrade(instance: AdminClient, pid: int, previous: api.UpgradeStat
         return True
 
     if not poll_until(is_finished, READY_TIMEOUT_S):
-        raise OperatorError(
-            "the result of the upgrade is unknown: the admin API does not respond", "check the instance's log"
-        )
+        raise UnknownOutcomeError("the admin API has not reported the result of the upgrade; see the log")
     return found[0]
 
 

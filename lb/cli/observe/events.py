@@ -10,6 +10,7 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
+from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.formats import format_change, now
 from lb.cli.toolkit.options import admin_options, output_option
 from lb.cli.toolkit.output import echo, echo_err, format_utc, wants_json
@@ -108,7 +109,7 @@ def _print_until_disconnect(instance: AdminClient, cursor: EventCursor) -> str:
             raise  # On the first connection, a wrong address is more likely than an outage.
         return error.message
     except ApiProblemError as error:
-        if error.status != 503:
+        if error.exit_status not in TEMPORARY:
             raise
         return error.message
     raise AssertionError("internal error: the event stream ended without reporting a reason")

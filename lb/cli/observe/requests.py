@@ -10,10 +10,12 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.observe.explain import timing_phases
-from lb.cli.toolkit.admin_client import AdminClient, UnreachableError, resolve_admin_client
+from lb.cli.toolkit.admin_client import AdminClient, resolve_admin_client
+from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.options import ALL_INSTANCES, admin_options, combine_options, output_option
 from lb.cli.toolkit.output import echo, echo_err, format_ms, print_result, print_table, wants_json
 from lb.cli.toolkit.param_types import DURATION, to_api_duration
+from lb.errors import OperatorError
 from lb.ipc.worker_reports import SLOW_S, SLOW_WINDOW_S, TAIL_LEASE_S, TAILS_MAX
 from lb.support.sanitize import to_safe_json
 from lb.support.wall_clock import wall_time
@@ -194,8 +196,8 @@ def _follow(instance: AdminClient, query: dict[str, str]) -> Iterator[api.Reques
     while True:
         try:
             data = instance.get(api.Requests, "/v1/requests", **query)
-        except UnreachableError as error:
-            if polled_at is None:
+        except OperatorError as error:
+            if polled_at is None or error.exit_status not in TEMPORARY:
                 raise  # On the first poll, a wrong address is more likely than an outage.
             notices = [f"{error.message}; retrying"]
         else:

@@ -17,7 +17,7 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.observe.top_view import ApiAction, Line, TopViewState
-from lb.cli.toolkit.admin_client import AdminClient, resolve_admin_client
+from lb.cli.toolkit.admin_client import AdminClient, UnknownOutcomeError, resolve_admin_client
 from lb.cli.toolkit.options import ALL_INSTANCES, admin_options, instance_option
 from lb.errors import AccordError, UsageError
 from lb.support.sanitize import sanitize
@@ -103,8 +103,10 @@ def _refresh_data(instance: AdminClient, screen: TopViewState) -> None:
 def _send_admin_action(instance: AdminClient, screen: TopViewState, action: ApiAction) -> None:
     method, path, body, message = action
     try:
-        instance.request(api.WriteResult, method, path, body)
+        instance.write(api.WriteResult, method, path, body, notify=lambda _: None)
         screen.message = message
+    except UnknownOutcomeError as error:
+        screen.message = error.message
     except AccordError as error:
         screen.message = f"refused: {error.message}"
 

@@ -1,8 +1,8 @@
 """
 The CLI's admin API client: finds the instance, sends requests and maps errors to exit codes.
 
-It never retries automatically: writes are safe to repeat, but the user or script should know when
-that happens. `http.client` and `ssl` are slow to import, so they are imported on first use.
+`AdminClient.write` retries a write whose outcome is unknown; nothing else is retried.
+`http.client` and `ssl` are slow to import, so they are imported on first use.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ from __future__ import annotations
 import json
 import os
 import socket
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -22,7 +24,9 @@ import click
 from lb import __version__
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_address import DEFAULT_ADMIN, AdminEndpoint, find_admin_endpoint
-from lb.cli.toolkit.options import QUERY_META_KEY, get_option
+from lb.cli.toolkit.exit_codes import TEMPORARY, exit_code_for_problem
+from lb.cli.toolkit.options import QUERY_META_KEY, get_option, wait_deadline
+from lb.cli.toolkit.output import echo_err
 from lb.errors import ExitCode, OperatorError, UsageError
 from lb.support.host_port import join_host_port, split_host_port
 from lb.support.safe_open import read_regular_file
@@ -33,8 +37,13 @@ if TYPE_CHECKING:
     from http.client import HTTPConnection, HTTPResponse
 
 # Write options that are sent as headers.
-OPTION_HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}
+OPTION_HEADERS = {"if_match": "If-Match"}
 REQUEST_TIMEOUT_S = 15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
+LATE_REQUEST_TIMEOUT_S = 7.0  # The response timeout after a deadline. It leaves time for `no-quorum`.
+RETRY_DELAYS_S = (0.2, 0.5, 1.0, 2.0, 4.0)  # The pause before each retry of a write.
+RETRY_TIME_MAX_S = 20.0  # No retry starts later than this after the first attempt has failed.
+# The statuses with which a proxy in front of the admin API reports its own errors, in any format.
+PROXY_STATUSES = (401, 403, 408, 429, 502, 503, 504)
 RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 TOKEN_BYTES_MAX = 4096
 
@@ -44,15 +53,21 @@ T = TypeVar("T")  # A response type from `api_types`.
 
 
 class UnreachableError(OperatorError):
-    """The instance cannot be reached, or does not accept this client."""
+    """The instance cannot be reached."""
 
     exit_status = ExitCode.UNREACHABLE
+
+
+class AuthenticationError(OperatorError):
+    """The client's credentials are unusable, or the client and the server do not trust each other."""
+
+    exit_status = ExitCode.DENIED
 
 
 class ApiProblemError(OperatorError):
     """An RFC 9457 problem response from the admin API, with the matching `exit_status`."""
 
-    def __init__(self, status: int, body: object) -> None:
+    def __init__(self, status: int, body: object, *, is_write: bool = False) -> None:
         # A proxy in front of the admin API can send an error in any other format.
         defaults = {"code": "", "detail": f"the admin API returned status {status}", "hint": ""}
         problem = cast("api.Problem", defaults | (body if isinstance(body, dict) else {}))
@@ -62,13 +77,27 @@ class ApiProblemError(OperatorError):
         self.status = status
         self.problem = problem
         self.code = problem["code"]
-        self.exit_status = ExitCode.LOCK_HELD if self.code == "lock-held" else exit_code_for_status(status)
+        self.exit_status = exit_code_for_problem(status, str(self.code), is_write=is_write)
+
+    @property
+    def is_outcome(self) -> bool:
+        """Whether this is the cluster's decision on an idempotency key, which holds for all attempts."""
+        is_recorded = "revision" in self.problem and self.code not in ("key-reused", "store-migrated")
+        return is_recorded or self.code in ("rollout-aborted", "lock-held", "lock-lost")
 
 
 class UnknownOutcomeError(OperatorError):
-    """A write was sent but got no response, so it may or may not have been applied."""
+    """A write may or may not have been applied. `last_code` is the problem code of its last retry, if any."""
 
     exit_status = ExitCode.UNKNOWN_OUTCOME
+
+    def __init__(self, reason: str, last_code: str = "") -> None:
+        super().__init__(
+            f"the change may or may not have been applied: {reason}",
+            "check with `lb events` or `lb status` before you repeat the command",
+        )
+        self.reason = reason
+        self.last_code = last_code
 
 
 class RequiredFieldsDict(dict[str, object]):
@@ -97,23 +126,6 @@ class ApiResponse(Generic[T]):
     data: T
 
 
-def exit_code_for_status(status: int) -> ExitCode:
-    """Return the exit code for an HTTP error status from the admin API."""
-    match status:
-        case 400 | 413 | 415:
-            return ExitCode.USAGE
-        case 401 | 403 | 429:
-            return ExitCode.UNREACHABLE
-        case 409 | 412 | 503:
-            return ExitCode.REFUSED
-        case 422:
-            return ExitCode.INVALID_CONFIG
-        case 504:
-            return ExitCode.UNKNOWN_OUTCOME
-        case _:
-            return ExitCode.FAILURE
-
-
 @dataclass(frozen=True, slots=True)
 class AdminClient:
     """
@@ -129,6 +141,7 @@ class AdminClient:
     pinned_cert: str = ""
     ca: str = ""
     base_path: str = ""  # Path prefix, if the API is behind a proxy.
+    deadline: float = inf  # By `time.monotonic`. It ends retries, and shortens timeouts.
 
     def get(self, returns: type[T], path: str, **query: object) -> T:
         """Send a GET request, and return the response body. See `request`."""
@@ -153,25 +166,86 @@ class AdminClient:
 
         Raises:
             ApiProblemError: The response has an error status.
-            UnreachableError: The connection failed, a GET got no response, or the server is not
+            UnreachableError: The connection failed, a read got no response, or the server is not
                 Accord.
+            AuthenticationError: A token or certificate is unusable.
             UnknownOutcomeError: A write was sent but got no response.
             UsageError: A segment of `path` is empty.
         """
         if "//" in path or path.endswith("/"):
             raise UsageError("a name or address is empty", "check the shell variables in the command")
         target = _path_with_query(path, query or {})
-        status, parsed = self._send_request(method, target, body, headers or {}, timeout_s)
+        is_write = method != "GET" and path != "/v1/explain" and "dry_run=true" not in target
+        timeout_s = min(timeout_s, max(self.deadline - time.monotonic(), LATE_REQUEST_TIMEOUT_S))
+        try:
+            status, parsed = self._send_request(method, target, body, headers or {}, timeout_s)
+        except UnknownOutcomeError as error:
+            raise (error if is_write else UnreachableError(error.reason)) from None
         if status >= 400:
-            raise ApiProblemError(status, parsed)
+            raise ApiProblemError(status, parsed, is_write=is_write)
         return ApiResponse(status, cast("T", parsed))
+
+    def write(  # noqa: PLR0913  # It adds two options to those of `request`.
+        self,
+        returns: type[T],
+        method: str,
+        path: str,
+        body: Body | None = None,
+        *,
+        query: Query | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout_s: float = REQUEST_TIMEOUT_S,
+        retry: bool = True,
+        notify: Callable[[str], None] = echo_err,
+    ) -> ApiResponse[T]:
+        """
+        Send a write like `request`, and repeat it with the same idempotency key while its outcome is unknown.
+
+        Args:
+            retry: Must be False unless the operation honours the key, or repeating it is harmless.
+            notify: Receives a message before the first retry.
+
+        Raises:
+            UnknownOutcomeError: No attempt has revealed the outcome. The failure of a retry usually says
+                nothing about the first attempt, so it is reported in this way too.
+        """
+        keyed = {"Idempotency-Key": os.urandom(16).hex(), **(headers or {})}
+        send = partial(
+            self.request, returns, method, path, body, query=query, headers=keyed, timeout_s=timeout_s
+        )
+        try:
+            return send()
+        except OperatorError as error:
+            if error.exit_status != ExitCode.UNKNOWN_OUTCOME:
+                raise
+            first = error.reason if isinstance(error, UnknownOutcomeError) else error.message
+        unknown = UnknownOutcomeError(first)
+        deadline = min(self.deadline, time.monotonic() + RETRY_TIME_MAX_S)
+        for count, delay in enumerate(RETRY_DELAYS_S if retry else ()):
+            if time.monotonic() + delay > deadline:
+                break
+            if not count:
+                notify(f"{first}; retrying")
+            time.sleep(delay)
+            try:
+                return send()
+            except OperatorError as error:
+                problem = error if isinstance(error, ApiProblemError) else None
+                if problem and problem.is_outcome:
+                    raise
+                if error.exit_status != ExitCode.UNKNOWN_OUTCOME:
+                    reason = f"{first}; a retry failed: {error.summary}"
+                    unknown = UnknownOutcomeError(reason, problem.code if problem else "")
+                if error.exit_status not in TEMPORARY:
+                    break
+        raise unknown
 
     def check_ready(self, timeout_s: float = REQUEST_TIMEOUT_S) -> tuple[bool, str]:
         """Return whether the instance is ready and, if not, the reason."""
         status, parsed = self._send_request("GET", "/readyz", None, {}, timeout_s)
-        if status in (401, 403, 429):  # Waiting would not fix an access error.
-            raise ApiProblemError(status, parsed)
         readiness = cast("api.Readiness", parsed if isinstance(parsed, dict) else {})
+        if status >= 400 and "ready" not in readiness:
+            raise ApiProblemError(status, parsed)
         return status == 200, readiness.get("reason", "")
 
     @contextmanager
@@ -185,7 +259,7 @@ class AdminClient:
                 connection.request("GET", self.base_path + _path_with_query(path, query), headers=all_headers)
                 response = connection.getresponse()
                 if response.status >= 400:
-                    parsed = _parse_json(_read_body(response), self.address)
+                    parsed = _parse_json(response.status, _read_body(response), self.address)
                     raise ApiProblemError(response.status, parsed)
             with response:  # A response without a length takes the socket over from its connection.
                 yield response
@@ -210,7 +284,7 @@ class AdminClient:
                 self._round_trip(connection, "GET", "/livez", None, all_headers)
                 connection.sock = connection.sock or self._connect_socket(timeout_s)  # A proxy may close it.
             status, raw = self._round_trip(connection, method, target, data, all_headers)
-        parsed = _parse_json(raw, self.address)
+        parsed = _parse_json(status, raw, self.address)
         if status < 400 and not isinstance(parsed, dict):
             raise _not_admin_api_error(self.address)  # For example, a redirect to a login page.
         return status, parsed
@@ -268,24 +342,25 @@ class AdminClient:
         except (OSError, UnicodeError) as error:
             raise self._connect_error(error) from None
 
-    def _connect_error(self, error: OSError | UnicodeError) -> UnreachableError:
+    def _connect_error(self, error: OSError | UnicodeError) -> OperatorError:
         """Convert a connection failure to an error with a hint."""
         if isinstance(error, UnicodeError):  # Raised by the IDNA encoding of the host name.
-            return UnreachableError(
+            return UsageError(
                 f"the host name in {self.address} is invalid",
                 "each dot-separated part of a host name must have 1 to 63 characters",
             )
         if verify_message := getattr(error, "verify_message", ""):  # Avoids importing `ssl`.
-            return UnreachableError(
+            return AuthenticationError(
                 f"cannot verify the certificate of {self.address}: {verify_message}",
                 "set $LB_CA to the CA certificate file, and use a host name that the certificate covers",
             )
         if reason := getattr(error, "reason", ""):
-            return UnreachableError(
+            return (UnreachableError if "EOF" in reason else AuthenticationError)(
                 f"the TLS handshake with {self.address} failed: {reason}",
                 "if a client certificate is required, set $LB_CERT and $LB_KEY",
             )
-        return UnreachableError(
+        is_denied = isinstance(error, PermissionError) and self.address.startswith("unix:")
+        return (AuthenticationError if is_denied else UnreachableError)(
             f"cannot connect to the admin API at {self.address}: {error.strerror or error}",
             "check that the instance is running, or set its address with --admin, $LB_ADMIN or admin.address",
         )
@@ -302,11 +377,11 @@ class AdminClient:
                     "the controller process is stuck or restarting, but the workers may still be"
                     " serving traffic; check the instance's log"
                 )
-            return UnreachableError(f"{self.address} did not respond: {reason}", hint)
-        return UnknownOutcomeError(
-            f"{self.address} did not respond, so the change may or may not have been applied: {reason}",
-            "check with `lb status`, or repeat the command, which is safe",
-        )
+            # In TLS 1.3, the alert that rejects a client's certificate arrives after the handshake.
+            is_denied = "_ALERT_" in str(getattr(error, "reason", ""))
+            kind = AuthenticationError if is_denied else UnreachableError
+            return kind(f"{self.address} did not respond: {reason}", hint)
+        return UnknownOutcomeError(f"{self.address} did not respond: {reason}")
 
 
 def _connect(address: str, timeout_s: float, context: ssl.SSLContext | None) -> socket.socket:
@@ -370,17 +445,19 @@ def make_tls_context(pinned_cert: str, ca: str) -> ssl.SSLContext:
         if cert := os.environ.get("LB_CERT", ""):
             context.load_cert_chain(cert, os.environ.get("LB_KEY") or None)
     except OSError as error:
-        raise UnreachableError(
+        raise AuthenticationError(
             f"cannot read a certificate: {error.strerror or error}",
             "check --ca, $LB_CA, $LB_CERT and $LB_KEY",
         ) from None
     return context
 
 
-def _parse_json(raw: bytes, address: str) -> object:
+def _parse_json(status: int, raw: bytes, address: str) -> object:
     try:
         return json.loads(raw, object_hook=partial(RequiredFieldsDict, address)) if raw else None
     except ValueError:
+        if status in PROXY_STATUSES:
+            return None
         raise _not_admin_api_error(address) from None
 
 
@@ -394,7 +471,7 @@ def _load_token() -> str:
     if not token:
         source, token = "the file named by $LB_TOKEN_FILE", _read_token_file()
     if not (token.isascii() and token.isprintable()):
-        raise UnreachableError(
+        raise AuthenticationError(
             f"{source} contains a character that is not allowed in a token",
             "a token must be printable ASCII; check whether it was copied from formatted text",
         )
@@ -409,7 +486,7 @@ def _read_token_file() -> str:
         with open(path, encoding="utf-8") as file:
             return file.read(TOKEN_BYTES_MAX).strip()
     except (OSError, UnicodeError) as error:
-        raise UnreachableError(f"cannot read $LB_TOKEN_FILE: {error}") from None
+        raise AuthenticationError(f"cannot read $LB_TOKEN_FILE: {error}") from None
 
 
 # Selecting the instance
@@ -467,6 +544,11 @@ def normalize_admin_address(text: str) -> str:
     return join_host_port(host or "127.0.0.1", port)
 
 
+def resolve_waiting_client() -> AdminClient:
+    """Return the selected instance's client, with the command's `--wait` as its deadline."""
+    return replace(resolve_admin_client(), deadline=wait_deadline())
+
+
 def send_write_request(
     returns: type[T],
     method: str,
@@ -475,16 +557,17 @@ def send_write_request(
     *,
     headers: Mapping[str, str] | None = None,
     timeout_s: float = REQUEST_TIMEOUT_S,
+    retry: bool = True,
     **params: object,
 ) -> ApiResponse[T]:
-    """Send a write to the selected instance, adding the current command's `query` options."""
+    """Send a write to the selected instance, with the command's `query` options. See `AdminClient.write`."""
     query = {**click.get_current_context().meta.get(QUERY_META_KEY, {}), **params}
     option_headers = {
         header: value for name, header in OPTION_HEADERS.items() if (value := query.pop(name, None))
     }
     all_headers = {**option_headers, **(headers or {})}
-    return resolve_admin_client().request(
-        returns, method, path, body, query=query, headers=all_headers, timeout_s=timeout_s
+    return resolve_waiting_client().write(
+        returns, method, path, body, query=query, headers=all_headers, timeout_s=timeout_s, retry=retry
     )
 
 

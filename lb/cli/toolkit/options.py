@@ -7,7 +7,9 @@ Options that many commands share. Their values are stored in the click context.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final, TypeVar
 
 import click
@@ -26,6 +28,18 @@ def get_option(name: str) -> Any:
     """Return the value of an option declared with `option_stored_in_context`, or None if there is none."""
     ctx = click.get_current_context(silent=True)
     return None if ctx is None else ctx.meta.get(META_PREFIX + name)
+
+
+def wait_deadline() -> float:
+    """
+    Return the `time.monotonic` at which the command's `--wait` ends, or infinity if it has none.
+
+    The time starts at the first call, so that it does not include a prompt for confirmation.
+    """
+    if (seconds := get_option("wait")) is None:
+        return inf
+    meta = click.get_current_context().meta
+    return float(meta.setdefault(META_PREFIX + "deadline", time.monotonic() + seconds))
 
 
 def option_stored_in_context(*names: str, **attrs: Any) -> Callable[[F], F]:

@@ -29,14 +29,18 @@ class Duration(click.ParamType[float]):
         return seconds
 
 
-class DurationOrAll(click.ParamType[float | str]):
-    """A duration in seconds, or the word `all`."""
+class Wait(Duration):
+    """The duration of `--wait`, which took keywords in earlier versions."""
 
-    name = "duration or all"
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float | str:
-        """Parse `all` or a duration."""
-        return "all" if value == "all" else DURATION.convert(value, param, ctx)
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Parse a duration, and give the new spelling of a keyword."""
+        if value in ("all", "ready"):
+            self.fail(
+                f"`--wait {value}` does not exist in this version; give only a duration, as in `--wait 60s`",
+                param,
+                ctx,
+            )
+        return super().convert(value, param, ctx)
 
 
 class HeaderParamType(click.ParamType[tuple[str, str]]):
@@ -74,6 +78,6 @@ class LabelParamType(click.ParamType[tuple[str, str | None]]):
 
 
 DURATION = Duration()
-DURATION_OR_ALL = DurationOrAll()
+WAIT = Wait()
 HEADER = HeaderParamType()
 LABEL = LabelParamType()

@@ -8,6 +8,7 @@ import click
 
 # The old words after `lb` -> what to do instead. An option without a command applies to every command.
 RENAMED: Final = {
+    "--idempotency-key": "remove it, because `lb` retries a write with its own key",
     "--json": "use `-o json`",
     "backend disable": "use `lb backend drain`, and give the reason with `--note`",
     "backend force": "use `lb backend override UPSTREAM ADDRESS up|down|auto`",

@@ -2,46 +2,123 @@
 
 from __future__ import annotations
 
-import click
+import time
+from collections.abc import Callable
+from typing import Any
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.admin_client import ApiResponse
+from lb.cli.toolkit.admin_client import AdminClient, ApiResponse, resolve_waiting_client
+from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.options import (
-    QUERY_META_KEY,
     admin_options,
     combine_options,
+    get_option,
     note_option,
+    option_stored_in_context,
     output_option,
-    query_param_option,
+    wait_deadline,
 )
 from lb.cli.toolkit.output import echo_err, print_result, wants_json
-from lb.errors import UnconfirmedError
+from lb.cli.toolkit.param_types import WAIT, to_api_duration
+from lb.cli.toolkit.polling import poll_until
+from lb.errors import OperatorError, UnconfirmedError
 
 RISK = "which may still serve clients with the old state"
 
-wait_option = query_param_option(
+wait_option = option_stored_in_context(
     "--wait",
-    type=click.Choice(["all"]),
-    help="With 'all', wait until all instances have applied the change, or else exit with status 11.",
+    type=WAIT,
+    help="Wait up to this long, such as 30s, until the change has taken effect on every instance. If it has"
+    " not, the exit status is 11.",
 )
 write_options = combine_options(admin_options, output_option, wait_option, note_option)
 
 
-def print_write_result(response: ApiResponse[api.WriteResult], message: str, *, waited: bool = False) -> None:
+def is_waiting() -> bool:
+    """Return whether the command was given `--wait`."""
+    return get_option("wait") is not None
+
+
+def remaining_wait() -> float:
+    """Return the seconds of `--wait` that are left."""
+    return max(wait_deadline() - time.monotonic(), 0.0)
+
+
+def wait_for_effect(has_effect: Callable[[AdminClient], bool], seconds_min: float = 0.0) -> bool:
     """
-    Print the result of a write, and report instances that have not applied it yet.
+    Poll until `has_effect` returns True. Return False at the end of `--wait`, but not before `seconds_min`.
+
+    The change is already committed, so a failed poll must not fail the command with its own exit code.
+    A temporary error is outlasted, and any other ends the wait.
+    """
+    client = resolve_waiting_client()
+    failure: OperatorError | None = None
+
+    def is_over() -> bool:
+        nonlocal failure
+        try:
+            failure = None
+            return has_effect(client)
+        except OperatorError as error:
+            failure = error
+            return error.exit_status not in TEMPORARY
+
+    ended = poll_until(is_over, max(remaining_wait(), seconds_min))
+    if failure is not None:
+        echo_err(f"cannot check whether the change has taken effect: {failure.summary}")
+    return ended and failure is None
+
+
+def wait_for_confirmation(revision: int | None = None) -> api.VisibleConfirmation:
+    """Wait until every instance uses `revision`, by default the latest. Return those that do not."""
+    found: api.VisibleConfirmation = {"confirmed": False}
+
+    def is_confirmed(client: AdminClient) -> bool:
+        nonlocal found, revision
+        wait = to_api_duration(remaining_wait())  # The API responds sooner if this exceeds its limit.
+        data = client.get(api.RevisionConfirmation, "/v1/confirmation", revision=revision, wait=wait)
+        found, revision = data, data["revision"]
+        return not describe_unconfirmed(data)
+
+    wait_for_effect(is_confirmed)
+    return found
+
+
+def finish_write(data: Any, *messages: str | Callable[[], None], revision: int | None = None) -> None:
+    """
+    Wait if the command has `--wait`, print like `print_result`, and report instances that lack the change.
 
     Args:
-        waited: The write has waited for all members, although the command has no `wait_option`.
+        data: The response to the write. Its `api.VisibleConfirmation` is updated after a wait.
+        revision: The revision to wait for, by default the instance's latest.
 
     Raises:
-        UnconfirmedError: The write has waited, and a member has not confirmed it.
+        UnconfirmedError: The command has waited, and an instance has not confirmed the change.
     """
-    data = response.data
-    print_result(data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data))
-    if waited or click.get_current_context().meta.get(QUERY_META_KEY, {}).get("wait"):
+    if is_waiting():
+        update_confirmation(data, wait_for_confirmation(revision))
+    print_result(data, *messages)
+    if is_waiting():
         require_confirmation(data)
     warn_if_unconfirmed(data)
+
+
+def update_confirmation(data: Any, latest: Any) -> None:
+    """Replace the fields of `api.VisibleConfirmation` in a response with those of a later one."""
+    for name in ("behind", "unreachable", "confirmed"):
+        data.pop(name, None)
+        if name in latest:
+            data[name] = latest[name]
+    if "routed" in data and not describe_unconfirmed(data):
+        data["routed"] = not _reason_for_no_traffic(data)
+
+
+def print_write_result(response: ApiResponse[api.WriteResult], message: str) -> None:
+    """Call `finish_write` for a write that responds with `api.WriteResult`."""
+    data, revision = response.data, response.data["revision"]
+    finish_write(
+        data, f"{message} (revision {revision})", lambda: _warn_if_not_applied(data), revision=revision
+    )
 
 
 def describe_unconfirmed(data: api.Confirmation) -> str:
@@ -68,9 +145,14 @@ def require_confirmation(data: api.Confirmation, consequence: str = "") -> None:
         )
 
 
-def _warn_if_not_applied(data: api.WriteResult) -> None:
+def _reason_for_no_traffic(data: api.WriteResult) -> str:
+    """Return the reason that only a response to a register token has, or ""."""
     entry = data.get("backend")
-    if entry and "expires" in entry and entry["reason"]:  # The response format for register tokens.
-        echo_err(f"the backend receives no traffic: {entry['reason']}")
+    return (entry["reason"] or "") if entry and "expires" in entry else ""
+
+
+def _warn_if_not_applied(data: api.WriteResult) -> None:
+    if reason := _reason_for_no_traffic(data):
+        echo_err(f"the backend receives no traffic: {reason}")
     elif not data["routed"] and not describe_unconfirmed(data):
         echo_err("committed, but not yet applied by all workers; run `lb status` to see why")

@@ -29,14 +29,20 @@ from lb.cli.toolkit.options import (
     combine_options,
     instance_option,
     note_option,
+    option_stored_in_context,
     output_option,
     query_param_option,
 )
 from lb.cli.toolkit.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
-from lb.cli.toolkit.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
-from lb.cli.toolkit.polling import poll_until
-from lb.cli.toolkit.writes import print_write_result, require_confirmation, wait_option
-from lb.errors import OperatorError, UsageError
+from lb.cli.toolkit.param_types import DURATION, LABEL, WAIT, to_api_duration
+from lb.cli.toolkit.writes import (
+    is_waiting,
+    print_write_result,
+    require_confirmation,
+    wait_for_effect,
+    wait_option,
+)
+from lb.errors import UnconfirmedError, UsageError
 from lb.model import HOST_LABEL
 
 HEADERS = (
@@ -125,14 +131,6 @@ write_options = combine_options(
         is_flag=True,
         help="Apply the change even if it leaves an upstream without an active backend, or if the backend's"
         ' "host" label is a domain that another API token has added.',
-    ),
-    query_param_option(
-        "--idempotency-key",
-        metavar="KEY",
-        help=(
-            "Unique key that makes retries safe: if you repeat the command with the same key, the change"
-            " applies once."
-        ),
     ),
     query_param_option(
         "--if-match",
@@ -275,6 +273,7 @@ def export(upstream: str) -> None:
 
 @upstream.command("remove")
 @write_options
+@wait_option
 @click.argument("upstream", shell_complete=upstream_names)
 def remove_upstream(upstream: str) -> None:
     """Remove an upstream that is no longer in any config file.
@@ -361,7 +360,7 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
     \b
     Examples:
       lb backend add app 10.0.0.4:8080
-      lb backend add app 10.0.0.5:8080 --name web-2 --weight 2 --wait all
+      lb backend add app 10.0.0.5:8080 --name web-2 --weight 2 --wait 30s
     """
     body = _fields_from_options(words)
     if name:
@@ -418,19 +417,15 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
 @backend.command()
 @write_options
 @for_option
-@click.option(
+@option_stored_in_context(
     "--wait",
-    type=DURATION_OR_ALL,
-    help=(
-        "Wait up to DURATION until no instance has requests in flight to the backend. With 'all', wait until"
-        " all instances have applied the drain, but do not wait for requests to finish. If an instance has"
-        " not confirmed the drain, the exit status is 11."
-    ),
-    metavar="DURATION|all",
+    type=WAIT,
+    help="Wait up to this long until every instance has applied the drain and has no requests in flight to"
+    " the backend. Otherwise, the exit status is 11.",
 )
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
-def drain(upstream: str, address: str, wait: float | str | None) -> None:
+def drain(upstream: str, address: str) -> None:
     """Stop sending new requests to a backend, and let in-flight requests finish.
 
     ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
@@ -440,11 +435,13 @@ def drain(upstream: str, address: str, wait: float | str | None) -> None:
       lb backend drain app 10.0.0.4:8080 --wait 60s
       lb backend drain app web-2 --for 30m --note "kernel update"
     """
-    everywhere = "all" if wait == "all" else None
-    response = _set_state(upstream, address, "draining", wait=everywhere)
-    print_write_result(response, f"draining {address}", waited=wait == "all")
-    if isinstance(wait, float):
-        _wait_drained(resolve_admin_client(), upstream, address, wait, response.data["revision"])
+    response = _set_state(upstream, address, "draining")
+    if not is_waiting():
+        print_write_result(response, f"draining {address}")
+        return
+    revision = response.data["revision"]
+    print_result(response.data, f"draining {address} (revision {revision})")
+    _wait_drained(upstream, address, revision)
 
 
 @backend.command()
@@ -516,10 +513,10 @@ def override(upstream: str, address: str, to: str) -> None:
     print_result(data, message)
 
 
-def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiResponse[api.WriteResult]:
+def _set_state(upstream: str, address: str, state: str) -> ApiResponse[api.WriteResult]:
     try:
         return send_write_request(
-            api.WriteResult, "PATCH", _backend_path(upstream, address), {"state": state}, **params
+            api.WriteResult, "PATCH", _backend_path(upstream, address), {"state": state}
         )
     except ApiProblemError as error:
         if error.code == "no-quorum":
@@ -529,30 +526,29 @@ def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiRes
         raise
 
 
-def _wait_drained(
-    instance: AdminClient, upstream: str, address: str, timeout_s: float, revision: int
-) -> None:
+def _wait_drained(upstream: str, address: str, revision: int) -> None:
     """Wait until every member has applied the drain and has no request in flight."""
     shown: dict[str, str] = {}
     unconfirmed: api.Confirmation = {}
     idle_since = inf
 
-    def is_drained() -> bool:
+    def is_drained(instance: AdminClient) -> bool:
         nonlocal idle_since, shown, unconfirmed
+        idle_before, idle_since = idle_since, inf  # A failed poll interrupts the idle time.
         remaining, unconfirmed = _in_flight_by_member(instance, upstream, address, revision)
         for member, amount in remaining.items():
             if amount != shown.get(member):
                 echo_err(f"{address}: {amount} left on {member}")
         shown, now = remaining, monotonic()
-        idle_since = inf if remaining or any(unconfirmed.values()) else min(idle_since, now)
+        idle_since = inf if remaining or any(unconfirmed.values()) else min(idle_before, now)
         return now - idle_since >= STATS_DELAY_S
 
-    poll_until(is_drained, max(timeout_s, 2 * STATS_DELAY_S))
+    is_idle = wait_for_effect(is_drained, 2 * STATS_DELAY_S) or idle_since < inf
     require_confirmation(unconfirmed, f"do not stop {address} yet")
-    if shown:
+    if not is_idle:
         details = ", ".join(f"{amount} on {member}" for member, amount in shown.items())
         hint = "wait longer, or abort the requests with `lb backend remove --now`"
-        raise OperatorError(f"{address} is not drained after {timeout_s:g} s: {details}", hint)
+        raise UnconfirmedError(f"{address} is not drained yet: {details or 'its requests are unknown'}", hint)
     echo_err(f"{address} has no requests left")
 
 

@@ -16,17 +16,30 @@ from lb.admin import api_types as api
 from lb.balance.canary_analysis import CONCLUSIVE_GROUPS_MIN, FEW_CLIENTS_REQUESTS_MIN
 from lb.cli.toolkit.admin_client import (
     AdminClient,
-    UnreachableError,
     api_path,
-    resolve_admin_client,
+    resolve_waiting_client,
     send_write_request,
 )
 from lb.cli.toolkit.completion import upstream_names
-from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option
+from lb.cli.toolkit.exit_codes import TEMPORARY
+from lb.cli.toolkit.options import (
+    admin_options,
+    note_option,
+    option_stored_in_context,
+    output_option,
+    query_param_option,
+)
 from lb.cli.toolkit.output import echo_err, format_ms, print_result, print_table, show_progress
-from lb.cli.toolkit.param_types import DURATION, LABEL, to_api_duration
-from lb.cli.toolkit.writes import describe_unconfirmed, require_confirmation, warn_if_unconfirmed
-from lb.errors import ExitCode, OperatorError, UsageError
+from lb.cli.toolkit.param_types import DURATION, LABEL, WAIT, to_api_duration
+from lb.cli.toolkit.writes import (
+    describe_unconfirmed,
+    finish_write,
+    is_waiting,
+    remaining_wait,
+    require_confirmation,
+    warn_if_unconfirmed,
+)
+from lb.errors import ExitCode, MissingError, OperatorError, UnconfirmedError, UsageError
 
 POLL_S: Final = 0.5
 RECONNECT_S: Final = 60.0
@@ -44,6 +57,12 @@ EXIT_CODES: Final = {
 @admin_options
 @output_option
 @note_option
+@option_stored_in_context(
+    "--wait",
+    type=WAIT,
+    help="Wait up to this long until the deploy has ended on every instance, or else exit with status 11."
+    " With --abort, wait only until every instance has applied the abort.",
+)
 @query_param_option(
     "--force", is_flag=True, help="Start or abort the deploy even if too few active backends would remain."
 )
@@ -129,6 +148,8 @@ def deploy(upstream: str, no_wait: bool, promote: bool, abort: bool, follow: boo
         raise UsageError(
             "--follow, --promote and --abort apply to the latest deploy", "use one, without other settings"
         )
+    if no_wait and is_waiting():
+        raise UsageError("--wait and --no-wait contradict each other", "remove one of them")
     if not (follow or promote or abort):
         _check_start(upstream, options, deploy_id)
     if body:
@@ -137,17 +158,21 @@ def deploy(upstream: str, no_wait: bool, promote: bool, abort: bool, follow: boo
         named = {"id": deploy_id} if deploy_id else {}
         send_write_request(api.WriteResult, "POST", f"{path}/{'promote' if promote else 'abort'}", named)
     with _explain_interruption(upstream):
-        data = resolve_admin_client().get(api.Deploy, path)
+        client = resolve_waiting_client()
+        data = client.get(api.Deploy, path) if follow else _poll(client, path)
         if follow and deploy_id not in (None, data["id"]):
-            raise OperatorError(
+            raise MissingError(
                 f"the latest deploy of {upstream} is {data['id']}, not {deploy_id}", "see `lb events`"
             )
+        if abort and is_waiting():
+            finish_write(data, _headline(data), lambda: _print_purge_hints(data))
+            return
         if no_wait or abort:
             print_result(data, _headline(data))
             _print_purge_hints(data)
             warn_if_unconfirmed(_absent_members(data))
             return
-        data = _follow(path, deploy_id or data["id"])
+        data = _follow(client, path, deploy_id or data["id"])
     print_result(data, lambda: _print_outcome(data))
     recheck = f"lb deploy {upstream} --follow --id {data['id']}"
     require_confirmation(data, f"do not stop either version until `{recheck}` exits with 0, 9 or 10")
@@ -206,10 +231,9 @@ def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
     return body
 
 
-def _follow(path: str, deploy_id: int) -> api.Deploy:
+def _follow(client: AdminClient, path: str, deploy_id: int) -> api.Deploy:
     """Print the progress of a deploy until it has ended and drained, and return its final state."""
     shown, is_terminal, shown_at, details_due_at = "", sys.stderr.isatty(), 0.0, 0.0
-    client = resolve_admin_client()
     ended: api.Deploy | None = None
     has_warned = False
     while (data := _poll(client, path))["id"] <= deploy_id:
@@ -220,21 +244,23 @@ def _follow(path: str, deploy_id: int) -> api.Deploy:
         if _headline(data) != shown:
             echo_err(shown := _headline(data))
             shown_at, details_due_at = now, now + DETAILS_AFTER_S
+        is_late = not remaining_wait()
         if data["id"] == deploy_id and data["stage"] in EXIT_CODES:
             ended = data
             is_drained = not data["in_flight"] and not data["old_workers_on"]
             is_confirmed = not data["problems"] and not describe_unconfirmed(data)
             if not is_drained:
                 shown_at = now  # The wait for the members' reports begins after the drain.
-            elif is_confirmed or now - shown_at > REPORTS_WAIT_S:
+            elif is_confirmed or (is_late if is_waiting() else now - shown_at > REPORTS_WAIT_S):
                 break
+        _fail_if_late(is_late, data["upstream"], deploy_id)
         details = "; ".join(filter(None, (describe_unconfirmed(_absent_members(data)), _details(data))))
         if is_terminal:  # A line that wraps could not be replaced.
             show_progress(f"  {details}"[: shutil.get_terminal_size().columns - 1])
         elif now >= details_due_at and details:
             echo_err(f"  {details}")
             details_due_at = now + DETAILS_EVERY_S
-        time.sleep(POLL_S)
+        time.sleep(min(POLL_S, remaining_wait()))
     if ended is None:
         raise OperatorError(f"deploy {deploy_id} has ended, and another has started", "see `lb events`")
     return ended
@@ -257,18 +283,27 @@ def _warn_of_few_clients(data: api.Deploy) -> bool:
     return True
 
 
+def _fail_if_late(is_late: bool, upstream: str, deploy_id: int) -> None:
+    if is_late:
+        raise UnconfirmedError(
+            "the deploy has not finished within the --wait time, so do not stop either version",
+            f"follow it with `lb deploy {upstream} --follow --id {deploy_id}`",
+        )
+
+
 def _poll(client: AdminClient, path: str) -> api.Deploy:
-    """Get the deploy, and wait up to `RECONNECT_S` for an instance that is unreachable."""
-    deadline = time.monotonic() + RECONNECT_S
+    """Get the deploy, and wait for an unreachable instance for `RECONNECT_S`, or until --wait ends."""
+    deadline = client.deadline if is_waiting() else time.monotonic() + RECONNECT_S
     while True:
         try:
             return client.get(api.Deploy, path)
-        except UnreachableError as error:
-            if time.monotonic() > deadline:
-                error.hint = (
-                    "the deploy continues; follow it through another instance with `lb deploy --follow`"
-                )
-                raise
+        except OperatorError as error:
+            # The error's own exit code would suggest that no deploy was started.
+            if error.exit_status not in TEMPORARY or time.monotonic() > deadline:
+                raise UnconfirmedError(
+                    f"the outcome of the deploy is unknown: {error.summary}",
+                    "the deploy continues; follow it through another instance with `lb deploy --follow`",
+                ) from None
         time.sleep(POLL_S)
 
 

@@ -11,12 +11,25 @@ from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import AdminClient, api_path, resolve_admin_client, send_write_request
 from lb.cli.toolkit.completion import site_names
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option
+from lb.cli.toolkit.options import (
+    admin_options,
+    note_option,
+    option_stored_in_context,
+    output_option,
+    query_param_option,
+)
 from lb.cli.toolkit.output import colourize_state, echo, format_utc, print_result, print_table
-from lb.cli.toolkit.param_types import DURATION
-from lb.cli.toolkit.polling import poll_until
-from lb.cli.toolkit.writes import print_write_result, require_confirmation, warn_if_unconfirmed, write_options
-from lb.errors import OperatorError
+from lb.cli.toolkit.param_types import WAIT
+from lb.cli.toolkit.writes import (
+    finish_write,
+    is_waiting,
+    print_write_result,
+    require_confirmation,
+    wait_for_confirmation,
+    wait_for_effect,
+    write_options,
+)
+from lb.errors import ChangeRefusedError, MissingError, UnconfirmedError, UsageError
 from lb.registry.commands import RefusalError
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX, canonical_host_name, check_host_name
 from lb.registry.hosts import INACTIVE, REPORTED_HOST_STATES, HostState
@@ -44,39 +57,41 @@ def host() -> None:
 @admin_options
 @output_option
 @note_option
-@click.option("--wait", type=DURATION, help="Wait up to this long for the name's certificate, such as 2m.")
+@option_stored_in_context(
+    "--wait",
+    type=WAIT,
+    help="Wait up to this long, such as 2m, until the name has its certificate and every instance serves it.",
+)
 @query_param_option("--force", is_flag=True, help="Move the name if it belongs to another site.")
 @site_argument
 @click.argument("name")
-def add(site: str, name: str, wait: float | None) -> None:
+def add(site: str, name: str) -> None:
     """Add a host name to a site.
 
     Accord routes requests for the name immediately, and orders its certificate in the background. If
-    the certificate is not ready within the --wait time, the command fails, but the name stays on the
-    site and the order continues.
+    the certificate is not ready within the --wait time, the exit status is 11, but the name stays on
+    the site and the order continues.
 
     \b
     Examples:
       lb host add customers shop.example.org --wait 2m
     """
     response = send_write_request(api.WriteResult, "PUT", _host_path(site, name))
-    if wait is None:
+    if not is_waiting():
         print_write_result(response, f"{name} belongs to site {site}")
         return
-    instance, found = resolve_admin_client(), list[api.Host]()
+    found: list[api.Host] = []
 
-    def is_decided() -> bool:
+    def is_decided(instance: AdminClient) -> bool:
         found[:] = [instance.get(api.Host, api_path("v1", "hosts", name))]
         return found[0]["state"] in (HostState.READY, INACTIVE)
 
-    poll_until(is_decided, wait)
-    # Repeating the write changes nothing, but waits until all instances know the name's current state.
-    confirmation = send_write_request(api.WriteResult, "PUT", _host_path(site, name), wait="all").data
-    require_confirmation(confirmation, f"{name} was added, and its state is {found[0]['state']}")
-    if found[0]["state"] != HostState.READY:
-        reason = f": {found[0]['reason']}" if found[0]["reason"] else ""
-        raise OperatorError(
-            f"{name} was added, but its state is still {found[0]['state']}{reason}",
+    wait_for_effect(is_decided)
+    state, reason = (found[0]["state"], found[0]["reason"]) if found else ("unknown", "")
+    require_confirmation(wait_for_confirmation(), f"{name} was added, and its state is {state}")
+    if state != HostState.READY:
+        raise UnconfirmedError(
+            f"{name} was added, but its state is still {state}{f': {reason}' if reason else ''}",
             f"run `lb host show {name}` to follow it",
         )
     print_result(found[0], f"{name} belongs to site {site} and is ready")
@@ -144,7 +159,7 @@ def show(names: tuple[str, ...]) -> None:
         raise click.UsageError("expected one host name, or a site and a host name")
     data = resolve_admin_client().get(api.Host, api_path("v1", "hosts", name))
     if sites not in ([], [data["site"]]):
-        raise OperatorError(
+        raise MissingError(
             f"{name} belongs to site {data['site']}, not to {sites[0]}", f"run `lb host show {name}`"
         )
 
@@ -195,9 +210,7 @@ def retry(site: str, name: str) -> None:
 
 
 @host.command()
-@admin_options
-@output_option
-@note_option
+@write_options
 @click.option("--force", is_flag=True, help="Proceed even if more than 30% of the names would be removed.")
 @click.option("--dry-run", is_flag=True, help="Print the changes without applying them.")
 @site_argument
@@ -218,7 +231,7 @@ def sync(site: str, file: TextIO, force: bool, dry_run: bool) -> None:
     current = {each["name"] for each in _fetch_hosts(resolve_admin_client(), site, consistent=True)}
     added, removed = sorted(wanted - current), sorted(current - wanted)
     if len(removed) > REMOVED_FRACTION_MAX * len(current) and not (force or dry_run):
-        raise OperatorError(
+        raise ChangeRefusedError(
             f"this would remove {len(removed):,} of the {len(current):,} names of site {site}, so nothing"
             " was changed",
             f"check that {file.name} is complete, and add --force",
@@ -233,11 +246,11 @@ def sync(site: str, file: TextIO, force: bool, dry_run: bool) -> None:
             body = {action: names[start : start + HOSTS_PER_COMMAND_MAX]}
             path = api_path("v1", "sites", site, "hosts")
             last_write = send_write_request(api.WriteResult, "PATCH", path, body).data
-    print_result(
-        result | {key: value for key, value in last_write.items() if key in ("behind", "unreachable")},
+    finish_write(
+        result
+        | {key: value for key, value in last_write.items() if key in ("behind", "unreachable", "confirmed")},
         f"site {site}: {len(added):,} added, {len(removed):,} removed, {len(wanted):,} in all",
     )
-    warn_if_unconfirmed(last_write)
 
 
 def _read_names(file: TextIO) -> Iterator[str]:
@@ -247,17 +260,17 @@ def _read_names(file: TextIO) -> Iterator[str]:
                 check_host_name(name)
             except RefusalError as error:
                 detail = f"{file.name}:{number}: {error.refusal.detail}; nothing was changed"
-                raise OperatorError(detail, error.refusal.hint) from None
+                raise UsageError(detail, error.refusal.hint) from None
             yield name
 
 
 def _fetch_hosts(instance: AdminClient, site: str | None, **query: object) -> Iterator[api.Host]:
-    """Yield the names from all pages. Raise OperatorError for a site that neither has nor accepts names."""
+    """Yield the names from all pages. Raise MissingError for a site that neither has nor accepts names."""
     after: str | None = ""
     while after is not None:
         page = instance.get(api.Hosts, "/v1/hosts", site=site, after=after, limit=PAGE_ROWS, **query)
         if site is not None and site not in page["sites"] and not page["total"]:
-            raise OperatorError(
+            raise MissingError(
                 f"there is no site {site} with runtime_hosts, or the token is not allowed to use it",
                 f"available sites: {', '.join(page['sites']) or 'none'}",
             )

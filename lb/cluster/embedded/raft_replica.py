@@ -32,6 +32,7 @@ from lb.cluster.log.registry_store import (
     DISK_NEARLY_FULL,
     NoQuorum,
     WriteNotStored,
+    WriteNotStoredNow,
     check_entry_size,
     unknown_outcome_error,
 )
@@ -361,7 +362,7 @@ class RaftReplica:
         self, attempt: Callable[[bytes], None], deadline: float
     ) -> AppliedEntry | AttemptOutcome:
         if len(self._pending) >= PENDING_MAX:
-            raise WriteNotStored(
+            raise WriteNotStoredNow(
                 f"too many writes are queued for the cluster's Raft log (limit {PENDING_MAX})",
                 "try again in a moment",
             )

@@ -25,7 +25,7 @@ class NoQuorum(OperatorError):  # noqa: N818  # Named after the familiar term.
     """The cluster cannot commit now, and nothing changed. Never raised when standalone."""
 
     code = "no-quorum"  # The error code sent to peers.
-    exit_status = ExitCode.REFUSED
+    exit_status = ExitCode.NO_QUORUM
 
 
 class UnknownOutcome(OperatorError):  # noqa: N818
@@ -48,6 +48,12 @@ class WriteNotStored(OperatorError):  # noqa: N818
 
     code = "no-quorum"  # The error code sent to peers.
     exit_status = ExitCode.REFUSED
+
+
+class WriteNotStoredNow(WriteNotStored):
+    """The command was not stored for a reason that passes by itself, such as a full queue."""
+
+    exit_status = ExitCode.UNREACHABLE
 
 
 class RefusedError(OperatorError):

@@ -321,9 +321,9 @@ class ClusterOperations(LeaderRpc):
         self._cluster.recovery = task
         return await asyncio.shield(task)
 
-    async def bump_revision(self, by: Actor) -> JsonDict:
+    async def bump_revision(self, by: Actor, idempotency_key: str) -> JsonDict:
         """Bump the revision, after a restore from an older state that no member could detect."""
-        return await recovery.bump_revision(self._cluster, by)
+        return await recovery.bump_revision(self._cluster, by, idempotency_key)
 
     async def migrate(self, to: str, by: Actor, password: str = "") -> JsonDict:
         """Migrate the registry to another location; see `migration.migrate_registry`."""

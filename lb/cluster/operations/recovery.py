@@ -80,8 +80,8 @@ async def force_new_cluster(cluster: ClusterMember, lost: tuple[str, ...], by: A
     return result | ({"alive": alive} if alive else {})
 
 
-async def bump_revision(cluster: ClusterMember, by: Actor) -> dict[str, Any]:
+async def bump_revision(cluster: ClusterMember, by: Actor, idempotency_key: str) -> dict[str, Any]:
     """Bump the revision, so that no revision issued so far can be reused."""
-    reply = await cluster.propose(BumpRevision(by=by, at=cluster.wall()))
+    reply = await cluster.propose(BumpRevision(by=by, at=cluster.wall(), idempotency_key=idempotency_key))
     raise_if_refused(reply)
     return {"revision": reply.revision}

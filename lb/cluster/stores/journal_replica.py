@@ -27,6 +27,7 @@ from lb.cluster.log.registry_store import (
     NoQuorum,
     RefusedError,
     WriteNotStored,
+    WriteNotStoredNow,
     check_entry_size,
     unknown_outcome_error,
 )
@@ -330,7 +331,7 @@ class JournalReplica:
     async def _submit_and_await_applied(self, item: BatchItem) -> AppliedEntry:
         check_entry_size(item.size, self._queue.batch_bytes_max, "store")
         if self._calls >= PENDING_MAX:
-            raise WriteNotStored(
+            raise WriteNotStoredNow(
                 f"too many writes are queued for the external store (limit {PENDING_MAX})",
                 "try again in a moment",
             )
@@ -346,7 +347,7 @@ class JournalReplica:
         finally:
             self._calls -= 1
         if applied is None:
-            raise WriteNotStored("the cluster leader has changed", "try again in a moment")
+            raise WriteNotStoredNow("the cluster leader has changed", "try again in a moment")
         return applied
 
     def _enqueue(self, item: BatchItem) -> None:

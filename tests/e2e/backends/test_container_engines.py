@@ -95,7 +95,7 @@ def shared_host(
         install_checkout(host)
         host.put("/etc/lb/lb.toml", CONFIG)
         host.run("systemd-run --unit accord --service-type notify lb run -c /etc/lb/lb.toml")
-        host.run("lb status --wait ready 60s")
+        host.run("lb status --wait 60s")
         host.run(f"systemd-run --unit agent lb docker --docker-host unix://{SOCKETS[engine]}")
         yield ContainerHost(host, engine)
 
@@ -152,7 +152,7 @@ def test_reloads_and_restarts_keep_a_backend_and_its_weight(host: ContainerHost)
     for number, command in enumerate(
         (f"{host.engine} kill --signal HUP web", "systemctl restart agent", "systemctl restart accord")
     ):
-        host.run(f"{command}; lb status --wait ready 60s")
+        host.run(f"{command}; lb status --wait 60s")
         host.start_container(f"later{number}")  # Once it is registered, the command has been handled.
         host.wait_for_backends("web", f"later{number}")
         host.run(f"{host.engine} rm --force later{number}")

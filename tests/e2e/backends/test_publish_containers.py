@@ -48,7 +48,7 @@ def host(tmp_path: Path) -> Iterator[Machine]:
         made.put("/etc/systemd/system/lb-docker.service", unit)
         made.put("/etc/lb/lb.toml", NODE + FIRST_SITE)
         made.run("systemd-run --unit accord --service-type notify lb run -c /etc/lb/lb.toml")
-        made.run("lb status --wait ready 60s")
+        made.run("lb status --wait 60s")
         yield made
 
 

@@ -10,7 +10,7 @@ from harness.daemons.daemon import Backend, until
 from lb.cli.traffic import deploy
 from lb.errors import ExitCode
 
-WRITE = ("client", "block", "10.1.0.1", "--wait", "all")
+WRITE = ("client", "block", "10.1.0.1", "--wait", "30s")
 
 
 def test_stopped_member_fails_no_command_but_a_dead_one_does(

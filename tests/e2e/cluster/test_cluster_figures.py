@@ -44,7 +44,7 @@ def test_traffic_of_three_members(group: MakeGroup, backends: list[Backend]) -> 
     until(lambda: " on 3 instances: " in run(asked, "status").stdout, "the status covers all members")
     until(lambda: get("/v1/traffic?instance=*")["points"], "the members' histories are merged")
     assert get("/v1/status")["traffic"]["requests"] == 1, "the API's default is this instance"
-    assert f" on instance {asked.name}: " in run(asked, "status", "--wait", "ready").stdout
+    assert f" on instance {asked.name}: " in run(asked, "status", "--wait", "60s").stdout
     unknown = run(asked, "status", "--instance", "z")
     assert unknown.exit_code == 1
     assert "use one of these names: a, b, c" in unknown.stderr

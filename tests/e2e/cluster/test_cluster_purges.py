@@ -112,7 +112,7 @@ def test_no_stale_response_is_served_after_a_purge(group: MakeGroup) -> None:
                 customers.come()
                 shop.price += 1
                 deployed = three["abc"[number % 3]]
-                result = lb(deployed, "cache", "purge", "--tag", "product-17", "--wait", "all")
+                result = lb(deployed, "cache", "purge", "--tag", "product-17", "--wait", "30s")
                 assert result.status == 0, result.err
                 purged.append((time.monotonic(), shop.price))
             customers.come()

@@ -474,10 +474,10 @@ def test_all_addresses_of_both_families(daemon: Make, backends: list[Backend]) -
 def test_waiting_until_it_is_ready_and_exit_statuses(daemon: Make, plain: str) -> None:
     one = daemon(plain, node='shutdown_delay = "0s"')
     assert lb(one, "status").status == 4
-    unready = lb(one, "status", "--wait", "ready", "300ms")
+    unready = lb(one, "status", "--wait", "300ms")
     assert unready.status == 4
     one.launch()
-    ready = lb(one, "status", "--wait", "ready", "20s")
+    ready = lb(one, "status", "--wait", "20s")
     assert ready.status == 0
     assert "ready" in ready.out
     assert one.ask().status == 200
