@@ -27,12 +27,13 @@ from lb.ipc.backend_endpoints import (
 )
 from lb.registry.commands import BackendFields
 from lb.registry.state import Registry
-from lb.registry.values import BACKENDS_MAX, BackendEntry, UpstreamEntry
+from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.fair_limiter import FairLimiter, Owner
 from lb.support.fast_dataclass import dataclass, replace
 
 ENDPOINTS_MAX: Final = 50_000  # For all register and deploy tokens together.
-TOKEN_ENDPOINTS_MAX: Final = BACKENDS_MAX  # For one token, in all of its upstreams.
+# For one token, in all of its upstreams. The controller needs about 10 KiB to check an endpoint.
+TOKEN_ENDPOINTS_MAX: Final = 4_000
 # The other things that a backend can cost, measured in endpoints.
 WATCH_COST: Final = 50  # A Kubernetes service has a connection to the API server.
 TEXT_BYTES_PER_ENDPOINT: Final = 1024  # For labels and the note.

@@ -24,11 +24,11 @@ PORTS = [f"large.example:{port}" for port in range(1, 31)]
 
 
 class Instance:
-    """A budget and its inputs. `large.example` has 1,000 addresses."""
+    """A budget and its inputs. `large.example` takes a tenth of a token's share."""
 
     def __init__(self) -> None:
         self.registry = Registry("id")
-        self.large = 1_000
+        self.large = TOKEN_ENDPOINTS_MAX // 10
         self.budget = EndpointBudget(lambda address: self.large if "large" in address else 0)
 
     def add(self, upstream: str, keys: Iterable[str], by: Actor | str = "ci", **fields: Any) -> None:
