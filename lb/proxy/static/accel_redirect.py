@@ -139,7 +139,7 @@ class AccelFilter(ResponseFilter):
         found = cache.get_cached(name, now)
         if isinstance(found, CachedFile) and cache.is_current(found, self._best_encoding_variant(found), now):
             on_done(found)
-        elif not cache.look_up(name, on_done):
+        elif not cache.look_up(name, self._exchange.client_info.address, on_done):
             self._send_reply(route, BUSY)
 
     def _send_result(self, route: InternalRoute, path: str, result: LookupResult | OSError) -> None:

@@ -14,6 +14,7 @@ import errno
 import logging
 import os
 import time
+from collections import Counter
 from collections.abc import Callable
 from hashlib import blake2b
 from time import monotonic
@@ -40,6 +41,7 @@ from lb.http.files.static_paths import (
 from lb.http.local_reply import REASONS
 from lb.http.message import ResponseHead, build_response_head
 from lb.model import Files
+from lb.net.request_queue import client_key
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
 from lb.proxy.static.precompressed import COMPARED_BYTES_MAX, decompresses_to_original
 from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
@@ -213,6 +215,7 @@ class FileCache:
         # Comparison results, keyed by the stamps of the original and the copy.
         self._comparisons: dict[tuple[FileStamp, FileStamp], bool | None] = {}
         self.disk = DiskThreads(loop, "files", THREADS_MAX)
+        self._lookups: Counter[str] = Counter()  # The pending lookups of each client.
         self._devices: dict[int, bool] = {}
         self._log_throttle = LogThrottle(60.0)
         self._next_dotfile_check = 0.0
@@ -284,12 +287,21 @@ class FileCache:
 
     # Disk lookups.
 
-    def look_up(self, name: str, on_done: Callable[[LookupResult | OSError], None]) -> bool:
-        """Look up `name` in a thread and call `on_done`. Return False if the queue is full."""
-        if self.disk.pending >= PENDING_JOBS_MAX:
+    def look_up(self, name: str, address: str, on_done: Callable[[LookupResult | OSError], None]) -> bool:
+        """
+        Look up `name` in a thread for the client at `address`, and call `on_done`.
+
+        Return False if the client already has as many lookups in the queue as there are free places.
+        """
+        client = client_key(address)
+        if self._lookups[client] >= PENDING_JOBS_MAX - self.disk.pending:
             return False
+        self._lookups[client] += 1
 
         def on_result(result: LookupResult | OSError) -> None:
+            self._lookups[client] -= 1
+            if not self._lookups[client]:
+                del self._lookups[client]
             if isinstance(result, CachedFile):
                 self._insert(name, result)
             elif isinstance(result, MissingFile) and result.stamp and len(result.name) <= NAME_CACHED_MAX:

@@ -97,7 +97,7 @@ class StaticHandler:
             ):
                 exchange.try_cache_or_proxy(monotonic())
 
-        if not self._cache.look_up(name, on_done):
+        if not self._cache.look_up(name, exchange.client_info.address, on_done):
             self._send_reply(exchange, BUSY)
 
     def _on_lookup_done(

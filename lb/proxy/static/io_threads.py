@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-PENDING_JOBS_MAX: Final = 1_000  # queued jobs; callers check `pending`, or queue one job per client
+PENDING_JOBS_MAX: Final = 2_000  # queued jobs; callers check `pending`, or queue one job per client
 
 
 class DiskThreads:
