@@ -20,6 +20,7 @@ ElectionAlgorithm = Literal["raft", "paxos"]  # The cluster's election algorithm
 
 HTTPS = "https://"  # The address prefix of a backend that uses TLS.
 ENABLE_TLS_HINT: Final = "prefix its address with https://, or set the upstream's tls if it is discovered"
+HOSTS_MAX: Final = 100_000  # Runtime host names in the registry.
 PURGES_MAX: Final = 1_000  # Purges retained. Responses cached before the oldest are invalid.
 TICKET_LIFETIME_S: Final = 7200.0  # OpenSSL's lifetime of a TLS session ticket, in seconds.
 TCP: Final = "tcp"  # The `protocol` of a listener that relays connections without parsing them.

@@ -7,13 +7,18 @@ the imports of `lb check`. Commands call the admin API through `admin_client` an
 
 from __future__ import annotations
 
-import signal
+import gc
+import sys
 
-from lb.cli.root import lb
+from lb import __version__
 
 
 def main() -> None:
     """Run `lb` with the process's arguments, and exit with the command's exit code."""
-    # The parent may have left SIGCHLD ignored, which would discard our children's exit statuses.
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    lb(prog_name="lb")
+    if sys.argv[1:] == ["--version"]:  # Importing click takes several times as long as starting Python.
+        sys.stdout.write(f"lb {__version__}\n")
+        return
+    gc.disable()  # Imports create no garbage. The root command enables the collector after them.
+    from lb.cli.root import run  # noqa: PLC0415
+
+    run()

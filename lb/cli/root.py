@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
+import signal
 import sys
 from itertools import zip_longest
 from typing import Any, ClassVar
@@ -176,7 +178,17 @@ def lb() -> None:
       lb run --listen :8080 --to 10.0.0.4:80 10.0.0.5:80
       lb backend drain --help
     """
+    if not gc.isenabled():  # The subcommand has been imported, so `main` no longer needs this.
+        gc.freeze()  # Python would otherwise search all modules for garbage, now and when it exits.
+        gc.enable()
     for stream in (sys.stdout, sys.stderr):
         # An address or a note may contain characters that the terminal cannot encode.
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="backslashreplace")
+
+
+def run() -> None:
+    """Run the command that the process's arguments name, and exit with its exit code."""
+    # The parent may have left SIGCHLD ignored, which would discard our children's exit statuses.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    lb(prog_name="lb")

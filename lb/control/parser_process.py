@@ -25,11 +25,10 @@ import traceback
 from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
 from dataclasses import asdict, replace
-from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, NoReturn, TypedDict
 
-from lb.config.files.certificates import CheckedPairs
+from lb.config.files.certificates import CheckedPairs, preload_certificate_library
 from lb.config.load import (
     ConfigErrors,
     LoadCache,
@@ -182,7 +181,6 @@ def _set_process_name() -> None:
 def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
     """Serve parse requests until end of file."""
     _die_with_parent(os.getppid())
-    import_module("cryptography.x509")  # Otherwise every fork that checks a certificate would import it.
     gc.freeze()  # Forks share these pages only until a collection writes to them.
     cache = LoadCache()
     while line := requests.readline():
@@ -208,6 +206,7 @@ def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFil
             # What the fork caches is lost with it, so fill these caches here.
             config_to_dict(validated.config)
             preload_builtin_plugins(validated.config)
+            preload_certificate_library(validated.config)
     except ConfigErrors:
         return None
     except Exception as error:

@@ -10,39 +10,45 @@ from __future__ import annotations
 import os
 from hashlib import sha256
 from importlib.util import find_spec
-from pathlib import Path
+from zlib import crc32
 
 from lb import __version__
+from lb.support.file_stamp import file_stamps
 
 
-def compute_build_id(directory: Path) -> str:
+class PackageSource:
     """
-    Return a digest of the names and contents of all Python files under `directory`.
+    The Python files under `directory`, as they were when this object was created.
 
-    This runs at every start and reload. It uses strings, because creating hundreds of `Path`
-    objects would take most of the time.
+    This class uses strings, because creating hundreds of `Path` objects would take most of its time.
     """
-    top = str(directory)
-    paths = [
-        os.path.join(parent, name)
-        for parent, _, names in os.walk(top)
-        for name in names
-        if name.endswith(".py")
-    ]
-    digest = sha256(__version__.encode())
-    for path in sorted(paths):
-        digest.update(path.removeprefix(top).encode())
-        with open(path, "rb", buffering=0) as file:
-            digest.update(file.read())
-    return digest.hexdigest()[:16]
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._paths: list[str] = []
+        for parent, subdirectories, names in os.walk(directory):
+            subdirectories[:] = sorted(set(subdirectories) - {"__pycache__"})
+            self._paths += (f"{parent}/{name}" for name in sorted(names) if name.endswith(".py"))
+        self._stamps = file_stamps(self._paths)
+        digest = sha256(__version__.encode())
+        for path in self._paths:
+            with open(path, "rb", buffering=0) as file:  # A checksum is faster, and nobody forges these.
+                digest.update(f"{path.removeprefix(directory)} {crc32(file.read())}\n".encode())
+        self.build_id = digest.hexdigest()[:16]
+
+    def build_id_on_disk(self) -> str:
+        """Return the current build ID. Each reload needs it, so the files are read only after a change."""
+        is_unchanged = file_stamps(self._paths) == self._stamps
+        return self.build_id if is_unchanged else PackageSource(self._directory).build_id
+
+
+_SOURCE = PackageSource(os.path.dirname(os.path.dirname(__file__)))
+BUILD_ID = _SOURCE.build_id
 
 
 def build_id_on_disk() -> str:
     """Return the build ID of the package on disk, which may differ from the running code."""
-    return compute_build_id(Path(__file__).parents[1])
-
-
-BUILD_ID = build_id_on_disk()
+    return _SOURCE.build_id_on_disk()
 
 
 def is_compiled() -> bool:

@@ -14,6 +14,7 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, ClassVar, Final
 
+from lb.model import HOSTS_MAX
 from lb.registry.commands import (
     Command,
     InvalidCommandError,
@@ -25,7 +26,6 @@ from lb.registry.commands import (
 )
 from lb.registry.describe import CHANGES_LISTED_MAX, format_time, summarize_changes
 from lb.registry.hosts import (
-    HOSTS_MAX,
     SHARD_HOSTS_MAX,
     Host,
     HostCertificate,

@@ -20,7 +20,6 @@ from lb.support.fast_dataclass import dataclass
 from lb.support.host_shards import SHARDS, shard_of
 from lb.support.json_types import JsonDict
 
-HOSTS_MAX: Final = 100_000
 # A write costs as much as its shard, and a client can choose names that all fall into one. In a full
 # table, ordinary names put about 390 into each.
 SHARD_HOSTS_MAX: Final = 1_000

@@ -18,6 +18,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+from lb.model import HOSTS_MAX
 from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, Restore
 from lb.registry.deploy_changes import without_undecided_backends
 from lb.registry.host_backends import check_saved_host_backends, names_tied_to_backends
@@ -28,7 +29,7 @@ from lb.registry.host_commands import (
     host_batches,
     restored_hosts,
 )
-from lb.registry.hosts import HOSTS_MAX, HostTable
+from lb.registry.hosts import HostTable
 from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.state import RESTORED_TABLES, TABLES, Registry, registry_from_dict
 from lb.registry.type_check import check_types

@@ -6,6 +6,7 @@ import grp
 import os
 import pwd
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -53,8 +54,8 @@ def find_service_user(config: str, data_dir: str) -> ServiceUser | None:
 
     Return None if the user is root or unknown.
     """
-    for name in sorted({path.name for directory in UNIT_DIRS for path in directory.glob("*.service")}):
-        lines = list(_read_unit_lines(name))
+    for name, files in sorted(_files_by_unit().items()):
+        lines = list(_read_lines(files))
         started = [found for line in lines if (found := _EXEC_START.match(line))]
         if not started:
             continue
@@ -68,13 +69,21 @@ def find_service_user(config: str, data_dir: str) -> ServiceUser | None:
     return None
 
 
-def _read_unit_lines(name: str) -> Iterator[str]:
-    """Yield the lines of a systemd unit, followed by those of its drop-in files."""
-    files = [path for directory in UNIT_DIRS if (path := directory / name).is_file()][:1]
-    drop_ins = {
-        path.name: path for each in reversed(UNIT_DIRS) for path in (each / f"{name}.d").glob("*.conf")
+def _files_by_unit() -> dict[str, list[Path]]:
+    """Return the file of each systemd service, followed by its drop-in files."""
+    units: dict[str, Path] = {}
+    drop_ins: defaultdict[str, dict[str, Path]] = defaultdict(dict)
+    for directory in reversed(UNIT_DIRS):  # A file overrides those of the same name in later directories.
+        units |= {path.name: path for path in directory.glob("*.service") if path.is_file()}
+        for path in directory.glob("*.service.d/*.conf"):
+            drop_ins[path.parent.stem][path.name] = path
+    return {
+        name: [path, *(each for _, each in sorted(drop_ins[name].items()))] for name, path in units.items()
     }
-    for path in (*files, *(drop_ins[key] for key in sorted(drop_ins))):
+
+
+def _read_lines(files: Sequence[Path]) -> Iterator[str]:
+    for path in files:
         with suppress(OSError):
             yield from path.read_text(errors="replace").splitlines()
 

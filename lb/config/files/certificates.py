@@ -16,6 +16,7 @@ from dataclasses import field
 from datetime import UTC, datetime
 from functools import cache, partial
 from hashlib import blake2b
+from importlib import import_module
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -202,6 +203,13 @@ def cert_key_paths(config: Config) -> set[tuple[str, str]]:
 def cluster_tls(config: Config) -> ClusterTls | None:
     """Return the cluster's mTLS settings, if any."""
     return config.cluster.tls if config.cluster else None
+
+
+def preload_certificate_library(config: Config) -> None:
+    """Import what `check_certificates` needs for this config, so that later forks need not import it."""
+    has_other_files = any(cert or ca for _, cert, _, _, ca in _non_listener_cert_files(config))
+    if has_other_files or any(listener.tls for listener in config.listener.values()):
+        import_module("cryptography.x509")
 
 
 def check_certificates(

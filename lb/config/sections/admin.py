@@ -6,12 +6,12 @@ from typing import Annotated
 
 from pydantic import field_validator, model_validator
 
+from lb.config.sections.upstreams import WEIGHT_MAX
 from lb.config.values.http_types import HostPattern, Network
 from lb.config.values.secrets import BearerToken
 from lb.config.values.section import File, NameStr, OneOrMany, Section, restart_only_setting, setting
 from lb.config.values.value_types import Choice, Integer, ListenAddress, quote_value, value_error
-from lb.registry.hosts import HOSTS_MAX
-from lb.registry.validate import WEIGHT_MAX
+from lb.model import HOSTS_MAX
 
 ROLES = ("read", "register", "deploy", "write", "admin")
 SCOPE_KEYS = {"register": ("upstreams", "sites", "networks"), "deploy": ("upstreams", "networks")}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import wraps
 from typing import Annotated, Any, ClassVar, Self, TypeVar, cast, get_args
@@ -20,6 +21,9 @@ from lb.config.values.value_types import (
     Text,
     value_error,
 )
+
+# pydantic would search all installed packages for its plugins, and show them every secret in the config.
+os.environ["PYDANTIC_DISABLE_PLUGINS"] = "__all__"
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])

@@ -14,7 +14,8 @@ from harness.daemons.cluster import Cluster, Instance
 from harness.daemons.daemon import TOKEN, until
 from harness.store_servers import Etcd
 from lb.cli.root import lb
-from lb.registry.hosts import HOSTS_MAX, Host, HostTable
+from lb.model import HOSTS_MAX
+from lb.registry.hosts import Host, HostTable
 
 CONFIG = """
 [listener.web]

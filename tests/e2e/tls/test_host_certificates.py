@@ -23,8 +23,8 @@ from harness.daemons.daemon import ROOT, Backend, Daemon, until
 from harness.daemons.programs import lb
 from harness.store_servers import Etcd
 from lb.certificates.order.order_process import ORDERS_MAX
+from lb.model import HOSTS_MAX
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX
-from lb.registry.hosts import HOSTS_MAX
 from lb.support.host_shards import certificate_path
 
 ISSUED = "Issued certificate"
