@@ -23,6 +23,7 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.endpoints.agents import AgentHandlers
 from lb.admin.endpoints.backends import BackendHandlers
 from lb.admin.endpoints.cache import CacheHandlers
+from lb.admin.endpoints.certificate_backup import CertificateBackupHandlers
 from lb.admin.endpoints.client_blocks import BlockHandlers, ClientHandlers
 from lb.admin.endpoints.cluster import ClusterHandlers
 from lb.admin.endpoints.dashboard import Dashboard
@@ -63,32 +64,38 @@ STOP_TIMEOUT_S = 1.0  # Grace period for in-flight requests at shutdown.
 
 
 class Server:
-    """Serves an aiohttp application on a socket that is already bound."""
+    """Serves an aiohttp application on sockets that are already bound."""
 
     def __init__(self, app: web.Application, tls: TlsProvider) -> None:
         self._app = app
         self._tls = tls
         self._runner: web.AppRunner | None = None
-        self._listener: AdminListener | None = None
+        self._listeners: list[AdminListener] = []
 
     async def start(self, sock: socket.socket) -> None:
         assert self._runner is None, "internal error: the admin server was started twice"
         self._runner = web.AppRunner(self._app, shutdown_timeout=STOP_TIMEOUT_S)
         await self._runner.setup()
-        assert self._runner.server is not None, "internal error: the admin server is not set up"
-        self._listener = AdminListener(self._runner.server, self._tls)
-        await self._listener.open(sock)
+        await self.listen(sock)
+
+    async def listen(self, sock: socket.socket) -> None:
+        """Serve on a further socket, after `start`. It has its own limit of connections."""
+        server = self._runner and self._runner.server
+        assert server is not None, "internal error: the admin server is not set up"
+        listener = AdminListener(server, no_tls if sock.family == socket.AF_UNIX else self._tls)
+        self._listeners.append(listener)
+        await listener.open(sock)
 
     async def stop(self) -> None:
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
 
 
 class AdminServer(Server):
-    """The full admin API on one listening socket. `tls` supplies the current TLS context."""
+    """The full admin API. `tls` supplies the current TLS context for TCP connections."""
 
     def __init__(self, instance: ControllerApi, tls: TlsProvider = no_tls) -> None:
         self._instance = instance
@@ -159,6 +166,7 @@ class AdminServer(Server):
             PrimaryHandlers(instance, writes),
             DeployHandlers(instance, writes),
             ClusterHandlers(instance, writes),
+            CertificateBackupHandlers(instance),
             RolloutHandlers(instance),
             SplitHandlers(instance, writes),
             ProbeAndMetricsHandlers(instance, self.alarms),

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.auth.access import CALLER, caller_name, is_anonymous
+from lb.admin.auth.access import CALLER, caller_name, caller_source, is_anonymous
 from lb.admin.auth.host_access import authorize_host_labels
 from lb.admin.auth.register_token import registration_dict
 from lb.admin.auth.untrusted_writes import check_anonymous_write
@@ -282,7 +282,7 @@ def visible_confirmation(request: web.Request, members: api.Confirmation) -> api
 def request_actor(request: web.Request, instance: ControllerApi) -> Actor:
     """Return the author of a write: the caller, this member and the optional note."""
     note = request.query.get("note", "")
-    return Actor(token=caller_name(request), member=instance.name, source="api", note=note)
+    return Actor(token=caller_name(request), member=instance.name, source=caller_source(request), note=note)
 
 
 async def propose_command(instance: ControllerApi, command: Command) -> Reply:

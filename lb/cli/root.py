@@ -164,13 +164,12 @@ class RootGroup(LazyGroup):
 def lb() -> None:
     """Run and manage Accord, an HTTP load balancer with built-in clustering.
 
-    Most commands connect to the admin API of a running instance. They take its address from --admin,
-    $LB_ADMIN, or admin.address in the config file, in that order. The default is 127.0.0.1:9900. To
-    find the config file, they try -c, $LB_CONFIG, ./lb.toml and /etc/lb/lb.toml, in that order.
+    Most commands connect to a running instance: the one at --admin or $LB_ADMIN, or else the one that the
+    config file describes (-c, $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml), or else 127.0.0.1:9900.
 
-    If the admin API requires a token, set $LB_TOKEN or $LB_TOKEN_FILE. For HTTPS, the CA certificates come
-    from --ca, $LB_CA or the system, in that order. If a client certificate is required, set $LB_CERT and
-    $LB_KEY.
+    On the instance's machine, root and Accord's user need no token. Others set $LB_TOKEN or $LB_TOKEN_FILE.
+    For HTTPS, the CA certificates come from --ca, $LB_CA or the system, in that order. If a client
+    certificate is required, set $LB_CERT and $LB_KEY.
 
     \b
     Examples:

@@ -309,7 +309,7 @@ def _upstream_or_backend_path(upstream: str, key: str = "") -> str:
 
 
 def _backend_undo_request(command: Command, reply: Reply | None, before: Registry) -> Undo | None:
-    if reply is None or len(reply.changes) != 1 or command.by.source != "api":
+    if reply is None or len(reply.changes) != 1 or not command.by.is_api_caller:
         return None
     [change] = reply.changes
     name = change.upstream or command.upstream

@@ -45,6 +45,7 @@ from lb.control.components import (
 )
 from lb.control.deploys import DeployRunner
 from lb.control.file_watcher import CHANGED
+from lb.control.local_admin import bind_local_admin_socket
 from lb.control.parser_client import ParserClient
 from lb.control.propagation import ChangePropagator
 from lb.control.publisher import poll_for_stable_change
@@ -174,6 +175,8 @@ class Controller:
             self._start_background_task(components.reloader.start())
         addresses = listener_addresses(config)
         await self._supervisor.bind_listeners(addresses)
+        # This comes first, so that a local caller who finds `admin.address` open also finds the socket.
+        local = await bind_local_admin_socket(self._supervisor, config, self._path)
         own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
         listen = [config.cluster.address] if config.cluster else []
         socks = await self._supervisor.bind_controller_addresses([*own, *listen])
@@ -183,7 +186,7 @@ class Controller:
         self._state.started = True
         for message, descriptors in self._early_messages:
             self._on_message(message, descriptors)
-        admin = await self._start_admin_servers(socks[: len(own)])
+        admin = await self._start_admin_servers(socks[: len(own)], local)
         await self._start_serving_peers(socks[-1] if listen else None, admin, serving=serving)
         # These objects are long-lived and include almost no garbage. Scanning them would block the
         # event loop on every collection, for milliseconds with thousands of upstreams.
@@ -228,7 +231,9 @@ class Controller:
         self._propagator.activate_config(active)
         return self._built
 
-    async def _start_admin_servers(self, socks: list[socket.socket]) -> AdminServer:
+    async def _start_admin_servers(
+        self, socks: list[socket.socket], local: socket.socket | None
+    ) -> AdminServer:
         components, instance = self._components, self._instance
         admin = AdminServer(
             instance, lambda: components.tls.certificates.admin_tls_context(components.config)
@@ -237,6 +242,8 @@ class Controller:
         for server, sock in zip((admin, ProbeAndMetricsServer(instance, admin.alarms)), socks, strict=False):
             self._resources.push_async_callback(server.stop)
             await server.start(sock)
+        if local is not None:
+            await admin.listen(local)
         return admin
 
     async def _start_serving_peers(

@@ -33,6 +33,7 @@ FEATURE_LEVEL = 2
 DEPLOY_GUARDS_LEVEL = 2
 OVERRIDE_FIELDS = ("state", "weight", "backup")  # The fields that can be overridden temporarily.
 DIGEST_LENGTH = 32  # Hexadecimal digits kept from a SHA-256 digest.
+LOCAL_USER_SOURCE = "local user "  # With a user's name, `Actor.source` on the local admin socket.
 
 
 class Source(StrEnum):
@@ -55,6 +56,11 @@ class Actor:
     def token_name(self) -> str:
         """The token's name, without the subject of a client certificate, which varies among its users."""
         return self.token.partition(" (")[0]
+
+    @property
+    def is_api_caller(self) -> bool:
+        """Whether the write was requested through the admin API, on any of its sockets."""
+        return self.source == "api" or self.source.startswith(LOCAL_USER_SOURCE)
 
 
 @dataclass(frozen=True, slots=True)

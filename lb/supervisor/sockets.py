@@ -24,6 +24,7 @@ from lb.net.quic_steering import UDP_PREFIX, first_free_index
 from lb.supervisor.udp_sockets import configure_udp_socket, report_small_buffer, steer
 from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
+from lb.support.local_socket import is_local_admin_socket, short_socket_path
 
 BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.
 ADDRESSES_MAX = 1024  # Each address costs one file descriptor per worker slot.
@@ -32,6 +33,7 @@ RETIRE_MARGIN_S = 1.0  # Seconds after the drain timeout by which the workers ha
 BIND_RETRY_S = 0.1
 LISTENER_MODE = 0o666  # The file mode of Unix sockets; the directory's permissions control access.
 CONTROLLER_MODE = 0o660
+LOCAL_ADMIN_MODE = 0o600
 
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
@@ -333,10 +335,12 @@ def _bind_socket(addr: SocketAddress, *, reuse_port: bool) -> socket.socket:
 def _bind_unix(path: str, own: bool) -> AddressSockets:
     _remove_stale_socket(path)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    mask = os.umask(0o777 & ~(CONTROLLER_MODE if own else LISTENER_MODE))
+    own_mode = LOCAL_ADMIN_MODE if is_local_admin_socket(path) else CONTROLLER_MODE
+    mask = os.umask(0o777 & ~(own_mode if own else LISTENER_MODE))
     try:
         sock.setblocking(False)
-        sock.bind(path)
+        with short_socket_path(path) as name:
+            sock.bind(name)
         sock.listen(BACKLOG)
     except OSError:
         sock.close()
@@ -354,10 +358,10 @@ def _remove_stale_socket(path: str) -> None:
             raise FileExistsError(errno.EEXIST, "the path exists and is not a socket", path)
     except FileNotFoundError:
         return
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as caller:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as caller, short_socket_path(path) as name:
         caller.setblocking(False)
         try:
-            caller.connect(path)
+            caller.connect(name)
         except ConnectionRefusedError:
             os.unlink(path)
             return

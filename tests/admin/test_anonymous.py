@@ -65,7 +65,7 @@ def test_privileged_rollouts_need_a_token(admin_api: AdminHarness) -> None:
     for text in PRIVILEGED:
         response = admin_api.ask("POST", "/v1/rollouts", {"config": text})
         assert response.status == 403, text
-        assert "tokens = " in response.plain["hint"]
+        assert "admin.tokens" in response.plain["hint"]
     assert admin_api.instance.store.registry.rollouts == ()
 
 
@@ -109,7 +109,7 @@ def test_registry_backup_is_denied(admin_api: AdminHarness) -> None:
     admin_api.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     refused = admin_api.get("/v1/cluster/backup", Authorization="Bearer made-up")
     assert refused.status == 403
-    assert "tokens = " in refused.plain["hint"]
+    assert "admin.tokens" in refused.plain["hint"]
     assert admin_api.ask("POST", "/v1/store/migrate", {"to": "redis://127.0.0.1:9"}).status == 403
     assert not admin_api.instance.cluster.called
 

@@ -80,6 +80,8 @@ MAY = {
     "POST /v1/store/migrate": "a",
     "GET /v1/cluster/backup": "a",
     "POST /v1/cluster/restore": "a",
+    "GET /v1/certificates/backup": "a",
+    "POST /v1/certificates/restore": "a",
     "POST /v1/cluster/bump-revision": "a",
     "GET /v1/locks": "rwa",
     "GET /v1/locks/{name}": "rwa",
@@ -269,16 +271,18 @@ def test_pending_address_change_does_not_open_the_old_listener(open_admin_api: A
     assert open_admin_api.get("/v1/status").status == 401
 
 
-def test_unix_socket_has_full_access_and_is_named_by_its_token(tmp_path: Path) -> None:
+def test_unix_socket_has_full_access_unless_a_token_is_sent(tmp_path: Path) -> None:
     with AdminHarness(tmp_path, unix=True) as admin_api:
         admin_api.instance.config = with_admin(admin_api.instance.config, tokens=tokens())
 
         assert admin_api.ask("PATCH", FIRST, {"weight": 2}).status == 200
         assert author_of(admin_api)["token"] == ""
-        assert admin_api.ask("PATCH", FIRST, {"weight": 3}, **bearer("read")).status == 200
-        assert author_of(admin_api)["token"] == "read"
-        stale = admin_api.ask("PATCH", FIRST, {"weight": 4}, Authorization="Bearer old")
-        assert stale.status == 200
+        assert admin_api.ask("PATCH", FIRST, {"weight": 3}, **bearer("write")).status == 200
+        assert author_of(admin_api)["token"] == "write"
+        assert admin_api.ask("PATCH", FIRST, {"weight": 4}, **bearer("read")).status == 403
+        for wrong in ("Bearer old", "Bearer ", "Bearer", "Basic b3Bz", ""):
+            assert admin_api.ask("PATCH", FIRST, {"weight": 4}, Authorization=wrong).status == 401, wrong
+        assert admin_api.ask("POST", "/v1/session", {"token": "old"}).status == 401
 
 
 def test_token_name_is_recorded_in_the_change(admin_api: AdminHarness) -> None:

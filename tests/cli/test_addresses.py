@@ -36,7 +36,7 @@ def test_admin_address_is_read_from_a_config_file(tmp_path: Path, text: str, add
     path = tmp_path / "some.toml"
     path.write_text(text)
 
-    assert read_admin_endpoint(str(path)) == (AdminEndpoint(address) if address else None)
+    assert read_admin_endpoint(str(path)) == AdminEndpoint(address or "127.0.0.1:9900")
 
 
 def test_config_with_tls_supplies_the_expected_certificate(tmp_path: Path) -> None:

@@ -349,7 +349,8 @@ def test_backup_is_written_completely_and_readable_only_by_its_owner(fake: FakeA
     assert [each.name for each in tmp_path.iterdir()] == ["here.json"]
     assert json.loads(run(fake, "backup", "-").stdout)["revision"] == 17
     reported = json.loads(run(fake, "backup", "here.json", "-o", "json").stdout)
-    assert reported == {"file": "here.json", "cluster": "7f00aa11", "revision": 17}
+    assert reported == {"file": "here.json", "cluster": "7f00aa11", "revision": 17, "certificates": None}
+    assert "this backup does not include certificates" in result.stderr
     nowhere = run(fake, "backup", "no/such/folder.json")
     assert nowhere.exit_code == 1
     assert "cannot write" in nowhere.stderr

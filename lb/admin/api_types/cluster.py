@@ -111,6 +111,18 @@ class Backup(Revision):
     id: str
 
 
+class CertificateFiles(TypedDict):
+    """Certificates with their keys, by path in the data directory. A backup's last page is empty."""
+
+    files: dict[str, str]
+
+
+class RestoredCertificates(TypedDict):
+    """The outcome for each file. `kept` means that the instance has the same or a better certificate."""
+
+    outcomes: dict[str, Literal["restored", "kept", "expired", "invalid"]]
+
+
 class Vote(TypedDict):
     """A member's vote on a rollout, or null if it has not voted yet."""
 

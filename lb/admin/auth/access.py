@@ -1,10 +1,10 @@
 """
 Authentication and role-based authorization for the admin API.
 
-A Unix socket caller has full access, because the socket's file mode controls who can connect. A TCP
-caller needs a token if any are configured. Without tokens, a loopback caller may do anything that
-cannot disclose a secret (see `is_anonymous`). A proxied request always needs a token, because a
-local proxy may serve the public internet.
+A Unix socket caller has full access, because the socket controls who can connect (see `local_peers`).
+If such a caller sends a token, it gets only that token's role. A TCP caller needs a token if any are
+configured. Without tokens, a loopback caller may do anything that cannot disclose a secret (see
+`is_anonymous`). A proxied request always needs a token, because a local proxy may serve the public internet.
 
 Each handler declares its required role in its `Operation`. A register token's access also depends
 on the backend (see `register_token`).
@@ -36,6 +36,7 @@ from lb.admin.auth.sessions import (
     set_cookie,
 )
 from lb.admin.auth.tokens import SUBJECT_MAX, Caller, TokenLockout, find_token
+from lb.admin.framework.connections import AdminConnection
 from lb.admin.framework.middleware import (
     JsonResponse,
     is_proxied,
@@ -50,10 +51,16 @@ from lb.config.sections.schema import Config
 from lb.config.values.addresses import parse_listen_address
 from lb.net.tls import format_subject_dn
 from lb.registry.state import Registry
+from lb.registry.values import LOCAL_USER_SOURCE
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 CALLER: Final = web.RequestKey("caller", Caller)
 TOKEN_BYTES_MAX: Final = 8 * 1024  # Includes JSON encoding overhead.
+LOCAL_SOCKET_HINT: Final = (
+    "run lb on the instance's machine as root or as Accord's user, with -c for its config file and without"
+    " --admin, LB_ADMIN, LB_TOKEN and LB_TOKEN_FILE"
+)
+NO_TOKEN_HINT: Final = "use a token from admin.tokens, or unset LB_TOKEN and LB_TOKEN_FILE for full access"
 
 
 class AccessControl:
@@ -115,7 +122,7 @@ class AccessControl:
         """Exchange a token for a dashboard session cookie and session key."""
         # This endpoint is unauthenticated, so limit the body: many large ones would exhaust memory.
         body = reject_unknown_fields(await read_json_body(request, TOKEN_BYTES_MAX, "a token"), "token")
-        if self._needs_no_auth(request):
+        if self._needs_no_auth(request) and not ("token" in body and is_unix_socket(request)):
             caller = self._authenticate(request)
             return respond({"name": caller.token, "role": caller.role, "ttl": None})
         presented = body.get("token", _bearer_token(request))
@@ -149,21 +156,27 @@ class AccessControl:
         """Return whether this request is allowed without credentials."""
         if is_proxied(request):
             return False  # The real client is unknown and may be remote.
+        if is_unix_socket(request):
+            return "Authorization" not in request.headers  # A wrong or empty token must not give full access.
         admin = self._config().admin
         # A reload may have removed the tokens while a new address waits for a restart.
-        return is_unix_socket(request) or (not admin.tokens and _is_local_listen_address(admin.address))
+        return not admin.tokens and _is_local_listen_address(admin.address)
 
     def _authenticate(self, request: web.Request) -> Caller:
         tokens, presented = self._config().admin.tokens, _bearer_token(request)
         if self._needs_no_auth(request):
-            named = find_token(tokens, presented) if presented else None
-            return Caller("admin", named.name if named else "", _client_cert_subject(request))
+            return Caller("admin", "", _client_cert_subject(request))
         if presented:
             return _caller_from_token(self._verify_token(request, presented), request)
+        if is_unix_socket(request) and not is_proxied(request):
+            raise ApiProblem("unauthorized", "the request contains an empty token", NO_TOKEN_HINT)
         token = self._token_for_session_cookie(request, tokens)
         if token is None:
             detail = "the session has expired" if get_cookie(request) else "this request requires a token"
-            hint = "set LB_TOKEN or LB_TOKEN_FILE, or send the header Authorization: Bearer TOKEN"
+            hint = (
+                "set LB_TOKEN or LB_TOKEN_FILE, or send the header Authorization: Bearer TOKEN;"
+                f" alternatively, {LOCAL_SOCKET_HINT}"
+            )
             if not tokens:
                 detail = (
                     "this request came through a proxy, and only direct local requests are "
@@ -195,15 +208,17 @@ class AccessControl:
         if not known and (seconds := self._lockout.lockout_remaining(address)):
             raise ApiProblem(
                 "too-many-attempts",
-                f"too many invalid tokens were sent from {address}",
-                f"try again in {seconds:.0f} s, or use a Unix socket",
+                f"too many invalid tokens were sent from {address or 'a Unix socket'}",
+                f"try again in {seconds:.0f} s, or {LOCAL_SOCKET_HINT}",
             )
         if token is None:
             self._lockout.record_invalid(address, presented)
             raise ApiProblem(
                 "unauthorized",
                 "the token is not valid",
-                "the token may have been changed or removed from admin.tokens",
+                NO_TOKEN_HINT
+                if is_unix_socket(request) and not is_proxied(request)
+                else "the token may have been changed or removed from admin.tokens",
             )
         self._lockout.record_valid(address, token)
         return token
@@ -220,6 +235,18 @@ def caller_name(request: web.Request) -> str:
     return caller.name if caller is not None else ""
 
 
+def caller_source(request: web.Request) -> str:
+    """
+    Return the value for `by.source`: "api", or the user who has connected to the local admin socket.
+
+    The user is not part of `by.token`, because that decides who owns a host name or a leased backend.
+    """
+    connection = request.protocol
+    if isinstance(connection, AdminConnection) and connection.local_user:
+        return LOCAL_USER_SOURCE + connection.local_user
+    return "api"
+
+
 def is_anonymous(request: web.Request) -> bool:
     """Whether the caller came over TCP without credentials, and so may be any local program."""
     return not caller_name(request) and not is_unix_socket(request)
@@ -229,9 +256,7 @@ def token_required_error(reason: str) -> ApiProblem:
     """Return the 403 for an anonymous caller; `reason` says what is refused and why."""
     return insufficient_role_error(
         f"{reason}, so it requires a token or the Unix socket",
-        'add tokens = [{ name = "ops", token_file = "ops.token", role = "admin" }] to [admin],'
-        " create the file with `(umask 077; openssl rand -hex 32 > ops.token)`, run `lb reload`"
-        " and set LB_TOKEN_FILE",
+        f"{LOCAL_SOCKET_HINT}; alternatively, add an admin token to admin.tokens and set LB_TOKEN_FILE",
     )
 
 

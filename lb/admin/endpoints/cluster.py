@@ -213,6 +213,7 @@ class ClusterHandlers:
         try:
             require_backup_format(content, "the backup")
             content.pop("format", None)
+            content.pop("certificates", None)  # `lb backup` adds them, and they are restored separately.
             registry = await run_in_thread(lambda: parse_new_backup(content))
         except UnsupportedFormatError as error:
             raise ApiProblem("bad-request", error.message, error.hint) from None

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.auth.access import caller_name
+from lb.admin.auth.access import caller_name, caller_source
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain.explain import (
     DecodedSnapshot,
@@ -152,8 +152,10 @@ class ActionHandlers:
 
     def _log_audit(self, what: str, request: web.Request) -> None:
         """Write an audit log line, because the replicated log does not record this action."""
-        who = caller_name(request) or "a local user"
-        log.info("audit: %s of %s requested by %s", what, self._instance.name, who)
+        who, source = caller_name(request), caller_source(request)
+        if source != "api":
+            who = f"{who} ({source})" if who else source
+        log.info("audit: %s of %s requested by %s", what, self._instance.name, who or "a local user")
 
     async def _latest_decoded_snapshot(self) -> DecodedSnapshot:
         snapshot, known = self._instance.snapshot, self._decoded

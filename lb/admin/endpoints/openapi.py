@@ -95,7 +95,7 @@ def _parameter_object(key: str, location: str) -> JsonDict:
         return {"name": name, "in": "header", "description": description, "schema": SCALARS[str]}
     hint, description = PARAMETERS[location][key]
     described = {
-        "name": re.sub("_(member|lock|host|order)$", "", key),
+        "name": re.sub("_(member|lock|host|order|file)$", "", key),
         "in": location,
         "description": description,
     }
@@ -150,6 +150,7 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "state": (registry.HostState, "Return only the names in this state."),
         "find_host": (str, "Return only the names that contain this string."),
         "after": (str, "Return the names after this one. Use `next` from the previous page."),
+        "after_file": (str, "Return the files after this one, which was the last of the previous page."),
         "limit_host": (
             Annotated[int, SchemaKeywords(minimum=1, maximum=10_000)],
             "Maximum number of names. The default is 1,000.",

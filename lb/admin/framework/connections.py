@@ -19,9 +19,12 @@ from typing import Final
 from aiohttp import web
 
 from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.framework.local_peers import PeerRefusedError, admit_local_peer
 from lb.admin.framework.middleware import SECURITY_HEADERS, problem_response
 from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
 from lb.net.ip import client_network
+from lb.support.local_socket import is_local_admin_socket
+from lb.support.log_throttle import LogThrottle
 
 BACKLOG = 128
 CONNECTIONS_MAX = 1024  # Per admin address. Beyond it, one is evicted; see `admission`.
@@ -36,6 +39,7 @@ HEAD_END = b"\r\n\r\n"
 ACCEPT_BATCH: Final = 16
 TLS_SHUTDOWN_S = 1.0  # For a clean TLS shutdown.
 ACCEPT_PAUSE_S = 1.0  # Seconds to pause accepting after running out of file descriptors.
+REFUSAL_LOG_INTERVAL_S: Final = 60.0
 
 TLS_TIMEOUTS: Final = {"ssl_handshake_timeout": HEADER_TIMEOUT_S, "ssl_shutdown_timeout": TLS_SHUTDOWN_S}
 
@@ -63,11 +67,13 @@ class AdminListener:
         self._admission: AdmissionQueue[AdminConnection] = AdmissionQueue(CONNECTIONS_MAX)
         self._trusted: RecentlyAuthenticated[str] = RecentlyAuthenticated(TRUSTED_MAX, TRUSTED_TTL_S)
         self._resume_timer: asyncio.TimerHandle | None = None
+        self._refusal_throttle = LogThrottle(REFUSAL_LOG_INTERVAL_S)
 
     async def open(self, sock: socket.socket) -> None:
         """Start accepting on a TCP or Unix socket."""
         self._loop = asyncio.get_running_loop()
         self._sock = sock
+        self._is_local_admin = is_local_admin_socket(sock.getsockname())
         sock.setblocking(False)
         sock.listen(BACKLOG)
         self._loop.add_reader(sock, self._accept)
@@ -97,9 +103,16 @@ class AdminListener:
                 self._loop.remove_reader(self._sock)
                 self._resume_timer = self._loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting)
                 return
+            try:
+                local_user = admit_local_peer(sock, peer) if self._is_local_admin else ""
+            except (PeerRefusedError, OSError) as error:
+                sock.close()
+                if self._refusal_throttle.allow(self._loop.time()):
+                    log.warning("admin: the local admin socket refused a connection: %s", error)
+                continue
             sock.setblocking(False)
             network = client_network(peer[0]) if isinstance(peer, tuple) else "unix"
-            connection = AdminConnection(self, sock, network)
+            connection = AdminConnection(self, sock, network, local_user)
             known = self._trusted.is_trusted(network, self._loop.time())
             evicted = self._admission.admit(connection, network, known=known)
             if evicted is connection:
@@ -142,11 +155,17 @@ class AdminListener:
 
 
 class AdminConnection(web.RequestHandler):
-    """One client connection, with a deadline for its first request's headers."""
+    """
+    One client connection, with a deadline for its first request's headers.
 
-    __slots__ = ("_deadline", "_listener", "_lost", "_sock", "_tail", "network")
+    `local_user` is the name of the user who has connected to the local admin socket, and otherwise "".
+    """
 
-    def __init__(self, listener: AdminListener, sock: socket.socket, network: str) -> None:
+    __slots__ = ("_deadline", "_listener", "_lost", "_sock", "_tail", "local_user", "network")
+
+    def __init__(
+        self, listener: AdminListener, sock: socket.socket, network: str, local_user: str = ""
+    ) -> None:
         super().__init__(
             listener.server,
             loop=asyncio.get_running_loop(),
@@ -163,6 +182,7 @@ class AdminConnection(web.RequestHandler):
         self._listener = listener
         self._sock = sock
         self.network = network
+        self.local_user = local_user
 
     def evict(self) -> None:
         """Abort the connection to free its slot, even during a TLS handshake."""

@@ -1,15 +1,15 @@
-"""`lb backup` and `restore`: save the registry to a file, and restore it."""
+"""`lb backup` and `restore`: save the registry and the certificates to a file, and restore them."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client, send_write_request
+from lb.cli.toolkit.admin_client import ApiProblemError, resolve_admin_client, send_write_request
 from lb.cli.toolkit.formats import now
 from lb.cli.toolkit.options import admin_options, note_option, output_option, yes_option
 from lb.cli.toolkit.output import confirm, echo, echo_err, print_json, print_result, wants_json
@@ -31,6 +31,10 @@ else:
     state = LazyModule("lb.registry.state")
     proposal_checks = LazyModule("lb.cluster.log.proposal_checks")
 
+FILE_BYTES_MAX = 1 << 30  # Allows for the certificates of 100,000 host names.
+CERTIFICATE_BATCH_MAX = 200  # Files per request.
+CERTIFICATES_LISTED_MAX = 20  # Further changed files are only counted.
+ACCOUNT_SECRET = "acme/account.secret"
 RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
 INVALID_BACKUP_HINT = "use a file written by `lb backup`"
 UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore does not bring back.
@@ -41,10 +45,13 @@ UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore do
 @output_option
 @click.argument("file")
 def backup(file: str) -> None:
-    """Back up backends and other runtime state to a file.
+    """Back up backends, certificates and other runtime state.
 
     The command saves this instance's copy of the cluster's shared state (the registry), so it works
-    without a quorum. It requires an API token or the admin Unix socket.
+    without a quorum. Run it as root or as Accord's user, or with an admin token.
+
+    On the instance's own machine, the backup also contains the ACME and self-signed certificates with
+    their keys. It never contains the config file, or the certificate files that the config names.
 
     FILE is replaced atomically and is readable only by its owner. If FILE is "-", the backup is
     printed to standard output.
@@ -53,8 +60,10 @@ def backup(file: str) -> None:
     Examples:
       lb backup "registry-$(date +%F).json"
     """
-    data = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
-    if dict(data).get("rollouts") == []:
+    data: dict[str, Any] = dict(resolve_admin_client().get(api.Backup, "/v1/cluster/backup"))
+    if certificates := _download_certificates():
+        data["certificates"] = certificates
+    if data.get("rollouts") == []:
         echo_err(
             "configs rolled out with `lb rollout apply` are not in this backup: rollouts "
             "were left out because no token was sent; back up rollout.toml from the "
@@ -64,9 +73,15 @@ def backup(file: str) -> None:
         print_json(data)
         return
     write_atomically(file, json.dumps(data, indent=1, ensure_ascii=False).encode() + b"\n")
-    result = {"file": file, "cluster": data["id"], "revision": data["revision"]}
+    count = None if certificates is None else _count_certificates(certificates)
+    result = {"file": file, "cluster": data["id"], "revision": data["revision"], "certificates": count}
     revision = f"revision {data['revision']} of cluster {data['id']}"
     print_result(result, f"wrote {file}: {_summarize_backup(data)}, {revision}")
+    if count is not None and not wants_json():
+        echo_err(
+            f"certificates in the backup: {count}, with their private keys; the config file and the files"
+            " that it names are not included"
+        )
 
 
 @click.command()
@@ -84,6 +99,9 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     names are part of it, or follow in batches if there are too many. Configs from `lb rollout`
     are restored only if the cluster has no rollout history. Cluster membership and locks are not changed.
 
+    On the instance's own machine, the command also restores the backup's certificates, except where the
+    instance has a newer one from the CA.
+
     The command lists the changes and asks for confirmation before it applies them.
 
     \b
@@ -92,6 +110,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
       lb restore registry-2026-11-24.json
     """
     saved = _read_backup(file)
+    certificates = saved.pop("certificates", {})
     current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
     try:
         content = {name: value for name, value in saved.items() if name != "format"}
@@ -101,6 +120,10 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         raise UsageError(f"{file}: {error}", error.refusal.hint) from None
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
+    changes_registry, needed = bool(changes), _select_certificates(certificates)
+    changes += [f"+ {name}" for name in needed[:CERTIFICATES_LISTED_MAX]]
+    if len(needed) > CERTIFICATES_LISTED_MAX:
+        changes.append(f"+ {len(needed) - CERTIFICATES_LISTED_MAX} more certificates")
     for line in () if wants_json() else changes:
         echo(line)
     if dry_run or not changes:
@@ -113,16 +136,83 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         return
     confirm(
         "This replaces the registry (backends and other runtime changes) with the "
-        f"contents of {file}: {_summarize_backup(saved)}.",
+        f"contents of {file}: {_summarize_backup(saved)}."
+        if changes_registry
+        else f"This restores certificates from {file}.",
         yes,
     )
+    # The certificates come first, so that the restored host names need no orders.
+    _upload_certificates({name: certificates[name] for name in needed}, dry_run=False)
+    messages = [f"certificates restored: {_count_certificates(needed)}"] if needed else []
+    if ACCOUNT_SECRET in needed:
+        messages.append("the restored ACME account is used after the instance's next restart")
+    if not changes_registry:
+        finish_write({"changes": changes, "dry_run": False}, *messages)
+        return
     data = send_write_request(
         api.WriteResult, "POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S
     ).data
-    messages = [f"restored (revision {data['revision']})"]
+    messages.append(f"restored (revision {data['revision']})")
     if saved.get("locks"):
         messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
     finish_write({**data, "changes": changes}, *messages)
+
+
+def _download_certificates() -> dict[str, str] | None:
+    """Return the instance's certificate files, or None after a warning if it does not provide them."""
+    client, files = resolve_admin_client(), dict[str, str]()
+    try:
+        while page := client.get(
+            api.CertificateFiles, "/v1/certificates/backup", after=next(reversed(files), "")
+        )["files"]:
+            files |= page
+    except ApiProblemError as error:
+        _warn_no_certificates("this backup does not include certificates", error)
+        return None
+    return {name: text for name, text in files.items() if text}
+
+
+def _select_certificates(files: Mapping[str, str]) -> list[str]:
+    """Return the names of the files that the instance needs, and warn about those that it cannot use."""
+    try:
+        outcomes = _upload_certificates(files, dry_run=True)
+    except ApiProblemError as error:
+        _warn_no_certificates("the backup's certificates are not restored", error)
+        return []
+    for outcome in ("expired", "invalid"):
+        if names := [name for name in outcomes if outcomes[name] == outcome]:
+            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            echo_err(f"warning: {outcome} certificates are not restored: {names[0]}{more}")
+    return [name for name in files if outcomes[name] == "restored"]
+
+
+def _upload_certificates(files: Mapping[str, str], *, dry_run: bool) -> dict[str, str]:
+    """Offer files to the instance, and return the outcome for each. Repeating this is harmless."""
+    client, items, outcomes = resolve_admin_client(), list(files.items()), dict[str, str]()
+    for start in range(0, len(items), CERTIFICATE_BATCH_MAX):
+        outcomes |= client.write(
+            api.RestoredCertificates,
+            "POST",
+            "/v1/certificates/restore",
+            {"files": dict(items[start : start + CERTIFICATE_BATCH_MAX])},
+            query={"dry_run": dry_run},
+            timeout_s=RESTORE_TIMEOUT_S,
+        ).data["outcomes"]
+    return outcomes
+
+
+def _warn_no_certificates(consequence: str, error: ApiProblemError) -> None:
+    """Warn if `error` means that the instance does not transfer certificates here. Otherwise raise it."""
+    if error.status == 404:
+        echo_err(f"warning: {consequence}, because the instance runs an older version of Accord")
+    elif error.status == 403:
+        echo_err(f"warning: {consequence}, because {error.message}; {error.hint}")
+    else:
+        raise error
+
+
+def _count_certificates(names: Iterable[str]) -> int:
+    return sum(name != ACCOUNT_SECRET for name in names)
 
 
 def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
@@ -176,10 +266,12 @@ def _backends_by_key(upstream: dict[str, Any] | None) -> dict[str, dict[str, Any
 def _read_backup(file: str) -> dict[str, Any]:
     try:
         with open(file, "rb") as stream:
-            raw = stream.read(RESPONSE_BYTES_MAX + 1)
+            raw = bytearray()  # One large read would reserve the whole limit.
+            while len(raw) <= FILE_BYTES_MAX and (chunk := stream.read1()):
+                raw += chunk
     except OSError as error:
         raise OperatorError(f"cannot read {file}: {error.strerror}") from None
-    if len(raw) > RESPONSE_BYTES_MAX:
+    if len(raw) > FILE_BYTES_MAX:
         raise UsageError(f"{file} is too large to be a backup")
     try:
         data = json.loads(raw)
@@ -188,6 +280,8 @@ def _read_backup(file: str) -> dict[str, Any]:
     require_backup_format(data, file)
     if not isinstance(data, dict) or not isinstance(data.get("upstreams"), dict):
         raise UsageError(f"{file} is not a valid backup: it has no upstreams", INVALID_BACKUP_HINT)
+    if not isinstance(data.get("certificates", {}), dict):
+        raise UsageError(f"{file} is not a valid backup: its certificates are malformed", INVALID_BACKUP_HINT)
     return data
 
 

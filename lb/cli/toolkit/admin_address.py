@@ -1,5 +1,5 @@
 """
-Find the admin address in a config file without fully loading the config.
+Find the admin address and the data directory in a config file without fully loading the config.
 
 Importing pydantic is too slow for a CLI command, and an invalid config file must not prevent
 querying the running instance.
@@ -11,9 +11,11 @@ import os
 import re
 import socket
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from glob import glob
+from typing import Any
 
 from lb.cli.toolkit.output import echo_err
 from lb.config.source.environment import expand_variables
@@ -26,16 +28,27 @@ DEFAULT_ADMIN = "127.0.0.1:9900"
 FILE_BYTES_MAX = 1024 * 1024
 INCLUDE_DEPTH_MAX = 8
 
-_ADMIN_SECTION = re.compile(r"\s*\[\s*admin\s*\]\s*(#.*)?$")
-_ADMIN_ADDRESS = re.compile(r"""\s*address\s*=\s*["']([^"']+)["']""")
+_TABLE_HEADER = re.compile(r"\s*\[\s*([^\]]*?)\s*\]")
+_STRING_SETTING = re.compile(r"""\s*(address|data_dir)\s*=\s*["']([^"']+)["']""")
 
 
 @dataclass(frozen=True, slots=True)
 class AdminEndpoint:
-    """An admin address. If `cert` is set, the API uses TLS and presents that certificate."""
+    """
+    What a config file says about how to reach its instance.
 
-    address: str
+    Attributes:
+        cert: If set, the API at `address` uses TLS and presents this certificate.
+        data_dir: The data directory as the file gives it, or "".
+        config: The absolute path of the file, or "" if there is none.
+        address_varies: Whether the environment has determined `address`.
+    """
+
+    address: str = DEFAULT_ADMIN
     cert: str = ""
+    data_dir: str = ""
+    config: str = field(default="", compare=False)
+    address_varies: bool = field(default=False, compare=False)
 
 
 def find_admin_endpoint(given: str | None) -> AdminEndpoint | None:
@@ -63,7 +76,7 @@ def find_admin_endpoint(given: str | None) -> AdminEndpoint | None:
     return None
 
 
-def _untrusted_local_config_reason(path: str, endpoint: AdminEndpoint | None) -> str:
+def _untrusted_local_config_reason(path: str, endpoint: AdminEndpoint) -> str:
     """
     Return why an implicitly found ./lb.toml must be ignored, or "" if it is safe to use.
 
@@ -73,7 +86,7 @@ def _untrusted_local_config_reason(path: str, endpoint: AdminEndpoint | None) ->
     """
     if reason := untrusted_file_reason(os.stat(path)):
         return reason
-    if endpoint is not None and not _is_local_address(endpoint.address):
+    if not _is_local_address(endpoint.address):
         return f"sets admin.address to another host ({endpoint.address})"
     return ""
 
@@ -100,32 +113,47 @@ def _is_local_address(address: str) -> bool:
     return True
 
 
-def read_admin_endpoint(path: str, depth: int = 0, *, trusted_only: bool = False) -> AdminEndpoint | None:
+def read_admin_endpoint(path: str, *, trusted_only: bool = False) -> AdminEndpoint:
     """
-    Return the admin address from a config file or its includes, or None.
+    Return the settings from a config file and its includes.
 
     With `trusted_only`, skip included files that another user controls, because a glob may match
     them.
     """
+    address = cert = data_dir = ""
+    for file, tree in _read_trees(path, 0, trusted_only=trusted_only):
+        address = address or _get_string(tree, "admin", "address")
+        data_dir = data_dir or _get_string(tree, "instance", "data_dir")
+        if isinstance(admin := tree.get("admin"), dict):
+            cert = cert or _resolve_cert_path(file, admin.get("tls"))
+    expanded, unset = expand_variables(address, os.environ)
+    varies = expanded != address and not unset
+    return AdminEndpoint(
+        expanded or DEFAULT_ADMIN, cert, _expand_env(data_dir), os.path.abspath(path), varies
+    )
+
+
+def _read_trees(path: str, depth: int, *, trusted_only: bool) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the path and the content of a file and of its includes, if they may have a relevant key."""
     text = read_regular_file(path, FILE_BYTES_MAX).decode("utf-8-sig")
+    if not any(word in text for word in ("admin", "data_dir", "include")):
+        return
     import tomllib  # noqa: PLC0415  # takes 20 ms, and is not needed with --admin
 
     try:
         tree = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError):
-        return _scan_for_admin_address(text)
-    admin = tree.get("admin")
-    if isinstance(admin, dict) and not {"address", "tls"}.isdisjoint(admin):
-        address = admin.get("address")
-        cert = _resolve_cert_path(path, admin.get("tls"))
-        return AdminEndpoint(_expand_env(address) if isinstance(address, str) else DEFAULT_ADMIN, cert)
+        tree = _scan_invalid_toml(text)
+    yield path, tree
     for included in _expand_includes(path, tree.get("include")) if depth < INCLUDE_DEPTH_MAX else ():
         with suppress(OSError, UnicodeError):
-            if trusted_only and untrusted_file_reason(os.stat(included)):
-                continue
-            if found := read_admin_endpoint(included, depth + 1, trusted_only=trusted_only):
-                return found
-    return None
+            if not (trusted_only and untrusted_file_reason(os.stat(included))):
+                yield from _read_trees(included, depth + 1, trusted_only=trusted_only)
+
+
+def _get_string(tree: dict[str, Any], table: str, key: str) -> str:
+    value = tree[table].get(key) if isinstance(tree.get(table), dict) else None
+    return value if isinstance(value, str) else ""
 
 
 def _resolve_cert_path(path: str, tls: object) -> str:
@@ -146,15 +174,16 @@ def _expand_includes(path: str, include: object) -> list[str]:
     ]
 
 
-def _scan_for_admin_address(text: str) -> AdminEndpoint | None:
-    """Scan an invalid TOML file line by line for the admin address."""
-    in_admin_section = False
+def _scan_invalid_toml(text: str) -> dict[str, Any]:
+    """Scan an invalid TOML file line by line for the addresses and the data directory."""
+    tree: dict[str, Any] = {}
+    table = ""
     for line in text.splitlines():
         if line.lstrip().startswith("["):
-            in_admin_section = _ADMIN_SECTION.match(line) is not None
-        elif in_admin_section and (found := _ADMIN_ADDRESS.match(line)):
-            return AdminEndpoint(_expand_env(found[1]))
-    return None
+            table = header[1] if (header := _TABLE_HEADER.match(line)) else ""
+        elif found := _STRING_SETTING.match(line):
+            tree.setdefault(table, {}).setdefault(found[1], found[2])
+    return tree
 
 
 def _expand_env(text: str) -> str:

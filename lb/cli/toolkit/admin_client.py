@@ -25,10 +25,12 @@ from lb import __version__
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_address import DEFAULT_ADMIN, AdminEndpoint, find_admin_endpoint
 from lb.cli.toolkit.exit_codes import TEMPORARY, exit_code_for_problem
+from lb.cli.toolkit.local_admin import connect_local_admin, connect_unix
 from lb.cli.toolkit.options import QUERY_META_KEY, get_option, wait_deadline
 from lb.cli.toolkit.output import echo_err
 from lb.errors import ExitCode, OperatorError, UsageError
 from lb.support.host_port import join_host_port, split_host_port
+from lb.support.local_socket import is_local_admin_socket
 from lb.support.safe_open import read_regular_file
 from lb.support.sanitize import sanitize
 
@@ -133,7 +135,7 @@ class AdminClient:
 
     With TLS, the server is verified against `ca`, $LB_CA or the system's CAs. If the address comes
     from the local config file, `pinned_cert` pins the server's certificate, and host names are not
-    checked.
+    checked. If `local` is set, each connection goes to that instance's local admin socket if possible.
     """
 
     address: str
@@ -142,6 +144,7 @@ class AdminClient:
     ca: str = ""
     base_path: str = ""  # Path prefix, if the API is behind a proxy.
     deadline: float = inf  # By `time.monotonic`. It ends retries, and shortens timeouts.
+    local: AdminEndpoint | None = None
 
     def get(self, returns: type[T], path: str, **query: object) -> T:
         """Send a GET request, and return the response body. See `request`."""
@@ -253,8 +256,8 @@ class AdminClient:
         self, path: str, query: Query, headers: dict[str, str], read_timeout_s: float
     ) -> Iterator[HTTPResponse]:
         """Open an event stream. `read_timeout_s` is the read timeout, in seconds."""
-        all_headers = {**_default_headers(), "Accept": "text/event-stream", **headers}
-        with closing(self._open_connection(read_timeout_s)) as connection:
+        all_headers = {**_default_headers(self.address), "Accept": "text/event-stream", **headers}
+        with closing(self._open_connection(read_timeout_s, all_headers)) as connection:
             with self._convert_errors("GET"):
                 connection.request("GET", self.base_path + _path_with_query(path, query), headers=all_headers)
                 response = connection.getresponse()
@@ -272,17 +275,18 @@ class AdminClient:
         headers: dict[str, str],
         timeout_s: float,
     ) -> tuple[int, object]:
-        all_headers = {**_default_headers(), "Accept": "application/json", **headers}
+        all_headers = {**_default_headers(self.address), "Accept": "application/json", **headers}
         data = None
         if body is not None:
             data = json.dumps(body).encode()
             all_headers["Content-Type"] = "application/json"
-        with closing(self._open_connection(timeout_s)) as connection:
+        with closing(self._open_connection(timeout_s, all_headers)) as connection:
             if self.secure and method != "GET":
                 # In TLS 1.3, a client learns that its certificate was rejected only when it first
                 # reads. If that happened on a write, the outcome would be reported as unknown.
                 self._round_trip(connection, "GET", "/livez", None, all_headers)
-                connection.sock = connection.sock or self._connect_socket(timeout_s)  # A proxy may close it.
+                if connection.sock is None:  # A proxy may close it.
+                    connection.sock = self._connect_socket(timeout_s, all_headers)
             status, raw = self._round_trip(connection, method, target, data, all_headers)
         parsed = _parse_json(status, raw, self.address)
         if status < 400 and not isinstance(parsed, dict):
@@ -323,15 +327,27 @@ class AdminClient:
                 method, "the response is truncated or not valid HTTP", error
             ) from None
 
-    def _open_connection(self, timeout_s: float) -> HTTPConnection:
+    def _open_connection(self, timeout_s: float, headers: Mapping[str, str]) -> HTTPConnection:
         from http.client import HTTPConnection  # noqa: PLC0415
 
-        sock = self._connect_socket(timeout_s)
+        sock = self._connect_socket(timeout_s, headers)
         connection = HTTPConnection("localhost" if self.address.startswith("unix:") else self.address)
         connection.sock, connection.auto_open = sock, 0  # It would reconnect without TLS.
         return connection
 
-    def _connect_socket(self, timeout_s: float) -> socket.socket:
+    def _connect_socket(self, timeout_s: float, headers: Mapping[str, str]) -> socket.socket:
+        # A script whose token is empty by mistake must not get the full access of the local admin socket.
+        if self.local is None or (_is_token_set() and "Authorization" not in headers):
+            return self._connect_to_address(timeout_s)
+        if sock := connect_local_admin(self.local, timeout_s):
+            return sock
+        fallback = self._connect_to_address(timeout_s)
+        # A starting instance may have opened both in the meantime, and its address may require a token.
+        if sock := connect_local_admin(self.local, timeout_s):
+            fallback.close()
+        return sock or fallback
+
+    def _connect_to_address(self, timeout_s: float) -> socket.socket:
         context = None
         if self.secure:
             # $LB_CA is for remote instances; the local instance's certificate is pinned.
@@ -386,17 +402,14 @@ class AdminClient:
 
 def _connect(address: str, timeout_s: float, context: ssl.SSLContext | None) -> socket.socket:
     """Connect to `host:port` or `unix:/path`. A TCP connection uses TLS if `context` is given."""
+    if address.startswith("unix:"):
+        return connect_unix(address.removeprefix("unix:"), timeout_s)
     with ExitStack() as on_error:
-        if address.startswith("unix:"):
-            sock = on_error.enter_context(socket.socket(socket.AF_UNIX))
-            sock.settimeout(timeout_s)
-            sock.connect(address.removeprefix("unix:"))
-        else:
-            host, port = split_host_port(address)
-            sock = on_error.enter_context(socket.create_connection((host, int(port)), timeout_s))
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if context is not None:
-                sock = context.wrap_socket(sock, server_hostname=host)
+        host, port = split_host_port(address)
+        sock = on_error.enter_context(socket.create_connection((host, int(port)), timeout_s))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if context is not None:
+            sock = context.wrap_socket(sock, server_hostname=host)
         on_error.pop_all()
     return sock
 
@@ -418,10 +431,12 @@ def _path_with_query(path: str, query: Query) -> str:
     return f"{path}?{urlencode(params)}" if params else path
 
 
-def _default_headers() -> dict[str, str]:
+def _default_headers(address: str) -> dict[str, str]:
     """Return the headers for every request: User-Agent and, if there is a token, Authorization."""
-    token = _load_token()
-    return {"User-Agent": f"lb/{__version__}", **({"Authorization": f"Bearer {token}"} if token else {})}
+    headers = {"User-Agent": f"lb/{__version__}"}
+    if (token := _load_token()) or (is_local_admin_socket(address) and _is_token_set()):
+        headers["Authorization"] = f"Bearer {token}"
+    return headers
 
 
 def make_tls_context(pinned_cert: str, ca: str) -> ssl.SSLContext:
@@ -478,6 +493,11 @@ def _load_token() -> str:
     return token
 
 
+def _is_token_set() -> bool:
+    """Whether the environment has a variable for a token, even an empty one."""
+    return "LB_TOKEN" in os.environ or "LB_TOKEN_FILE" in os.environ
+
+
 def _read_token_file() -> str:
     path = os.environ.get("LB_TOKEN_FILE", "")
     if not path:
@@ -493,14 +513,20 @@ def _read_token_file() -> str:
 
 
 def resolve_admin_client(address_option: str | None = None, config: str | None = None) -> AdminClient:
-    """Return the admin API from `--admin`, $LB_ADMIN, the config file or the default, in order."""
+    """
+    Return the admin API from `--admin`, $LB_ADMIN, the config file or the default, in order.
+
+    In the last two cases, the client prefers the instance's local admin socket.
+    """
     if chosen := address_option or get_option("admin") or os.environ.get("LB_ADMIN"):
         return make_admin_client(chosen)
-    endpoint = find_admin_endpoint(config or get_option("config")) or AdminEndpoint(DEFAULT_ADMIN)
-    if not endpoint.cert:
-        return make_admin_client(endpoint.address)
-    address = normalize_admin_address(endpoint.address)
-    return AdminClient(address, secure=True, pinned_cert=endpoint.cert, ca=get_option("ca") or "")
+    endpoint = find_admin_endpoint(config or get_option("config")) or AdminEndpoint()
+    if endpoint.cert:
+        address = normalize_admin_address(endpoint.address)
+        client = AdminClient(address, secure=True, pinned_cert=endpoint.cert, ca=get_option("ca") or "")
+    else:
+        client = make_admin_client(endpoint.address)
+    return replace(client, local=endpoint)
 
 
 def make_admin_client(text: str) -> AdminClient:

@@ -120,7 +120,7 @@ class Admin(Section):
         [],
         "Bearer tokens for the admin API. Without tokens, loopback clients can perform every operation that"
         " does not disclose secrets. Once a token is configured, all TCP clients need a token. Clients on a"
-        " Unix socket never need a token.",
+        " Unix socket, such as the `lb` command of root or of Accord's user, need none.",
         [{"name": "ops", "token_file": "ops.token", "role": "admin"}],
     )
     tls: AdminTls | None = restart_only_setting(

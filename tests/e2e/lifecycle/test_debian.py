@@ -67,10 +67,11 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
         debian.run(MAKE_KEYS)
         debian.put("/etc/lb/lb.toml", CONFIG)
         debian.put("/etc/systemd/system/lb.service.d/keys.conf", KEYS)
-        debian.put("/etc/default/lb", "LB_TOKEN_FILE=/etc/lb/ops.token\n")
         debian.run("systemctl daemon-reload; systemctl enable --now lb")
         assert debian.run(ASK) == "hello"
-        debian.run("LB_TOKEN_FILE=/etc/lb/ops.token lb status --wait 60s; systemctl reload lb")
+        debian.run(
+            "lb status --wait 60s && systemctl reload lb && lb backup /backup.json"
+        )  # Without a token.
         debian.run("until test -s /var/log/lb/access.log; do sleep 0.1; done")
         debian.run("logrotate --force /etc/logrotate.d/accord-lb")
         debian.run(f"until {ASK} && test -s /var/log/lb/access.log; do sleep 0.1; done")

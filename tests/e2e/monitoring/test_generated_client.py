@@ -281,6 +281,8 @@ def shrink_cluster(call: GeneratedClient, cluster: Cluster) -> None:
     assert call("post_cluster_recover", body={"lost": ["b"]}).cluster
     until(lambda: call("get_cluster").quorum, "a quorum")
     call("post_cluster_restore", body=call("get_cluster_backup").to_dict())
+    call("get_certificates_backup", fails=403)  # Private keys do not travel over TCP.
+    call("post_certificates_restore", body={"files": {}}, fails=403)
     call("post_cluster_bump_revision")
     call("post_store_migrate", body={"to": ""})
 
@@ -312,7 +314,7 @@ def test_generated_client_calls_every_operation(cluster: Cluster) -> None:
     shrink_cluster(call, cluster)
     upgrade_and_stop(call)
 
-    assert call.succeeded == set(OPERATIONS)
+    assert call.succeeded == set(OPERATIONS) - {"get_certificates_backup", "post_certificates_restore"}
 
 
 def test_every_operation_has_a_tag_and_declares_its_response() -> None:

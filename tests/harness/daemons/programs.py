@@ -298,12 +298,17 @@ class Command:
         self.process.wait(WAIT_TIMEOUT_S)
 
 
-def lb(daemon: Daemon, *words: str, config: bool = True) -> CommandResult:
-    """Run an `lb` command against a daemon, located by its config file or by $LB_ADMIN."""
+def lb(daemon: Daemon, *words: str, config: bool = True, local: bool = False) -> CommandResult:
+    """
+    Run an `lb` command against a daemon, located by its config file or by $LB_ADMIN.
+
+    With `local`, $LB_TOKEN is not set, so the command uses the local admin socket with full access.
+    """
     environ = {"LB_ADMIN": f"127.0.0.1:{daemon.admin_port}"}
     if config:
         environ = {"LB_CONFIG": str(daemon.path)}
-    environ["LB_TOKEN"] = daemon.token
+    if not local:
+        environ["LB_TOKEN"] = daemon.token
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
         command = fork_server().start(words, daemon.directory, environ, out.fileno(), err.fileno())
         status = command.wait(4 * WAIT_TIMEOUT_S)

@@ -1,0 +1,95 @@
+"""
+Endpoints that back up and restore the certificates in this instance's data directory.
+
+They are served only on the local admin socket, whose callers could also open the files. No token can
+therefore take a private key off the machine.
+"""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.auth.access import LOCAL_SOCKET_HINT, caller_source
+from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    query_flag,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
+from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.errors import error_reason
+from lb.support.lazy_import import LazyModule
+from lb.support.wall_clock import wall_time
+
+if TYPE_CHECKING:
+    from lb.storage import certificate_backup
+else:  # It imports `cryptography`, which most instances never need.
+    certificate_backup = LazyModule("lb.storage.certificate_backup")
+
+BATCH_BYTES_MAX: Final = 8 << 20
+
+log = logging.getLogger("lb.audit")
+
+
+class CertificateBackupHandlers:
+    """Handlers for `/v1/certificates/backup` and `/v1/certificates/restore`."""
+
+    def __init__(self, instance: ControllerApi) -> None:
+        self._instance = instance
+
+    @Operation("GET", "/v1/certificates/backup", Permission.ADMIN, params="after_file")
+    async def backup(self, request: web.Request) -> JsonResponse[api.CertificateFiles]:
+        """Download stored certificates with their keys; only on the local admin socket."""
+        data_dir, after = self._data_dir_for(request), request.query.get("after", "")
+        try:
+            return respond(
+                {"files": await run_in_thread(lambda: certificate_backup.read_entries(data_dir, after))}
+            )
+        except OSError as error:
+            raise _disk_problem(data_dir, error) from None
+
+    @Operation(
+        "POST", "/v1/certificates/restore", Permission.ADMIN, body="CertificateFiles", params="dry_run"
+    )
+    async def restore(self, request: web.Request) -> JsonResponse[api.RestoredCertificates]:
+        """Store the certificates of a backup that this instance needs; only on the local admin socket."""
+        data_dir, dry_run = self._data_dir_for(request), query_flag(request, "dry_run")
+        files = reject_unknown_fields(await read_json_body(request, BATCH_BYTES_MAX), "files").get("files")
+        if not isinstance(files, dict) or not all(isinstance(each, str) for each in files.values()):
+            raise ApiProblem("bad-request", '"files" must be an object whose values are strings')
+        try:
+            outcomes = await run_in_thread(
+                lambda: certificate_backup.restore_entries(data_dir, files, wall_time(), dry_run=dry_run)
+            )
+        except OSError as error:
+            raise _disk_problem(data_dir, error) from None
+        if not dry_run and (count := list(outcomes.values()).count("restored")):
+            log.info(
+                "audit: %d certificate files restored from a backup by %s", count, caller_source(request)
+            )
+        return respond({"outcomes": outcomes})
+
+    def _data_dir_for(self, request: web.Request) -> Path:
+        if caller_source(request) == "api":
+            raise ApiProblem(
+                "forbidden",
+                "private keys are transferred only through the local admin socket",
+                LOCAL_SOCKET_HINT,
+            )
+        return Path(self._instance.config.instance.data_dir)
+
+
+def _disk_problem(data_dir: Path, error: OSError) -> ApiProblem:
+    return ApiProblem(
+        "not-applied",
+        f"cannot access the certificates in {data_dir}: {error_reason(error)}",
+        "check the disk, and that the files belong to Accord's user",
+    )
