@@ -57,7 +57,8 @@ def test_every_secret_has_a_file_form() -> None:
         load_plugin_class(known.files["plugin", name].to_dict(), name) for name in known.names("plugin")
     ]
     secrets = set()
-    for top in (Config, *map(build_settings_section, plugins)):
+    tops: list[type[Section]] = [Config, *map(build_settings_section, plugins)]
+    for top in tops:
         for section in sections_below(top):
             for key, field in config_keys(section).items():
                 has_secret_type = re.search(

@@ -23,6 +23,7 @@ from lb.config.plugins.plugin_settings import (
     build_settings_section,
     check_settings,
     secret_setting_paths,
+    with_secrets_from_files,
 )
 from lb.config.sections.plugin_sections import PluginEntry, key_paths_overlap, strings_at
 from lb.config.source.toml_positions import Path
@@ -63,9 +64,8 @@ class EntryCheck:
 
     def run(self, rollout: RolloutLimits | None) -> PluginEntry | list[ConfigErrorAtKey]:
         """Return the entry with complete settings, or its errors. Raises PluginError for a faulty plugin."""
-        build_settings_section(self.cls)  # A faulty `Config` must be reported before its types are used.
         secrets = PluginSecrets(self.directory, rollout.protected if rollout else None)
-        self._settings = secrets.fill(self.cls.Config, self.use.settings)
+        self._settings = with_secrets_from_files(self.cls, self.use.settings, secrets)
         if unread := secrets.reader.findings:
             return [replace(each, path=(*self.key_path, *each.path)) for each in unread]
         outcome = self._attempt(self._settings, rollout)

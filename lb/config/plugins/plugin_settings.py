@@ -14,6 +14,7 @@ import types
 import typing
 import warnings
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal
 
@@ -105,8 +106,23 @@ def check_settings(
     The values include secrets. A ValueError from the plugin's `__post_init__` becomes an error for
     the whole table. Raises PluginError if the `Config` class itself is faulty.
     """
-    try:
+    with _reporting_faulty_config(cls):
         return _validate_settings(cls, raw, directory)
+
+
+def with_secrets_from_files(
+    cls: type[Plugin[Any]], raw: Mapping[str, Any], secrets: PluginSecrets
+) -> dict[str, Any]:
+    """Return settings as written, but with their secret files read. Raises PluginError."""
+    with _reporting_faulty_config(cls):
+        build_settings_section(cls)  # This rejects the types that no setting can have.
+        return dict(secrets.fill(cls.Config, dict(raw)))
+
+
+@contextmanager
+def _reporting_faulty_config(cls: type[Plugin[Any]]) -> Iterator[None]:
+    try:
+        yield
     except PluginError:
         raise
     except PLUGIN_FAILURES as error:  # such as unresolvable types, or defaults that raise
