@@ -11,7 +11,7 @@ from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
-from lb.admin.stats.backend_status import StatusReader, primary_dict
+from lb.admin.stats.backend_status import DRAINED, StatusReader, primary_dict
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.cluster.log.status import ClusterStatus
 from lb.config.values.addresses import BadAddressError, parse_backend_address
@@ -259,7 +259,7 @@ def backend_dict(
     statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
     labels = {"upstream": upstream, "backend": backend.key}
     in_flight = int(reading.total("lb_backend_requests_in_flight", **labels))
-    is_idle = not in_flight and stats.covers(instance.store.registry.members)
+    is_idle = not in_flight and stats.covers(len(instance.store.registry.members))
     status = statuses.status(backend, problem, is_idle=is_idle)
     data: api.Backend = {
         "address": backend.address,
@@ -278,7 +278,7 @@ def backend_dict(
         "health": status.health,
         "ejected": status.ejected,
         "replaced": status.replaced,
-        "drained": status.drained,
+        "drained": status.state == DRAINED,
         "forced": instance.forced().get(upstream, {}).get(backend.key),
         "last_check": status.last_check,
         "in_flight": in_flight,

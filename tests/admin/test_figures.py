@@ -89,9 +89,9 @@ def test_figures_cover_the_cluster_only_if_every_member_has_reported() -> None:
     stats = TrafficStats(figures, figures.totals, Replies({"a": figures}, {}), {})
     with_error = TrafficStats(figures, figures.totals, Replies({"a": figures}, {"b": "timeout"}), {})
 
-    assert stats.covers(["a"])
-    assert not stats.covers(["a", "b"])
-    assert not with_error.covers(["a"])
+    assert stats.covers(1)
+    assert not stats.covers(2)
+    assert not with_error.covers(1)
 
 
 def test_backend_that_is_slow_for_one_member_is_not_hidden_by_the_sum() -> None:

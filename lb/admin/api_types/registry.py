@@ -150,7 +150,7 @@ class Usability(Health):
     usable: Annotated[bool, "Whether this instance sends new requests to the backend, or it has a `role`."]
     reason: Annotated[str, "Why the backend is not usable or, if it is usable, a warning about it."]
     replaced: Annotated[bool, "A deploy has drained it for good, so it does not count as a problem."]
-    drained: Annotated[bool, "It is draining, and all instances report that it has no requests in flight."]
+    drained: NotRequired[Annotated[bool, "It is draining, and no instance has requests in flight to it."]]
 
 
 class BackendSummary(BackendRecord, Usability, Revision):

@@ -278,7 +278,7 @@ class _UpstreamRowBuilder:
         """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
         statuses = StatusReader(self._instance, name)
-        is_complete = self._stats.covers(self._instance.store.registry.members)
+        is_complete = self._stats.covers(len(self._instance.store.registry.members))
         state = {
             key: statuses.status(
                 each,

@@ -25,6 +25,7 @@ from lb.registry.values import BackendEntry
 
 # Best first. A backend is as healthy as its healthiest endpoint.
 HEALTH_ORDER = (Health.HEALTHY, Health.CHECKING, Health.UNHEALTHY)
+DRAINED = "drained"
 _NOT_CHECKED = CheckStatus(Health.UNCHECKED)
 _NOT_CHECKED_YET = CheckStatus(Health.CHECKING)
 
@@ -36,7 +37,7 @@ class BackendStatus(NamedTuple):
     `reason` is the reason that it is unusable or, for a usable backend, an optional warning.
     `role` is set for a backend that is in good order in an upstream with `primary`. It then counts as
     usable, although only the primary gets connections. `replaced` is as in `is_replaced`.
-    `drained` means that the backend is draining and that no instance has requests in flight to it.
+    `state` is the backend's state, or `DRAINED` if it is draining and has no requests on any instance.
     """
 
     usable: bool
@@ -50,7 +51,7 @@ class BackendStatus(NamedTuple):
     down_s: float
     role: str = ""
     replaced: bool = False
-    drained: bool = False
+    state: str = ""
 
     def to_dict(self) -> api.HealthRow:
         """Return the status fields for the dashboard."""
@@ -61,7 +62,7 @@ class BackendStatus(NamedTuple):
             "health": self.health,
             "ejected": self.ejected,
             "replaced": self.replaced,
-            "drained": self.drained,
+            "drained": self.state == DRAINED,
             "check": None if last is None else {"ok": last["ok"], "reason": last["reason"]},
             "since": self.since,
             "down_s": round(self.down_s, 1),
@@ -107,9 +108,11 @@ class StatusReader:
         forced = self._forced.get(backend.key)
         barred = instance.barred_endpoints(self._upstream, backend)
         is_replica = self._follows_role and all(each.denied for each in endpoints.values())
-        drained = is_idle and backend.state is State.DRAINING and forced != UP
+        state = (
+            DRAINED if is_idle and backend.state is State.DRAINING and forced != UP else backend.state.value
+        )
         unusable = ""
-        if excluded := self._reason_excluded_by_operator(backend, forced, drained=drained):
+        if excluded := self._reason_excluded_by_operator(backend, forced, state):
             unusable = excluded
         elif not endpoints and not barred.all:
             unusable = instance.dns_problem(address) or "its host name has not been resolved yet"
@@ -143,7 +146,7 @@ class StatusReader:
             down_s,
             role,
             replaced,
-            drained,
+            state,
         )
 
     def _resolved_for(self, backend: BackendEntry) -> Resolved:
@@ -205,14 +208,12 @@ class StatusReader:
             return _NOT_CHECKED
         return next(iter(checks)) if len(checks) == 1 else combine_check_statuses(checks)
 
-    def _reason_excluded_by_operator(
-        self, backend: BackendEntry, forced: str | None, *, drained: bool = False
-    ) -> str:
+    def _reason_excluded_by_operator(self, backend: BackendEntry, forced: str | None, state: str = "") -> str:
         """Return why the config or an operator's command keeps traffic from a backend, or ""."""
         if forced == DOWN:
             return "forced down on this instance only"
         if backend.state is not State.ACTIVE and forced != UP:
-            state, note = "drained" if drained else backend.state.value, backend.changed.by.note
+            state, note = state or backend.state.value, backend.changed.by.note
             return f"{state}: {note}" if note else state
         if not self._is_configured:  # The registry retains it for the other members.
             return "its upstream is not in this instance's config"

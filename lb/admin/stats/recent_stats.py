@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from time import monotonic
 from typing import Final, NamedTuple
@@ -133,9 +133,9 @@ class TrafficStats:
             "window_s": round(self.figures.window_s, 1),
         }
 
-    def covers(self, members: Iterable[str]) -> bool:
-        """Return whether the figures include all of these members, so that zero means none anywhere."""
-        return not self.members.errors and all(name in self.members.received for name in members)
+    def covers(self, member_count: int) -> bool:
+        """Return whether the figures include all members of the cluster, so that zero means none anywhere."""
+        return not self.members.errors and len(self.members.received) >= member_count
 
     def problem_backends(self) -> Mapping[BackendKey, str]:
         """Return the failing or slow backends, each with a description."""
