@@ -74,6 +74,33 @@ def test_added_name_is_served_over_https(web: Web, daemon: Make, backends: list[
         shown(one, name, root)
 
 
+def test_restore_onto_a_new_machine_needs_no_orders(
+    web: Web, daemon: Make, backends: list[Backend], tmp_path: Path
+) -> None:
+    """DNS still points to the old machine, so the new one cannot obtain certificates."""
+    added, configured = "shop.example.org", "www.example.org"
+    root, file = web.authority.root(), str(tmp_path / "backup.json")
+    web.lead(added)
+    web.lead(configured)
+
+    def start(name: str, address: str) -> Daemon:
+        config = site_config(web, backends[0], address)
+        config += f'[site.www]\nhost = "{configured}"\nbackends = "127.0.0.1:9"\n'
+        return daemon(config, name, workers=1, node=f'resolver = "{web.dns.address}"').start()
+
+    old = start("old", "127.0.0.1")
+    assert lb(old, "host", "add", "customers", added, "--wait", "1m").status == 0
+    certificates = [serves(old, name, root) for name in (added, configured)]
+    assert "certificates in the backup: 2" in lb(old, "backup", file, local=True).err
+    old.end()
+
+    new = start("new", "127.0.0.2")
+    assert "certificates restored: 2" in lb(new, "restore", file, "--yes", local=True).err
+
+    assert [serves(new, name, root) for name in (added, configured)] == certificates
+    assert web.authority.count_log_lines(ISSUED) == 2
+
+
 def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
     """Only the addresses and the CA differ from the guide. `www.example.net` points elsewhere at first."""
     page, root = ROOT / "docs/how-to/customer-domains.md", web.authority.root()
