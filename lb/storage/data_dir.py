@@ -24,6 +24,7 @@ from lb.storage.atomic_file import (
     encode_checksummed,
 )
 from lb.storage.data_format import DATA_FORMAT, require_data_format
+from lb.support.local_socket import SOCKET_FILE
 
 LOCK_FILE = "lock"
 NODE_FILE = "node.json"
@@ -39,7 +40,7 @@ OWNED_PATTERNS = (
     "acme",
     "acme/*",
 )  # The files that the daemon writes, always as the same user.
-HOLDER_BYTES_MAX = 32  # The lock file has two lines: the controller's and supervisor's PIDs.
+HOLDER_BYTES_MAX = 32  # The lock file begins with two lines: the controller's and supervisor's PIDs.
 
 
 class DataDirLock:
@@ -97,7 +98,8 @@ def lock_data_dir(path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bo
         break
     with contextlib.suppress(OSError):  # On a full disk, the lock works without the PIDs.
         os.ftruncate(fd, 0)
-        os.pwrite(fd, b"%d\n%d\n" % (os.getpid(), os.getppid()), 0)
+        # The third line tells the `lb` command that this version serves the socket.
+        os.pwrite(fd, b"%d\n%d\n%b\n" % (os.getpid(), os.getppid(), SOCKET_FILE.encode()), 0)
     return DataDirLock(fd)
 
 

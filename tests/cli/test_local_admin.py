@@ -13,6 +13,7 @@ import pytest
 
 from lb.cli.toolkit import local_admin
 from lb.cli.toolkit.admin_address import AdminEndpoint, find_admin_endpoint
+from lb.storage.data_dir import lock_data_dir
 from lb.support.local_socket import DESCRIPTION_FILE, SOCKET_FILE, network_namespace, short_socket_path
 
 ADDRESS = "127.0.0.1:9900"
@@ -31,9 +32,10 @@ def offer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Offer]:
 
     def create(directory: str, *, user: int = os.geteuid(), listens: bool = True, **fields: object) -> None:
         path = tmp_path / directory
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(0o755, parents=True, exist_ok=True)
         description = {"config": "/other.toml", "address": ADDRESS, "network": network_namespace()}
         (path / DESCRIPTION_FILE).write_text(json.dumps(description | fields))
+        lock_data_dir(path).release()
         sock = stack.enter_context(socket.socket(socket.AF_UNIX))
         with short_socket_path(str(path / SOCKET_FILE)) as name:
             sock.bind(name)
@@ -88,6 +90,12 @@ def test_stale_socket_is_passed_over(offer: Offer) -> None:
     assert not connects("")
     offer("service")
     assert connects("")
+
+
+def test_socket_that_an_older_version_has_inherited_is_not_used(offer: Offer) -> None:
+    offer("lb-data")
+    Path("lb-data/lock").write_text("12\n11\n")
+    assert not connects("")
 
 
 def test_socket_of_another_instance_is_not_used(offer: Offer) -> None:
