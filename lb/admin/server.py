@@ -80,7 +80,7 @@ class Server:
 
     async def listen(self, sock: socket.socket) -> None:
         """Serve on a further socket, after `start`. It has its own limit of connections."""
-        server = self._runner and self._runner.server
+        server = None if self._runner is None else self._runner.server
         assert server is not None, "internal error: the admin server is not set up"
         listener = AdminListener(server, no_tls if sock.family == socket.AF_UNIX else self._tls)
         self._listeners.append(listener)

@@ -31,13 +31,11 @@ async def bind_local_admin_socket(
         await asyncio.to_thread(_write_description, config, config_path)
     except (OSError, NotDurableError) as error:
         reason = error_reason(error)
-        log.warning(
-            "cannot write %s: %s; the lb command may need --admin %s", DESCRIPTION_FILE, reason, address
-        )
+        log.warning("cannot write %s: %s; `lb` may need --admin %s", DESCRIPTION_FILE, reason, address)
     try:
         [sock] = await supervisor.bind_controller_addresses([address])
     except StartError as error:
-        log.warning("%s; until a restart, the lb command uses admin.address instead", error.message)
+        log.warning("%s; until a restart, `lb` uses admin.address instead", error.message)
         return None
     return sock
 

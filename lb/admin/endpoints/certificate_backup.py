@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -26,13 +26,7 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.errors import error_reason
-from lb.support.lazy_import import LazyModule
 from lb.support.wall_clock import wall_time
-
-if TYPE_CHECKING:
-    from lb.storage import certificate_backup
-else:  # It imports `cryptography`, which most instances never need.
-    certificate_backup = LazyModule("lb.storage.certificate_backup")
 
 BATCH_BYTES_MAX: Final = 8 << 20
 
@@ -48,11 +42,11 @@ class CertificateBackupHandlers:
     @Operation("GET", "/v1/certificates/backup", Permission.ADMIN, params="after_file")
     async def backup(self, request: web.Request) -> JsonResponse[api.CertificateFiles]:
         """Download stored certificates with their keys; only on the local admin socket."""
+        from lb.storage.certificate_backup import read_entries  # noqa: PLC0415  # It imports `cryptography`.
+
         data_dir, after = self._data_dir_for(request), request.query.get("after", "")
         try:
-            return respond(
-                {"files": await run_in_thread(lambda: certificate_backup.read_entries(data_dir, after))}
-            )
+            return respond({"files": await run_in_thread(lambda: read_entries(data_dir, after))})
         except OSError as error:
             raise _disk_problem(data_dir, error) from None
 
@@ -61,13 +55,15 @@ class CertificateBackupHandlers:
     )
     async def restore(self, request: web.Request) -> JsonResponse[api.RestoredCertificates]:
         """Store the certificates of a backup that this instance needs; only on the local admin socket."""
+        from lb.storage.certificate_backup import restore_entries  # noqa: PLC0415
+
         data_dir, dry_run = self._data_dir_for(request), query_flag(request, "dry_run")
         files = reject_unknown_fields(await read_json_body(request, BATCH_BYTES_MAX), "files").get("files")
         if not isinstance(files, dict) or not all(isinstance(each, str) for each in files.values()):
             raise ApiProblem("bad-request", '"files" must be an object whose values are strings')
         try:
             outcomes = await run_in_thread(
-                lambda: certificate_backup.restore_entries(data_dir, files, wall_time(), dry_run=dry_run)
+                lambda: restore_entries(data_dir, files, wall_time(), dry_run=dry_run)
             )
         except OSError as error:
             raise _disk_problem(data_dir, error) from None

@@ -52,7 +52,7 @@ def check_peer(peer: Peer, own_uid: int, lineage: Sequence[CommandLine], *, is_c
     if not lineage:
         raise PeerRefusedError(
             "it came from a process that has exited or is hidden from this instance, and so could be another"
-            " instance; use the lb command, or connect to admin.address"
+            " instance; use `lb`, or connect to admin.address"
         )
     if any(map(_is_instance_process, lineage)):
         raise PeerRefusedError(
