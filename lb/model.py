@@ -389,11 +389,12 @@ class Route:
 
     def value_patterns(self) -> list[tuple[str, str]]:
         """Return the patterns for headers (by name), `cookie:NAME` and `query:NAME`."""
-        return [
-            *self.headers,
-            *((f"cookie:{name}", pattern) for name, pattern in self.cookies),
-            *((f"query:{name}", pattern) for name, pattern in self.query),
-        ]
+        patterns = list(self.headers)
+        for name, pattern in self.cookies:
+            patterns.append((f"cookie:{name}", pattern))
+        for name, pattern in self.query:
+            patterns.append((f"query:{name}", pattern))
+        return patterns
 
 
 @dataclass(frozen=True, slots=True)

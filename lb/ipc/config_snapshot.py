@@ -76,14 +76,16 @@ from lb.model import (
 from lb.net.cidr import is_network
 from lb.support.fast_dataclass import dataclass
 from lb.support.json_bytes import dumps_to_keep
-from lb.support.typed_json import from_json
+from lb.support.typed_json import from_json, non_default_fields
 
 if TYPE_CHECKING:
     from lb.config.sections import schema
     from lb.registry.client_blocks import Block
     from lb.registry.state import Registry
 
-FORMAT = 2  # An upgrade passes a snapshot on, so increment `handover.PROTOCOL` together with this.
+# An upgrade passes a snapshot on, so increment `handover.PROTOCOL` together with this. The defaults of
+# `model.Route` and `model.Upstream` are part of the format, because a snapshot omits them.
+FORMAT = 2
 MAGIC = b"ACCE"
 PREFACE = struct.Struct(">4sHI")  # Magic, format, and length of the table that follows.
 
@@ -237,9 +239,9 @@ class SnapshotBuilder:
         self._via = via
         self._config: tuple[tuple[object, ...], bytes] = ((None,), b"")
         self._routes = _EncodedTables(
-            lambda *inputs: ITEM_SEPARATOR.join(map(dumps_to_keep, build_route(*inputs)))
+            lambda *inputs: ITEM_SEPARATOR.join(map(_encode_table, build_route(*inputs)))
         )
-        self._policies = _EncodedTables(lambda *inputs: dumps_to_keep(build_upstream(*inputs)))
+        self._policies = _EncodedTables(lambda *inputs: _encode_table(build_upstream(*inputs)))
         self._encoded: dict[str, tuple[object, bytes]] = {}  # The input and the body of small parts.
         self._purges = purges or PurgeHistory()
         self._plugins: tuple[object, dict[str, bytes]] = (None, {})
@@ -359,6 +361,11 @@ class SnapshotBuilder:
             upstream.backends is not None,
             upstream.tls.discovered,
         )
+
+
+def _encode_table(table: Route | Upstream) -> bytes:
+    """Encode a route or upstream without its default values, which are nine tenths of a typical one."""
+    return dumps_to_keep(non_default_fields(table))
 
 
 def _encode_blocks(blocks: Mapping[str, Block]) -> bytes:
@@ -596,8 +603,8 @@ class SnapshotAssembler:
         self._hosts: dict[int, dict[str, str]] = {}  # Separate, so that no other change iterates over them.
         self._changed: set[str] = set()
         self._upstreams: dict[str, tuple[Endpoint, ...]] = {}
-        self._lists: dict[bytes, tuple[object, ...]] = {}  # The config's long lists, by their items' digests.
-        self._items: dict[bytes, object] = {}  # The items of those lists, by digest.
+        self._lists: dict[tuple[type, str], tuple[object, ...]] = {}  # The config's long lists, by digest.
+        self._items: dict[type, dict[bytes, object]] = {}  # The items of those lists, by their JSON.
 
     @property
     def config(self) -> WorkerConfig:
@@ -643,13 +650,14 @@ class SnapshotAssembler:
         places += [
             (each["tls"], "certificates", CertificateRef) for each in data["listeners"] if each.get("tls")
         ]
-        lists: dict[bytes, tuple[object, ...]] = {}
-        items: dict[bytes, object] = {}
+        lists: dict[tuple[type, str], tuple[object, ...]] = {}
+        items: dict[type, dict[bytes, object]] = {}
         for parent, key, kind in places:
             if parent[key] and isinstance(parent[key][0], int):
-                keys = yield from self._decode_items(kind, pieces[parent[key][0]], items)
-                whole = sha256(b"".join(keys)).digest()
-                parent[key] = lists[whole] = self._lists.get(whole) or tuple(items[each] for each in keys)
+                content = pieces[parent[key][0]]
+                decoded = yield from self._decode_items(kind, content, items.setdefault(kind, {}))
+                whole = kind, digest(content)
+                parent[key] = lists[whole] = self._lists.get(whole, decoded)
         config, found = from_json(WorkerConfig, data), digest(body)
         yield
         self._parts[CONFIG], self.digests[CONFIG] = config, found
@@ -657,17 +665,16 @@ class SnapshotAssembler:
         self._changed.add(CONFIG)
 
     def _decode_items(
-        self, kind: type, content: bytes, items: dict[bytes, object]
-    ) -> Generator[None, None, list[bytes]]:
-        """Add the items of a list to `items`, decoding only new ones. Return their digests in order."""
-        keys = []
+        self, kind: type, content: bytes, by_json: dict[bytes, object]
+    ) -> Generator[None, None, tuple[object, ...]]:
+        """Return the items of a list, and add them to `by_json`. Only new ones are decoded."""
+        known, items = self._items.get(kind, {}), []
         for count, text in enumerate(content.split(ITEM_SEPARATOR)):
-            key = sha256(text).digest()
-            keys.append(key)
-            items[key] = self._items.get(key) or from_json(kind, orjson.loads(text))
+            item = by_json[text] = known.get(text) or from_json(kind, orjson.loads(text))
+            items.append(item)
             if count % BATCH_ITEMS_MAX == 0:
                 yield
-        return keys
+        return tuple(items)
 
     def remove_part(self, name: str) -> None:
         """Remove a part from the next snapshot."""

@@ -19,7 +19,7 @@ from lb.support.fast_dataclass import dataclass
 from lb.support.typed_json import from_json
 
 # Unlike orjson, this module accepts the surrogates in a file name that is not valid UTF-8.
-_ENCODE = json.JSONEncoder(separators=(",", ":"), default=asdict).encode
+_ENCODE = json.JSONEncoder(separators=(",", ":"), default=asdict, check_circular=False).encode
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))

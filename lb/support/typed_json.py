@@ -8,7 +8,7 @@ values. Types are not checked: use this only for data from the instance's own pr
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import fields, is_dataclass
+from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
@@ -26,6 +26,20 @@ def from_json(kind: type[T], data: object) -> T:
     """
     value: T = _converter(cast("Any", kind))(data)
     return value
+
+
+def non_default_fields(value: Any) -> dict[str, Any]:
+    """Return those fields of a data class instance that `from_json` needs in order to restore it."""
+    defaults = _defaults(cast("Any", type(value)))
+    return {name: found for name, default in defaults if (found := getattr(value, name)) != default}
+
+
+@cache
+def _defaults(kind: Any) -> list[tuple[str, object]]:
+    return [
+        (each.name, each.default if each.default_factory is MISSING else each.default_factory())
+        for each in fields(kind)
+    ]
 
 
 @cache

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import orjson
@@ -16,6 +17,7 @@ from lb.ipc import backend_endpoints
 from lb.ipc import backend_endpoints as endpoints
 from lb.ipc.config_snapshot import (
     BATCH_ITEMS_MAX,
+    FORMAT,
     ConfigSnapshot,
     SnapshotAssembler,
     SnapshotBuilder,
@@ -26,10 +28,21 @@ from lb.ipc.config_snapshot import (
     unpack,
 )
 from lb.ipc.worker_config import LoadedCertificates
-from lb.model import CertificateRef, Endpoint, Health, Respond, State, WorkerConfig, endpoint_authority
+from lb.model import (
+    CertificateRef,
+    Endpoint,
+    Health,
+    Respond,
+    Route,
+    State,
+    Upstream,
+    WorkerConfig,
+    endpoint_authority,
+)
 from lb.proxy.prepared_config import PreparedConfig
 from lb.registry.state import Registry
 from lb.registry.values import Actor, BackendEntry, ChangeStamp, UpstreamEntry
+from lb.support.typed_json import from_json
 
 STATUSES = b'{"app":{"10.0.0.1:80":"healthy","10.0.0.2:80":"checking"}}'
 
@@ -442,7 +455,24 @@ def test_config_is_decoded_in_steps_and_remains_plain_json(routes: int) -> None:
 
     assert len(list(assembler.put_config(body))) > routes / BATCH_ITEMS_MAX
     assert assembler.config == expected
-    assert orjson.loads(body) == orjson.loads(orjson.dumps(expected))
+    assert from_json(WorkerConfig, orjson.loads(body)) == expected
+
+
+@pytest.mark.parametrize("kind", [Route, Upstream])
+def test_omitted_defaults_mean_the_same_to_other_versions(kind: type[Route | Upstream]) -> None:
+    recorded = orjson.loads(Path(__file__).with_name(f"format_{FORMAT}_defaults.json").read_bytes())
+
+    assert from_json(kind, recorded[kind.__name__]) == kind("")
+
+
+def test_route_and_upstream_with_the_same_json_are_not_confused() -> None:
+    tables = b'"routes":[\n{"name":"a"}\n],"upstreams":[\n{"name":"a"}\n]'
+    body = full_snapshot().parts["config"].replace(b'"routes":[],"upstreams":[]', tables)
+    assembler = SnapshotAssembler()
+
+    for _ in range(2):
+        assembler.put("config", body)
+        assert (assembler.config.routes, assembler.config.upstreams) == ((Route("a"),), (Upstream("a"),))
 
 
 def test_renewal_reuses_the_routes_and_the_router() -> None:
