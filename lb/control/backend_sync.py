@@ -201,7 +201,10 @@ def kept_backend_warnings(
         entry, deploy = registry.upstreams.get(name), registry.deploys.get(name)
         if backends is None or entry is None or name in pending:
             continue
-        listed, previous = backends_by_key(backends), backends_by_key(before.upstreams.get(name) or ())
+        listed = backends_by_key(backends)
+        if deploy is None and entry.backends.keys() <= listed.keys():
+            continue
+        previous = backends_by_key(before.upstreams.get(name) or ())
         applied = entry.last_applied.declared if entry.last_applied else {}
         is_deploying = deploy is not None and deploy.is_running
         kept = []

@@ -668,6 +668,8 @@ def _validate_labels(name: str, kind: MetricType, labels: dict[str, str]) -> Lab
             f"internal error: no {kind} metric {name} with labels {sorted(labels)} is declared in "
             "lb/telemetry/metric_names.py"
         )
+    if tuple(labels) == found.labels:
+        return tuple(labels.items())
     try:
         return tuple([(label, labels[label]) for label in found.labels])
     except KeyError as error:

@@ -28,6 +28,7 @@ TOOLS = [
     for each in group
     if isinstance(each, str)
 ]
+WITHOUT_ACCORD = ("audit.txt", "tools.txt")  # These environments do not have Accord installed.
 UNTESTED = "older versions have not been tested"
 # Package -> its lowest acceptable version, and the reason.
 # Run `make -f tools/Makefile oldest audit` after a change.
@@ -52,6 +53,7 @@ LOWEST = {
     "pyjwt": ("2.13", "older versions have security advisories"),
     "redis": ("5.1", UNTESTED),
     "rich": ("13.9.4", UNTESTED),
+    "tomli": ("2.3.2", UNTESTED),
     "typing-extensions": ("4.14", UNTESTED),
     "uvloop": ("0.21", UNTESTED),
     "zstandard": ("0.23", UNTESTED),
@@ -74,6 +76,8 @@ def test_every_requirement_is_pinned_within_its_bounds() -> None:
     ]
     for requirement in (*SHIPPED, *TOOLS):
         found = [(version, file) for name, version, file in pins if name == requirement.name]
+        if requirement not in TOOLS:
+            found = [(version, file) for version, file in found if file not in WITHOUT_ACCORD]
 
         assert found, f"{requirement.name} is not pinned; run `make -f tools/Makefile lock`"
         assert [pin for pin in found if not requirement.specifier.contains(pin[0])] == [], requirement

@@ -8,9 +8,10 @@ callers without a token (`lb.config.validation.privileged_settings`) are enforce
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Iterator
 from typing import Any
+
+import tomli
 
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.access import token_required_error
@@ -27,7 +28,7 @@ from lb.registry.state import Registry
 def check_rollout(text: str, name: str, *, anonymous: bool) -> None:
     """Raise ApiProblem unless the caller may store `text`, from the file `name`, as a rollout."""
     try:
-        tree = tomllib.loads(text)
+        tree = tomli.loads(text)
     except (TypeError, ValueError, AttributeError, RecursionError) as error:
         raise ApiProblem("config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`") from None
     for _, message, hint in find_forbidden_sections(tree):

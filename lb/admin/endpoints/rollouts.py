@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+import tomli
 from aiohttp import web
 
 from lb.admin import api_types as api
@@ -206,7 +206,7 @@ def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]
         raise ApiProblem("bad-request", '"config" must be a string with the contents of a config file')
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
-        tomllib.loads(text)  # Stripping could turn an invalid file into a valid one.
+        tomli.loads(text)  # Stripping could turn an invalid file into a valid one.
         return strip_local_sections(text)
     except (ValueError, ScanError, RecursionError) as error:
         raise ApiProblem("config-invalid", describe_toml_error(text, name, error), "see `lb check`") from None

@@ -120,7 +120,7 @@ def config_hash(config: Config, directory: str = "") -> str:
 @cached_per_section
 def _table_text(table: Section, name: str, directory: str) -> str:
     """Return a route or upstream in the form that is hashed, which has no secrets."""
-    text = table.model_dump_json(exclude_defaults=True)
+    text = table.model_dump_json(exclude_unset=True, exclude_defaults=True)  # The first option is faster.
     if may_contain_password(text):
         text = orjson.dumps(redact_passwords(orjson.loads(text))).decode()
     return f"{name}={_relative_to(directory, text)}"

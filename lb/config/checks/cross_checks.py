@@ -119,7 +119,7 @@ def _check_name_is_defined(
     path: Path, kind: str, name: object, known: Mapping[str, Any], *, at_key: bool = False
 ) -> Iterator[ConfigErrorAtKey]:
     # An invalid name has already been reported as invalid.
-    if isinstance(name, str) and NAME.fullmatch(name) and name not in known:
+    if isinstance(name, str) and name not in known and NAME.fullmatch(name):
         hint = did_you_mean(name, sorted(known)) or f"add [{kind}.{name}]"
         yield ConfigErrorAtKey(path, f"unknown {kind} {quote_value(name)}", hint, at_key)
 

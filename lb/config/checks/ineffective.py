@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from functools import partial, reduce
+from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
@@ -55,6 +56,7 @@ _LITERAL_START: Final = re.compile(r"~\^([A-Za-z0-9_/-]*)(?![?*{])[^|]*")
 _REMOVE: Final = "remove it"
 _BUILTIN_DEFAULTS: Final = Upstream(health=Health())
 _NO_DEFAULTS: Final = Upstream()
+_DEFAULT_UPGRADE: Final = fixed_default(Route.model_fields["upgrade"])
 
 
 class IneffectiveSetting(NamedTuple):
@@ -73,7 +75,8 @@ def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
     for name, listener in config.listener.items():
         yield from _prepend_key_path(("listener", name), _check_listener(listener))
     for name, route in config.route.items():
-        yield from _prepend_key_path(("route", name), _check_route_and_plugins(route, config))
+        if found := tuple(_check_route_and_plugins(route, config)):
+            yield from _prepend_key_path(("route", name), iter(found))
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         yield from _prepend_key_path(path, _check_trace_plugin_endpoint(entry))
         if entry.id is not None and not (path[0] == "route" and config.route[str(path[1])].site):
@@ -232,7 +235,9 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
 
 
 def _check_route_and_plugins(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
-    yield from (each for each in _check_route(route, config) if each.path[0] not in route.inherited)
+    for each in _check_route(route, config):
+        if each.path[0] not in route.inherited:
+            yield each
     for index, entry in enumerate(route.plugins):
         if not entry.owner:
             yield from _prepend_key_path(("plugins", index), _check_route_plugin(entry, route, config))
@@ -240,8 +245,8 @@ def _check_route_and_plugins(route: Route, config: Config) -> Iterator[Ineffecti
 
 
 def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
-    upstreams = [config.upstream[name] for name in route.upstream_names()]
-    has_upgrades = bool(route.upgrade and non_default_keys(route, "upgrade"))
+    upstreams = route.upstream_names()
+    has_upgrades = route.upgrade not in ([], _DEFAULT_UPGRADE)
     if not upstreams:
         # With one upstream, `split_by` applies to the splits that `lb split set` creates.
         for key in (
@@ -249,7 +254,7 @@ def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
             + ["upgrade"] * has_upgrades
         ):
             yield no_effect_finding(key, "on a route without an upstream")
-    elif has_upgrades and all(each.protocol == "h2" for each in upstreams):
+    elif has_upgrades and all(config.upstream[name].protocol == "h2" for name in upstreams):
         yield no_effect_finding(
             "upgrade",
             'with an upstream that has protocol = "h2", because HTTP/2 has no Upgrade header',
@@ -452,16 +457,11 @@ def _check_health(
 
 def overridden_keys(upstream: Upstream, defaults: Upstream, *keys: str) -> list[str]:
     """Return the dotted keys whose value is neither inherited nor the built-in default."""
-    return [key for key in keys if _value_at(upstream, key) not in _default_values(defaults, key)]
+    return [key for key in keys if _is_overridden(upstream, defaults, key)]
 
 
-def _value_at(upstream: Upstream, key: str) -> object:
-    return reduce(getattr, key.split("."), upstream)
-
-
-def _default_values(defaults: Upstream, key: str) -> list[object]:
-    """Return the built-in default of an upstream's dotted key, and its inherited value."""
-    builtin = _value_at(_BUILTIN_DEFAULTS, key)
-    if key.startswith("health.") and defaults.health is None:
-        return [builtin]
-    return [builtin, _value_at(defaults, key)]
+def _is_overridden(upstream: Upstream, defaults: Upstream, key: str) -> bool:
+    read = attrgetter(key)
+    if read(upstream) == read(_BUILTIN_DEFAULTS):
+        return False
+    return (key.startswith("health.") and defaults.health is None) or read(upstream) != read(defaults)

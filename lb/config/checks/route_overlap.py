@@ -36,12 +36,12 @@ def describe_protection(route: RouteHandling) -> str:
         return entries[0].use
     if route.client_auth == "require":
         return "client_auth"
+    if route.respond is None or route.respond.status < 400:
+        return ""
     # With a plugin such as `redirect`, the fixed response is only a fallback.
     answering = (each.use for each in route.plugins if not each.settings.get("https"))
     is_fallback = any(use in ("redirect", "cors") for use in answering)
-    if route.respond is not None and route.respond.status >= 400 and not is_fallback:
-        return f"{route.respond.status} response"
-    return ""
+    return "" if is_fallback else f"{route.respond.status} response"
 
 
 def takes_requests_from(name: str, route: RouteMatch, other_name: str, other: RouteMatch) -> bool:

@@ -32,11 +32,11 @@ CACHE_CONTROL: Final = setting(
     None, "Cache-Control header to send with static files.", "public, max-age=31536000, immutable"
 )
 TYPES: Final = setting(
-    {}, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
+    dict, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
 )
 EXTERNAL_SYMLINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
 ALLOW_DOTFILES: Final = setting(
-    [],
+    list,
     "Glob patterns for the dotfiles and dot directories to serve. A pattern with a slash is relative to"
     " `files`. Other patterns match at any depth. Wildcards never match sensitive names such as `.env` and"
     " `.git`.",
@@ -49,7 +49,7 @@ INTERNAL: Final = setting(
     True,
 )
 X_ACCEL_REDIRECT: Final = setting(
-    [],
+    list,
     "Names of routes with `internal = true`. A backend can return an X-Accel-Redirect header to make Accord"
     " send a file from one of them. Without this key, Accord forwards the header to a trusted proxy, and"
     " returns 502 to any other client.",

@@ -12,11 +12,12 @@ import glob
 import json
 import os
 import re
-import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
+
+import tomli
 
 from lb.config.source.toml_positions import ScanError, scan_positions
 from lb.config.values.value_types import quote_value
@@ -141,7 +142,7 @@ def inline_includes(path: str, ancestors: tuple[str, ...] = (), top: str = "") -
     """
     text = Path(path).read_text(encoding="utf-8").replace("\r\n", "\n")
     try:
-        include = tomllib.loads(text).get("include", [])
+        include = tomli.loads(text).get("include", [])
         rest, _ = strip_sections(text, ("include",))
     except (ValueError, ScanError, RecursionError):
         return text
@@ -176,7 +177,7 @@ def is_partial_config(path: str, main: str) -> bool:
         included = (os.path.join(os.path.dirname(main), each[1]) for each in _INCLUDED.finditer(whole))
         if os.path.realpath(path) not in map(os.path.realpath, included):
             return False
-        shared = [tomllib.loads(strip_local_sections(text)[0]) for text in (whole, inline_includes(path))]
+        shared = [tomli.loads(strip_local_sections(text)[0]) for text in (whole, inline_includes(path))]
     except (OSError, ValueError, ScanError, RecursionError):
         return False
     return shared[0] != shared[1]

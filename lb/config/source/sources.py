@@ -11,7 +11,6 @@ import glob
 import os
 import pickle
 import re
-import tomllib
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import field, replace
@@ -20,6 +19,8 @@ from functools import partial
 from hashlib import sha256
 from itertools import chain
 from typing import Any, NamedTuple
+
+import tomli
 
 from lb.config.source import environment
 from lb.config.source.diagnostics import SOURCE_COLUMNS_MAX, Problem, trim_source_line
@@ -60,6 +61,8 @@ _LONG_KEY = re.compile(
     r"""(?<![\w\\-])(?:(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*\.[ \t]*)"""
     f"{{{PATH_PARTS_MAX}}}"
 )
+# A line with enough dots for such a key. Searching for this is twenty times as fast.
+_MANY_DOTS = re.compile(rf"\.(?:[^.\n]*+\.){{{PATH_PARTS_MAX - 1}}}")
 
 
 @dataclass(slots=True)
@@ -475,18 +478,19 @@ def _drop_implicit_list_indexes(path: Path, positions: Positions) -> Path:
 
 def _parse_source(source: SourceFile, problems: list[Problem]) -> bool:
     """Parse `source` into its tree. On failure, append to `problems` and return False."""
-    # Check first: tomllib takes quadratic time in the number of parts of a key.
-    problem = _nesting_depth_error(source) if _LONG_KEY.search(source.text) else None
+    # Check first: tomli takes quadratic time in the number of parts of a key.
+    may_have_long_key = _MANY_DOTS.search(source.text) and _LONG_KEY.search(source.text)
+    problem = _nesting_depth_error(source) if may_have_long_key else None
     try:
         if problem is None:
-            source.tree = tomllib.loads(source.text)
+            source.tree = tomli.loads(source.text)
             problem = _nesting_depth_error(source) if _is_too_deep(source.tree) else None
     except RecursionError:
         problem = _nesting_depth_error(source)
-    except tomllib.TOMLDecodeError as error:
+    except tomli.TOMLDecodeError as error:
         problem = _toml_problem(source, str(error))
     except ValueError:
-        # tomllib does not catch Python's limit on the digits of an integer.
+        # tomli does not catch Python's limit on the digits of an integer.
         digits = re.search(r"[0-9_]{4000,}", source.text)
         position = source.position_at(digits.start() if digits else 0)
         problem = source.make_problem(position, "this number is too long")
@@ -495,12 +499,17 @@ def _parse_source(source: SourceFile, problems: list[Problem]) -> bool:
     return problem is None
 
 
-def _is_too_deep(value: Any, depth_left: int = PATH_PARTS_MAX) -> bool:
-    """Whether values are nested more than `depth_left` levels deep."""
-    if not isinstance(value, dict | list):
-        return depth_left < 0
-    inner = value.values() if isinstance(value, dict) else value
-    return depth_left < 0 or any(_is_too_deep(each, depth_left - 1) for each in inner)
+def _is_too_deep(tree: dict[str, Any]) -> bool:
+    """Whether values are nested more than `PATH_PARTS_MAX` levels deep."""
+    level: list[Any] = list(tree.values())
+    for _ in range(PATH_PARTS_MAX):
+        outer, level = level, []
+        for value in outer:
+            if isinstance(value, dict):
+                level += value.values()
+            elif isinstance(value, list):
+                level += value
+    return bool(level)
 
 
 def _nesting_depth_error(source: SourceFile) -> Problem | None:
@@ -510,7 +519,7 @@ def _nesting_depth_error(source: SourceFile) -> Problem | None:
     except TooDeepError as error:
         return source.make_problem(source.position_at(error.offset), error.message)
     except ScanError:
-        pass  # tomllib gives a better message.
+        pass  # tomli gives a better message.
     return None
 
 
@@ -544,7 +553,7 @@ def _toml_hint(message: str, line: str, at: int) -> str:
 
 
 def _duplicate_key_problem(source: SourceFile) -> Problem | None:
-    """Report a duplicate key with both positions. tomllib only points behind the second."""
+    """Report a duplicate key with both positions. tomli only points behind the second."""
     repeats = source.positions.duplicates
     if not repeats:
         return None

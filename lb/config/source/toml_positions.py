@@ -1,7 +1,7 @@
 """
 Finds the line and column of each key and value in a TOML text.
 
-`tomllib` validates the text and returns values, but no positions. This scanner does not validate:
+`tomli` validates the text and returns values, but no positions. This scanner does not validate:
 it parses values only far enough to find their ends.
 
 A path is the keys and list indexes that lead to a value: `("upstream", "api", "backends", 0)`.
@@ -10,10 +10,11 @@ A path is the keys and list indexes that lead to a value: `("upstream", "api", "
 from __future__ import annotations
 
 import re
-import tomllib
 from bisect import bisect_right
 from dataclasses import field
 from typing import NamedTuple
+
+import tomli
 
 from lb.support.fast_dataclass import dataclass
 
@@ -49,7 +50,7 @@ class Positions:
     The positions of keys and values, by path. A table's key is located in its header.
 
     `duplicates` lists duplicate keys as (path, first position, second position), for a text that
-    `tomllib` rejected. `statements` lists the top-level key and offset of each header and pair.
+    `tomli` rejected. `statements` lists the top-level key and offset of each header and pair.
     """
 
     keys: dict[Path, Position] = field(default_factory=dict)
@@ -59,7 +60,7 @@ class Positions:
 
 
 class ScanError(Exception):
-    """The text is not valid TOML at `offset`. Prefer the message from `tomllib`."""
+    """The text is not valid TOML at `offset`. Prefer the message from `tomli`."""
 
     def __init__(self, message: str, offset: int) -> None:
         super().__init__(message)
@@ -68,11 +69,11 @@ class ScanError(Exception):
 
 
 class TooDeepError(ScanError):
-    """The text is nested more deeply than any config needs or `tomllib` parses quickly."""
+    """The text is nested more deeply than any config needs or `tomli` parses quickly."""
 
 
 def scan_positions(text: str) -> Positions:
-    """Find all keys and values of a text that `tomllib` accepts (with \\n as its line end)."""
+    """Find all keys and values of a text that `tomli` accepts (with \\n as its line end)."""
     scanner = _Scanner(text)
     scanner.scan_document()
     return scanner.positions
@@ -221,7 +222,7 @@ def _unquote(name: str, offset: int) -> str:
     if name.startswith("'") or "\\" not in name:
         return name[1:-1]
     try:
-        value: str = tomllib.loads(f"name = {name}")["name"]
-    except tomllib.TOMLDecodeError:
+        value: str = tomli.loads(f"name = {name}")["name"]
+    except tomli.TOMLDecodeError:
         raise ScanError("expected a key", offset) from None
     return value
