@@ -3,8 +3,8 @@ The config parser process.
 
 Each request is a `ParseRequest` on one line. Each response is a line with a byte count, followed by a
 `ParseResponse`. The process reads and validates the config files itself, and remembers them, so that
-the next request costs only what changed. Plugin code can do anything, so the rest of the work is
-done in a short-lived fork.
+the next request costs only what changed. Plugin code can do anything, so if the config has plugins, the
+rest of the work is done in a short-lived fork.
 
 Imports are most of the work for a small config. A controller's first parser is therefore forked from
 the controller early in its startup (see `fork_parser`). Later parsers run as
@@ -38,7 +38,7 @@ from lb.config.load import (
     load,
     read_and_validate,
 )
-from lb.config.plugins.discovery import preload_builtin_plugins
+from lb.config.plugins.discovery import involves_plugins, preload_builtin_plugins
 from lb.config.sections.schema import Config
 from lb.config.source import rollout
 from lb.config.source.diagnostics import Problem
@@ -186,9 +186,27 @@ def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
     while line := requests.readline():
         request = from_json(ParseRequest, json.loads(line))
         with gc_paused():
-            response = parse_in_fork(request, validate_with_cache(request, cache))
+            response = respond(request, cache)
         responses.write(b"%d\n%s" % (len(response), response))
         responses.flush()
+
+
+def respond(request: ParseRequest, cache: LoadCache) -> bytes:
+    """
+    Return the JSON response to a request, and fork unless it is certain that no plugin code will run.
+
+    A fork makes both processes fault on each page that they touch, which is a third of the parser's work.
+    """
+    validated = validate_with_cache(request, cache)
+    # At startup, an unusable rollout is replaced by the config file, which may have other plugins.
+    if request.at_start or not isinstance(validated, ValidatedFiles) or involves_plugins(validated.config):
+        return parse_in_fork(request, validated)
+    try:
+        with redirect_stderr(io.StringIO()):
+            response = encode_message(parse(request, validated))
+    except Exception:
+        return parse_in_fork(request, None)
+    return response if len(response) <= OUTPUT_BYTES_MAX else parse_in_fork(request, None)
 
 
 def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFiles | str | None:

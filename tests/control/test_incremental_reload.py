@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+import tomli
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ from lb.config.load import LoadCache
 from lb.config.sections.plugin_sections import GeneratedKey
 from lb.config.sections.schema import Config
 from lb.config.validation.table_cache import TableCache, fingerprint
+from lb.control import parser_process
 from lb.control.parser_process import (
     ConfigInvalid,
     ParseRequest,
@@ -77,6 +79,10 @@ INCLUDED_VERSIONS = [
     SITE.replace("NAME.example", "same.example"),
     SITE + "body_max = true\n",
     '[route.NAME]\npath = "/NAME"\nupstream = "app"\n"*site" = "a"\n',
+    # These differ from another version only in a value that a snapshot omits if it is the default.
+    '[route.NAME]\npath = "/same"\nupstream = "app"\nupgrade = []\n',
+    '[route.NAME]\npath = "/same"\nupstream = "app"\nbody_max = 0\n',
+    '[upstream.NAME]\nbackends = "10.0.1.1:80"\ndrain.force = "11m"\nretries.attempts = 2\n',
 ]
 INCLUDED = ["conf.d/a.toml", "conf.d/b.toml", "conf.d/c.toml"]
 NO_INPUTS = SnapshotInputs(Config(), Registry("id"))
@@ -164,7 +170,7 @@ def test_only_the_changed_file_is_parsed_and_other_tables_remain_the_same_object
     instance.reload()
     before, worker_before = instance.config, instance.worker.config
     parsed: list[str] = []
-    loads = tomllib.loads
+    loads = tomli.loads
 
     def record(source: str) -> dict[str, Any]:
         parsed.append(source)
@@ -173,7 +179,7 @@ def test_only_the_changed_file_is_parsed_and_other_tables_remain_the_same_object
     def replaced(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:
         return [name for name in new if new[name] is not old[name]]
 
-    monkeypatch.setattr(tomllib, "loads", record)
+    monkeypatch.setattr(tomli, "loads", record)
     instance.edit("conf.d/b.toml", text + 'timeout = "1s"\n')
     instance.reload()
 
@@ -183,6 +189,44 @@ def test_only_the_changed_file_is_parsed_and_other_tables_remain_the_same_object
     old, new = ({each.name: each for each in one.routes} for one in (worker_before, instance.worker.config))
     assert replaced(old, new) == ["b"]
     assert instance.worker.config.upstreams is worker_before.upstreams
+
+
+@pytest.mark.parametrize(
+    ("text", "at_start", "forks"),
+    [
+        (INCLUDED_VERSIONS[1], False, False),
+        (SITE, False, False),
+        (SITE, True, True),
+        (SITE + 'plugins = "compress"\n', False, True),
+        ('[plugins]\nuse = "request_id"\n', False, True),
+        ('[plugins]\ndirs = "www"\n', False, True),
+        ('[plugins]\nenable = "package"\n', False, True),
+        ('[upstream.NAME]\nbalance = "custom"\n', False, True),
+        ('[upstream.NAME]\nhealth.type = "custom"\n', False, True),
+        ("[route.NAME", False, True),
+    ],
+)
+def test_parser_forks_if_plugin_code_may_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, *, at_start: bool, forks: bool
+) -> None:
+    instance = Instance(tmp_path)
+    instance.edit("conf.d/a.toml", text)
+    request = replace(instance.request, at_start=at_start)
+    monkeypatch.setattr(parser_process, "parse_in_fork", lambda *_: b"forked")
+
+    response = parser_process.respond(request, instance.parser_cache)
+
+    assert response == (b"forked" if forks else encode_message(parse(request)))
+
+
+def test_internal_error_without_a_fork_is_left_to_a_fork_to_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    instance = Instance(tmp_path)
+    monkeypatch.setattr(parser_process, "complete_config", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(parser_process, "parse_in_fork", lambda *_: b"forked")
+
+    assert parser_process.respond(instance.request, instance.parser_cache) == b"forked"
 
 
 def test_unchanged_site_is_not_validated_again(tmp_path: Path) -> None:

@@ -84,6 +84,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/registry/state_machine.py apply": "becomes a refusal, which the replica logs",
     "lb/certificates/order/order_server.py _run_request": "sent to the controller as a failed order",
     "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",
+    "lb/control/parser_process.py respond": "the fork repeats the work and reports the error",
     "lb/control/parser_process.py validate_with_cache": "the fork repeats the work and warns about the error",
     "lb/balance/plugin_balancer.py PluginBalancer.set_policy": "falls back to the default",
     "lb/balance/plugin_balancer.py PluginBalancer.pick": "likewise",

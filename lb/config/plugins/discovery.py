@@ -155,6 +155,16 @@ def preload_builtin_plugins(config: Config) -> None:
         discover_plugins([], [])
 
 
+def involves_plugins(config: Config) -> bool:
+    """Whether `validate_plugins` has anything to do, in which case it may run plugin code."""
+    return bool(
+        config.plugins.dirs
+        or config.plugins.enable
+        or any(iter_plugin_entries(config.plugins, config.listener, config.route))
+        or _custom_balancers_and_health_checks(config)
+    )
+
+
 def validate_plugins(
     config: Config, directory: str, substituted: Collection[KeyPath] | None = None
 ) -> PluginValidationResult:
@@ -164,10 +174,10 @@ def validate_plugins(
     Relative file names are resolved against `directory`. For a rollout, `substituted` holds the key
     paths of the values that contained variables.
     """
+    if not involves_plugins(config):
+        return PluginValidationResult(config)
     uses = list(iter_plugin_entries(config.plugins, config.listener, config.route))
     others = _custom_balancers_and_health_checks(config)
-    if not uses and not others and not config.plugins.dirs and not config.plugins.enable:
-        return PluginValidationResult(config)
     protected = protect(config.instance.protected)
     known = discover_plugins(config.plugins.dirs, config.plugins.enable, protected)
     rollout = None if substituted is None or protected is None else RolloutLimits(protected, substituted)
