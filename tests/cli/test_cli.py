@@ -126,7 +126,7 @@ def test_status_command_imports_few_modules() -> None:
 
     assert "click" in loaded
     slow = {"pydantic", "aiohttp", "rich", "uvloop", "asyncio", "prometheus_client", "orjson"}
-    assert (slow | {"http.client", "ssl", "email", "tomllib"}).isdisjoint(loaded)
+    assert (slow | {"http.client", "ssl", "email", "tomli", "tomllib"}).isdisjoint(loaded)
 
 
 def test_supervisor_imports_few_modules() -> None:
