@@ -118,8 +118,10 @@ class AdminServer(Server):
     async def start(self, sock: socket.socket) -> None:
         """Start the background samplers, and serve on a TCP or Unix socket."""
         self._samplers = RestartingTasks()
-        for sampler in (self._recent, self._history, self.alarms):
+        for sampler in (self._recent, self._history):
             self._samplers.start(sampler.run)
+        if self._instance.config.cluster is not None:  # Adding this section requires a restart.
+            self._samplers.start(self.alarms.run)
         self.events.start()
         await super().start(sock)
 

@@ -82,7 +82,6 @@ from lb.support.typed_json import from_json
 
 log = logging.getLogger(__name__)
 
-PART: Final = "control/acme/renewal"
 SOURCE: Final = "acme"  # The `source` of registry writes made by this module.
 POLL_S: Final = 1.0
 DUE_LIST_MAX_S: Final = 5.0  # How long the list of due hostnames is used before it is built again.
@@ -172,6 +171,10 @@ class AcmeManager:
         self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
         self._order_settings: tuple[str | None, AcmeDns | None] | None = None
         self._names_at_reload: Collection[str] = ()  # The ACME hostnames of the last config.
+
+    def has_hostnames(self) -> bool:
+        """Whether the config has a hostname that needs a certificate."""
+        return bool(self._managed.paths())
 
     def serialize(self) -> bytes:
         """Serialise the failures, so that a restarted controller continues the backoff."""

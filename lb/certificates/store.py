@@ -226,6 +226,11 @@ class CertificateStore:
         self._watching, self._polls_until_watch, self._turns = False, 0, cycle(wanted)
         self._rebuild_worker_certificates()
 
+    @property
+    def has_files(self) -> bool:
+        """Whether the active config has a certificate or a CA bundle."""
+        return bool(self._entries)
+
     async def run(self) -> None:
         """Poll the files until cancelled."""
         try:

@@ -36,7 +36,6 @@ from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIde
 from lb.cluster.membership.member_monitor import REMOVED, MemberMonitor
 from lb.cluster.membership.member_state import HaltReason
 from lb.cluster.membership.peer_diagnosis import ClusterIdAndStore
-from lb.cluster.membership.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.peers import (
     CERT_CHECK_INTERVAL_S,
     PeerCredentials,
@@ -104,7 +103,7 @@ class ClusterMember:
         self.peers: PeerTransport | None = None
         self.identity: MemberIdentity | None = None
         self.halted: HaltReason | None = None
-        self.bootstrap = StoreBootstrap(self) if self._has_external_store else Bootstrap(self)
+        self.bootstrap = self._create_bootstrap()
         self.monitor = MemberMonitor(self)
         self.directory = MemberDirectory(self)
         self.leader_logger = LeaderChangeLogger(
@@ -296,8 +295,15 @@ class ClusterMember:
                 "registry location changed: now using %s",
                 config.store or "the Raft log on the members' own disks",
             )
-            self.bootstrap = StoreBootstrap(self) if config.store else Bootstrap(self)
+            self.bootstrap = self._create_bootstrap()
             self._rejoin()
+
+    def _create_bootstrap(self) -> Bootstrap:
+        if not self._has_external_store:
+            return Bootstrap(self)
+        from lb.cluster.membership.store_bootstrap import StoreBootstrap  # noqa: PLC0415  # Rarely needed.
+
+        return StoreBootstrap(self)
 
     async def close(self) -> None:
         await self._tasks.close()

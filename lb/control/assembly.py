@@ -8,26 +8,22 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING
 
 from lb import __version__
 from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S
-from lb.certificates.hosts.host_dns import lookup_uncached
-from lb.certificates.hosts.host_files import HostFiles
-from lb.certificates.hosts.host_orders import HostOrders
-from lb.certificates.hosts.host_policy import CurrentPolicy, HostDeps
-from lb.certificates.renewal import AcmeManager
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership.calls import GetStatus
 from lb.cluster.membership.renaming import describe_refused_rename
 from lb.cluster.operations.operations import ClusterOperations
-from lb.config.sections.acme import Acme
 from lb.control.active_config import via_pseudonym
 from lb.control.admin_interface import AdminInterface
 from lb.control.audit import write_audit_lines
 from lb.control.backend_sync import LastAppliedStore
 from lb.control.change_history import RELOAD_UNDO_PATH, ChangeHistory
 from lb.control.components import (
+    AcmeOnDemand,
     BackendComponents,
     Components,
     CurrentConfig,
@@ -44,7 +40,7 @@ from lb.control.publisher import SnapshotPublisher
 from lb.control.readiness import IsolationDetector
 from lb.control.reloader import Reloader, ReloaderDeps
 from lb.control.rollouts import RolloutManager
-from lb.control.saved_state import restore_backends, restore_purges, restore_tls
+from lb.control.saved_state import restore_acme, restore_backends, restore_purges, restore_tls
 from lb.control.supervisor_client import SupervisorClient
 from lb.control.ticket_secrets import TicketSecretRotator
 from lb.control.worker_links import WorkerConnections
@@ -58,14 +54,15 @@ from lb.health.overrides import BackendOverrides
 from lb.health.probe import run_probe
 from lb.health.probe_targets import ProbeTargetCollector
 from lb.health.prober import Prober
-from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder
 from lb.ipc.relay_rules import RelayRules
 from lb.storage.data_dir import load_or_store_name, lock_data_dir, store_name
 from lb.storage.quic_reset_key import load_reset_key
 from lb.support.fast_dataclass import dataclass
-from lb.support.host_shards import acme_directory_in
 from lb.support.wall_clock import wall_time
+
+if TYPE_CHECKING:
+    from lb.control.acme import AcmeComponents
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +111,7 @@ async def build_components(
         serving: Workers are serving already, and no other controller can take this one's place.
     """
     storage = await _open_storage(deps, disk_failed=disk_failed, serving=serving)
-    tls = await _load_tls(deps, storage.member)
+    tls = await _load_tls(deps)
     relay_rules = RelayRules(rules_fd)
     backends = _build_backends(deps, storage, tls)
     member, propagator = storage.member, deps.propagator
@@ -127,9 +124,14 @@ async def build_components(
         deps.saved,
         deps.supervisor.running_slots,
     )
-    host_orders = _build_host_orders(deps, member, tls, publisher)
+    acme = AcmeOnDemand(lambda: _build_acme(deps, member, tls, publisher))
+
+    def on_unusable_host_certificate(name: str) -> None:
+        if acme.built is not None:
+            acme.built.host_orders.copies.on_unusable_file(name)
+
     links = WorkerConnections(
-        publisher, backends.ejections, propagator.replace_unlinked_worker, host_orders.copies.on_unusable_file
+        publisher, backends.ejections, propagator.replace_unlinked_worker, on_unusable_host_certificate
     )
     rules = ConnectionRules(
         relay_rules,
@@ -156,7 +158,7 @@ async def build_components(
         backends=backends,
         purges=purges,
         publisher=publisher,
-        host_orders=host_orders,
+        acme=acme,
         links=links,
         rules=rules,
         watcher=watcher,
@@ -198,14 +200,10 @@ async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool)
     return StorageComponents(member, operations, changes, last_applied, address_cache, reset_key)
 
 
-async def _load_tls(deps: AssemblyDeps, member: ClusterMember) -> TlsComponents:
+async def _load_tls(deps: AssemblyDeps) -> TlsComponents:
     """Load the certificates. Those of the previous controller remain in use if their files are unusable."""
     store = CertificateStore(wall_time, deps.propagator.on_backends_change)
-    acme = AcmeManager(
-        member, store, deps.current.get, lambda: not deps.instance.not_ready_reason(), wall_time
-    )
-    deps.resources.push_async_callback(acme.orders.close)
-    tls = TlsComponents(store, TicketSecretRotator(deps.propagator.on_backends_change), acme)
+    tls = TlsComponents(store, TicketSecretRotator(deps.propagator.on_backends_change))
     if deps.saved is not None:
         restore_tls(tls, deps.saved)
     loaded = deps.current.active.loaded
@@ -240,27 +238,24 @@ def _build_backends(deps: AssemblyDeps, storage: StorageComponents, tls: TlsComp
     return backends
 
 
-def _build_host_orders(
+def _build_acme(
     deps: AssemblyDeps, member: ClusterMember, tls: TlsComponents, publisher: SnapshotPublisher
-) -> HostOrders:
-    config = deps.current.get
+) -> AcmeComponents:
+    """This runs in a start or a reload, and both have checked that the installed build is the running one."""
+    from lb.control.acme import AcmeComponents  # noqa: PLC0415
 
-    def settings() -> tuple[Acme, HostRules]:
-        # The published rules decide, because workers answer challenges according to them.
-        return config().acme, publisher.snapshot.host_rules if deps.state.started else NO_HOST_RULES
-
-    host_deps = HostDeps(
-        cluster=member,
-        files=HostFiles(acme_directory_in(config().instance.data_dir)),
-        holds=tls.acme.holds,
-        policy=CurrentPolicy(settings),
-        account=lambda: tls.certificates.account,
-        wait_routed=publisher.wait_routed,
-        run_order=tls.acme.orders.run,
-        lookup=lambda name: lookup_uncached(name, config().instance.resolver),
-        wall=wall_time,
+    acme = AcmeComponents(
+        member,
+        tls.certificates,
+        publisher,
+        deps.current.get,
+        is_started=lambda: deps.state.started,
+        is_ready=lambda: not deps.instance.not_ready_reason(),
     )
-    return HostOrders(host_deps)
+    deps.resources.push_async_callback(acme.manager.orders.close)
+    if deps.saved is not None:
+        restore_acme(acme, deps.saved)
+    return acme
 
 
 def _build_watcher_and_reloader(

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from dataclasses import field
+from typing import TYPE_CHECKING
 
 from lb.admin.controller_api import WorkerStatus
-from lb.certificates.hosts.host_orders import HostOrders
-from lb.certificates.renewal import AcmeManager
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations.operations import ClusterOperations
@@ -34,6 +35,10 @@ from lb.health.probe_targets import ProbeTargetCollector
 from lb.health.prober import Prober
 from lb.ipc.purge_history import PurgeHistory
 from lb.support.fast_dataclass import dataclass
+from lb.support.host_shards import acme_directory_in
+
+if TYPE_CHECKING:
+    from lb.control.acme import AcmeComponents
 
 
 @dataclass(slots=True)
@@ -89,7 +94,23 @@ class TlsComponents:
 
     certificates: CertificateStore
     tickets: TicketSecretRotator
-    acme: AcmeManager
+
+
+class AcmeOnDemand:
+    """Holds the ACME components, which are `built` from the first config that needs them onwards."""
+
+    def __init__(self, build: Callable[[], AcmeComponents]) -> None:
+        self._build = build
+        self.built: AcmeComponents | None = None
+
+    def build_if_needed(self, config: Config) -> None:
+        """Build the components if there may be certificates to order, to share or to clean up."""
+        if self.built is None and (
+            any(entry.uses_acme for listener in config.listener.values() for entry in listener.tls)
+            or config.cluster is not None
+            or os.path.isdir(acme_directory_in(config.instance.data_dir))
+        ):
+            self.built = self._build()
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +138,7 @@ class Components:
     backends: BackendComponents
     purges: PurgeHistory
     publisher: SnapshotPublisher
-    host_orders: HostOrders
+    acme: AcmeOnDemand
     links: WorkerConnections
     rules: ConnectionRules
     watcher: FileWatcher

@@ -32,7 +32,6 @@ from lb.admin.peers.deploy_reports import (
 )
 from lb.admin.peers.peer_calls import backend_rpc_handlers
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
-from lb.certificates.peer_copies import GetCertificate
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.membership.calls import InstanceReport
 from lb.control.active_config import ActiveConfig, read_saved_snapshot
@@ -43,12 +42,11 @@ from lb.control.components import (
     CurrentConfig,
     InstanceState,
 )
-from lb.control.deploys import DeployRunner
 from lb.control.file_watcher import CHANGED
 from lb.control.local_admin import bind_local_admin_socket
 from lb.control.parser_client import ParserClient
+from lb.control.periodic_tasks import PeriodicTasks
 from lb.control.propagation import ChangePropagator
-from lb.control.publisher import poll_for_stable_change
 from lb.control.reloader import listener_addresses
 from lb.control.rollouts import WaitForRollout
 from lb.control.saved_state import restore_config
@@ -61,7 +59,6 @@ from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.registry.values import Actor
 from lb.support.gc_control import gc_paused
 from lb.support.linux import malloc_trim
-from lb.support.reclaim import reclaim_periodically
 from lb.support.tasks import RestartingTasks
 from lb.support.wall_clock import wall_time
 from lb.telemetry import daemon_log
@@ -133,21 +130,7 @@ class Controller:
         init = await self._init
         with gc_paused():
             await self._start(*init)
-        components = self._components
-        member, policy = components.storage.member, components.backends.policy
-        on_backends_change = self._propagator.on_backends_change
-        begin = self._restarting.start
-        begin(components.tls.certificates.run)
-        begin(components.tls.tickets.run)
-        begin(reclaim_periodically)
-        begin(
-            lambda: poll_for_stable_change(
-                lambda: member.connected_instances, components.publisher.schedule_publish
-            )
-        )
-        begin(lambda: poll_for_stable_change(lambda: policy.admins.current, on_backends_change))
-        begin(lambda: policy.watch(on_backends_change))
-        await components.watcher.run()
+        await self._components.watcher.run()
 
     # Startup and shutdown
 
@@ -192,7 +175,7 @@ class Controller:
         # event loop on every collection, for milliseconds with thousands of upstreams.
         gc.freeze()
         malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
-        self._start_cluster_tasks()
+        self._start_periodic_tasks()
         self._supervisor.notify_ready(log_halted=components.storage.member.halted is not None)
 
     async def _initial_config(self, saved: ConfigSnapshot | None) -> ActiveConfig:
@@ -273,8 +256,7 @@ class Controller:
             *backend_rpc_handlers(self._instance),
             components.rules.agreement.rpc_handler(),
             WaitForRollout.handled_by(components.rollouts.wait_applied),
-            GetCertificate.handled_by(components.tls.acme.copies.share_certificate),
-            *components.host_orders.copies.rpc_handlers(),
+            *(components.acme.built.rpc_handlers() if components.acme.built else ()),
             GetDeployReports.handled_by(functools.partial(local_deploy_reports, self._instance)),
             FindListeners.handled_by(functools.partial(local_listeners, self._instance)),
             GetSummary.handled_by(admin.overview.summary),
@@ -286,21 +268,8 @@ class Controller:
         ]
         await components.storage.member.serve(sock, handlers, own_report, serving=serving)
 
-    def _start_cluster_tasks(self) -> None:
-        """Start the background tasks that had to wait until this member serves its peers."""
-        components = self._components
-        storage, acme = components.storage, components.tls.acme
-        begin = self._restarting.start
-        begin(components.rollouts.run)
-        begin(DeployRunner(self._instance, storage.member).run)
-        begin(storage.operations.host_restorer.run)
-        begin(acme.run)
-        begin(acme.advice.run)
-        for task in components.host_orders.tasks:
-            begin(task)
-        begin(components.isolation.run)
-        begin(lambda: storage.address_cache.persist_loop(components.backends.resolver))
-        begin(lambda: storage.changes.run(self._instance))
+    def _start_periodic_tasks(self) -> None:
+        PeriodicTasks(self._components, self._propagator, self._restarting).start(self._instance)
 
     async def _close(self) -> None:
         """Shut down whatever was started, and release the data_dir lock last."""

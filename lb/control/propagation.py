@@ -14,6 +14,7 @@ from lb.control.saved_state import save_state
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotInputs
 from lb.registry.state import Registry
 from lb.registry.values import UpstreamEntry
+from lb.support.waiters import Waiters
 
 
 class ChangePropagator:
@@ -23,6 +24,7 @@ class ChangePropagator:
         """`get_components` is called on first use, because the components refer to this object."""
         self._state = state
         self._get_components = get_components
+        self.changes = Waiters()  # Notified when the config, a certificate or a DNS result has changed.
         # The upstreams being health-checked.
         self._checked_upstreams: Mapping[str, UpstreamEntry] | None = None
 
@@ -40,8 +42,10 @@ class ChangePropagator:
         components.backends.dns.set_servers(config.instance.resolver)
         components.backends.kubernetes.configure(config.kubernetes)
         components.watcher.set_active_config(active.loaded, active.rolled_back_digest)
+        components.acme.build_if_needed(config)
         components.tls.certificates.activate(config)
-        components.tls.acme.shorten_backoffs()
+        if acme := components.acme.built:
+            acme.manager.shorten_backoffs()
         self.on_backends_change()
 
     def on_health_change(self) -> None:
@@ -65,6 +69,7 @@ class ChangePropagator:
     def on_backends_change(self) -> None:
         """Update health checks and DNS lookups for the current backends, and notify the workers."""
         self._update_dns_and_health_targets()
+        self.changes.notify()
         if self._state.started:
             self._components.publisher.schedule_publish()
 
@@ -82,7 +87,8 @@ class ChangePropagator:
         """Hand a config snapshot to the supervisor, for processes that start later."""
         self._components.supervisor.save_snapshot(snapshot)
         # Every change of the config or the host names causes a snapshot.
-        self._components.host_orders.on_change()
+        if acme := self._components.acme.built:
+            acme.host_orders.on_change()
 
     def replace_unlinked_worker(self, slot: int) -> None:
         """

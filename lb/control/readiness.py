@@ -45,11 +45,15 @@ class IsolationDetector:
         self.can_reach = True  # Some backend is usable, or there are no backends.
         self.reason = ""
 
+    def is_enabled(self) -> bool:
+        """Whether the config lets isolation affect readiness."""
+        config = self._instance.config
+        return config.cluster is not None or config.instance.needs_backends
+
     async def run(self) -> None:
         """Check periodically, until cancelled."""
         while True:
-            config = self._instance.config
-            if config.cluster is not None or config.instance.needs_backends or self._since is not None:
+            if self.is_enabled() or self._since is not None:
                 self.check(monotonic())
             await sleep_aligned(POLL_S)
 

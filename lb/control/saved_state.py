@@ -7,10 +7,11 @@ these parts too, so their names and formats must stay compatible.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import orjson
 
 from lb.balance.outlier import SavedEjections
-from lb.certificates import renewal
 from lb.certificates import store as certificates
 from lb.control.active_config import PART, ActiveConfig
 from lb.control.components import (
@@ -23,6 +24,10 @@ from lb.ipc.purge_history import PurgeHistory
 from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 
+if TYPE_CHECKING:
+    from lb.control.acme import AcmeComponents
+
+ACME_PART = "control/acme/renewal"
 CHECKS_PART = "control/health-checks"
 DNS_PART = "control/dns"
 OUTLIERS_PART = "control/outliers"
@@ -31,14 +36,14 @@ FORCED_PART = "control/forced"
 
 def save_state(components: Components) -> dict[str, bytes]:
     """Return the config snapshot parts that only controllers read, by name."""
-    backends, tls = components.backends, components.tls
+    backends, tls, acme = components.backends, components.tls, components.acme.built
     return {
         PART: components.current.active.part,
         CHECKS_PART: dumps_to_keep(backends.prober.to_dict()),
         DNS_PART: dumps_to_keep(backends.resolver.to_dict()),
         OUTLIERS_PART: dumps_to_keep(backends.ejections.save()),
         FORCED_PART: dumps_to_keep(backends.overrides.to_dict()),
-        renewal.PART: tls.acme.serialize(),
+        ACME_PART: b"{}" if acme is None else acme.manager.serialize(),
         certificates.PART: tls.certificates.serialize(),
     }
 
@@ -51,10 +56,14 @@ def restore_config(saved: ConfigSnapshot | None) -> ActiveConfig | None:
 
 
 def restore_tls(tls: TlsComponents, saved: ConfigSnapshot) -> None:
-    """Continue with the previous controller's certificates, ticket secrets and ACME backoffs."""
+    """Continue with the previous controller's certificates and ticket secrets."""
     tls.certificates.restore(saved.parts)
     tls.tickets.restore(saved.parts)
-    tls.acme.restore(saved.parts.get(renewal.PART, b"{}"))
+
+
+def restore_acme(acme: AcmeComponents, saved: ConfigSnapshot) -> None:
+    """Continue with the previous controller's ACME backoffs."""
+    acme.manager.restore(saved.parts.get(ACME_PART, b"{}"))
 
 
 def restore_backends(backends: BackendComponents, saved: ConfigSnapshot) -> None:

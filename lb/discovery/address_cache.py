@@ -37,12 +37,16 @@ class AddressCache:
             log.warning("cannot load %s: %s", self._path, error_reason(error))
         return self._written
 
+    def is_stale(self, resolver: Resolver) -> bool:
+        """Whether the resolver's addresses differ from the stored ones."""
+        return resolver.to_dict() != self._written
+
     async def persist_loop(self, resolver: Resolver) -> None:
         """Periodically persist the resolver's addresses if they have changed, until cancelled."""
         while True:
             await sleep_aligned(WRITE_INTERVAL_S)
-            if (names := resolver.to_dict()) != self._written:
-                await asyncio.to_thread(self.write, names)
+            if self.is_stale(resolver):
+                await asyncio.to_thread(self.write, resolver.to_dict())
 
     def write(self, names: Mapping[str, list[str]]) -> None:
         """Write the addresses in the calling thread. Disk failures are reported elsewhere."""

@@ -33,11 +33,21 @@ from lb.support.linux import close_fds_except, limit_malloc_arenas, set_process_
 from lb.support.typed_json import from_json
 
 WORKER = "lb.proxy.worker"  # Most children are workers, so this is imported before forking.
+# These import what both the controller and the workers need.
 PRELOAD_MODULES = (
     "lb.http.routes.routing",
+    "lb.http1.parser",
+    "lb.http2.connection",
     "lb.ipc.config_snapshot",
+    "lb.ipc.worker_messages",
+    "lb.net.admission",
+    "lb.net.proxy_protocol",
+    "lb.net.tls",
     "lb.plugin.loader",
-)  # These import most of the controller's needs too.
+    "lb.support.fair_limiter",
+    "lb.support.safe_open",
+    "lb.telemetry.access_log_format",
+)
 FORK_TIMEOUT_S = 30.0  # seconds for one fork, including a preceding import
 REQUEST_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2

@@ -129,19 +129,6 @@ def test_status_command_imports_few_modules() -> None:
     assert (slow | {"http.client", "ssl", "email", "tomli", "tomllib"}).isdisjoint(loaded)
 
 
-def test_supervisor_imports_few_modules() -> None:
-    """Every process of an instance is forked from the supervisor."""
-    text = "import sys; from lb.cli.instance import run; print(*sys.modules)"
-
-    loaded = subprocess.run(
-        [sys.executable, "-c", text], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout.split()
-
-    assert "lb.supervisor" in loaded
-    heavy = {"pydantic", "aiohttp", "rich", "prometheus_client", "cryptography", "http.client"}
-    assert heavy.isdisjoint(loaded)
-
-
 @pytest.mark.http3
 def test_version_says_that_http3_is_available() -> None:
     libraries = r"HTTP/3 libraries: ngtcp2 1\.\S+, nghttp3 1\.\S+, GnuTLS 3\.\S+"

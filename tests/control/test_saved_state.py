@@ -74,7 +74,10 @@ async def test_saved_state_survives_a_round_trip(tmp_path: Path) -> None:
         )
         backends.ejections.on_outlier(0, "app", "127.0.0.1:1", "connect")
         backends.overrides.force("app", "127.0.0.1:2", "up", "")
-        first.tls.acme._record_failure("a.example", first.config.acme.directory, CaRefusedError("no"))
+        assert first.acme.built is not None
+        first.acme.built.manager._record_failure(
+            "a.example", first.config.acme.directory, CaRefusedError("no")
+        )
         first.purges.add_local([("tag", "", "", "")], time.monotonic())
         saved = through_supervisor(first.publisher.publish())
         before = save_state(first)

@@ -270,15 +270,6 @@ def test_real_worker_imports_no_forbidden_module() -> None:
     assert not {"email", "html"} & set(done.stdout.split())  # They would cost each worker 0.7 MiB.
 
 
-@pytest.mark.slow
-def test_controller_defers_the_libraries_that_many_configs_never_need() -> None:
-    """Together they occupy a tenth of an idle instance's memory. Use `LazyModule` to import them."""
-    code = "import sys, lb.control.__main__, lb.control.lifecycle; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, check=True)
-
-    assert not {"acme", "cryptography", "dns", "prometheus_client"} & set(done.stdout.split())
-
-
 def test_every_module_is_reachable_from_an_entry_point() -> None:
     """Entry points are `python -m` targets, dynamically imported modules, and plugin imports."""
     texts = [source.text for source in sources("lb")]

@@ -86,11 +86,10 @@ class AlarmMonitor:
         Refresh `for_peers` periodically until cancelled, so that other members can show our alarms.
         """
         while True:
-            if self._instance.config.cluster is not None:
-                cluster = self._instance.cluster.status()
-                self.for_peers = await compute_from_counters_in_thread(
-                    partial(self._alarms_for_peers, cluster), self._instance
-                )
+            cluster = self._instance.cluster.status()
+            self.for_peers = await compute_from_counters_in_thread(
+                partial(self._alarms_for_peers, cluster), self._instance
+            )
             await sleep_aligned(REFRESH_S)
 
     def _alarms_for_peers(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, str]:

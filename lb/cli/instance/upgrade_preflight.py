@@ -21,7 +21,9 @@ from lb.supervisor.handover import PreflightReport
 # Importing these finds a broken installation before any running process is disturbed.
 ENTRY_MODULES: Final = (
     "lb.cli.instance.run",
+    "lb.cluster.membership.store_bootstrap",
     "lb.control.__main__",
+    "lb.control.acme",
     "lb.control.controller",
     "lb.proxy.worker",
     "lb.supervisor.upgrade_new",

@@ -10,7 +10,6 @@ embedded log, traffic is routed by the last good registry until the instance has
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import Protocol
 
 from lb.cluster.log.replica import Replica, ReplicaCallbacks
@@ -18,11 +17,11 @@ from lb.cluster.membership.bootstrap import Bootstrap, BootstrapHost
 from lb.cluster.membership.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.cluster.stores.journal_replay import JournalState
+from lb.cluster.stores.journal_replay import JournalState, registry_to_seed_store
 from lb.cluster.stores.journal_replica import JournalReplica
 from lb.raft.membership import MemberChange
 from lb.registry.members import encode_member_context, find_member
-from lb.registry.revision_bump import REVISION_BUMP, revision_above_any_issued
+from lb.registry.revision_bump import REVISION_BUMP
 from lb.registry.state import Registry
 from lb.registry.values import FEATURE_LEVEL, Actor, Member
 from lb.support.tasks import finish_despite_cancellation
@@ -222,9 +221,3 @@ async def read_snapshot(journal: Journal) -> JournalState | None:
     if saved is None:
         return None
     return await asyncio.to_thread(JournalState.decode, saved.position, saved.data)
-
-
-def registry_to_seed_store(registry: Registry, at: float) -> Registry:
-    """Prepare a registry to seed a store, bumping its revision so that none is reused."""
-    revision = revision_above_any_issued(registry, at)
-    return replace(registry, revision=revision, members={}, removed_members=(), migrated_to="")

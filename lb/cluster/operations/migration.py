@@ -15,10 +15,9 @@ from pydantic_core import PydanticCustomError
 
 from lb.cluster.log.registry_store import RefusedError, raise_if_refused
 from lb.cluster.member import ClusterMember
-from lb.cluster.membership.store_bootstrap import registry_to_seed_store
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.cluster.stores.journal_replay import JournalState
+from lb.cluster.stores.journal_replay import JournalState, registry_to_seed_store
 from lb.config.sections.cluster import Cluster as ClusterConfig
 from lb.config.sections.store import parse_store_url
 from lb.errors import AccordError

@@ -1,10 +1,9 @@
-"""Create the store adapter that the config selects."""
+"""Create the store adapter that the config selects. Each adapter is imported only when it is used."""
 
 from __future__ import annotations
 
 import ssl
 
-from lb.cluster.stores.etcd import EtcdJournal
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.config.files.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
 from lb.config.sections.cluster import Cluster
@@ -20,9 +19,10 @@ def create_journal(config: Cluster) -> Journal:
     password, tls = reveal(config.store_password), config.store_tls
     context = None if tls is None else _build_tls_context(tls)
     if location.kind == "etcd":
+        from lb.cluster.stores.etcd import EtcdJournal  # noqa: PLC0415
+
         return EtcdJournal(location, password, context)
-    # The other adapters need optional client libraries, so they are imported only when used.
-    try:
+    try:  # The other adapters need optional client libraries.
         if location.kind == "redis":
             from lb.cluster.stores.redis import RedisJournal  # noqa: PLC0415
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Sequence
+from dataclasses import replace
 from enum import IntEnum
 from typing import Final
 
@@ -31,6 +32,7 @@ from lb.cluster.log.state_machine import (
 from lb.raft.messages import NO_MEMBER, EntryKind
 from lb.raft.messages import Entry as LogEntry
 from lb.registry.codec import decompress
+from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.state import Registry
 from lb.support.fast_dataclass import dataclass
 
@@ -245,3 +247,9 @@ class JournalStateSnapshot:
 
     def encode(self) -> bytes:
         return orjson.dumps(self.header) + b"\n" + encode_state(self.registry)
+
+
+def registry_to_seed_store(registry: Registry, at: float) -> Registry:
+    """Prepare a registry to seed a store, bumping its revision so that none is reused."""
+    revision = revision_above_any_issued(registry, at)
+    return replace(registry, revision=revision, members={}, removed_members=(), migrated_to="")
