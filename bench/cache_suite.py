@@ -23,7 +23,7 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from proxy_configs import BenchError, free_port, program, run_script
+from proxy_configs import BenchError, free_port, program, run_script, spelt_for
 
 SUITE = "https://github.com/http-tests/cache-tests"
 COMMIT = "b55b8bda3dbb8c927c04e85bd8d496a8caa3e4ba"
@@ -145,8 +145,9 @@ def main() -> int:
         await_port(backend, directory / "server.log")
         if options.url is None:
             config = directory / "lb.toml"
-            config.write_text(CONFIG.format(directory=directory, port=port, backend=backend))
             lb = shutil.which(options.lb) or options.lb
+            text = CONFIG.format(directory=directory, port=port, backend=backend)
+            config.write_text(spelt_for([lb], text))
             start(stack, [lb, "run", "--config", str(config)], directory / "lb.log")
             await_port(port, directory / "lb.log")
         evaluated = run(suite, options.url or f"http://127.0.0.1:{port}", directory, options.only)

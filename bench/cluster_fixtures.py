@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from proxy_configs import BenchError, checkout_lb, free_port, program
+from proxy_configs import BenchError, checkout_lb, free_port, program, spelt_for
 from raw_client import request
 
 START_SECONDS_MAX = 40.0
@@ -169,7 +169,7 @@ class Accord(ThreeMemberCluster):
         self.listener_ports = {member: free_port() for member in self.members}
         listed = ", ".join(f'{name} = "127.0.0.1:{port}"' for name, port in self.peers.items())
         for member in self.members:
-            (workdir / f"{member}.toml").write_text(f"""
+            text = f"""
 [instance]
 name = "{member}"
 data_dir = "{workdir}/{member}"
@@ -201,7 +201,8 @@ backends = ["127.0.0.1:9"]
 
 [upstream.big]
 backends = ["127.0.0.1:9"]
-""")
+"""
+            (workdir / f"{member}.toml").write_text(spelt_for(lb, text))
 
     def command(self, member: str) -> tuple[list[str], dict[str, str]]:
         """Run this checkout, or the `lb` command that was given."""

@@ -35,7 +35,7 @@ from typing import Any
 
 import aiohttp
 from compare import stop
-from proxy_configs import BenchError, checkout_lb, free_port, run_script
+from proxy_configs import BenchError, checkout_lb, free_port, run_script, spelt_for
 
 OPS, HOSTILE, MODEST = (f"{name}-0123456789abcdef0123456789" for name in ("ops", "hostile", "modest"))
 UPSTREAMS = [f"tenant{number}" for number in range(4)]
@@ -248,7 +248,8 @@ def run(lb: str, directory: Path, seconds: float) -> None:
         ports |= {"dns": dns.getsockname()[1], "admin": victims.admin, "port": victims.port}
         tokens = {"ops": OPS, "modest": MODEST, "bad": HOSTILE, "names": json.dumps(UPSTREAMS)}
         tenants = "".join(f'[upstream.{name}]\nhealth = {{ path = "/" }}\n' for name in UPSTREAMS)
-        (directory / "lb.toml").write_text(CONFIG.format(directory=directory, **ports, **tokens) + tenants)
+        text = CONFIG.format(directory=directory, **ports, **tokens) + tenants
+        (directory / "lb.toml").write_text(spelt_for(lb, text))
         command = [*shlex.split(lb), "run", "-c", str(directory / "lb.toml")]
         log = stack.enter_context((directory / "lb.stderr").open("wb"))
         stack.callback(stop, subprocess.Popen(command, stdout=log, stderr=log))

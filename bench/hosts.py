@@ -34,7 +34,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from many_certificates import cpu_seconds, descendants
-from proxy_configs import BenchError, checkout_lb, free_port, program, run_script
+from proxy_configs import BenchError, checkout_lb, free_port, program, run_script, spelt_for
 
 from harness.acme_servers import Pebble
 from harness.dns_server import DnsServer
@@ -277,7 +277,7 @@ def measure(
 ) -> list[tuple[str, float, float | None, float]]:
     """Return each row's title, Accord's value, Caddy's value and the target."""
     caddy_start_s, caddy_mib, caddy_order_ms = measure_caddy(bench, caddy)
-    config = bench.write_config("lb.toml", ACCORD_CONFIG, bench.ca.section)
+    config = bench.write_config("lb.toml", spelt_for(lb, ACCORD_CONFIG), bench.ca.section)
     command = [*lb, "run", "-c", config]
     empty_start_s, empty_mib = bench.start_and_idle(command, "/readyz")
     names = [f"shop{number}.customers.example" for number in range(count)]

@@ -33,6 +33,7 @@ from proxy_configs import (
     nginx_temp_paths,
     program,
     run_script,
+    spelt_for,
 )
 from tcp import start
 
@@ -132,7 +133,7 @@ def start_all(directory: Path, caddy: str, lb: list[str], stack: contextlib.Exit
     proxies = {}
     for name, text, command in (
         ("Caddyfile", CADDY, [caddy, "run", "--config"]),
-        ("accord.toml", ACCORD, [*lb, "run", "-c"]),
+        ("accord.toml", spelt_for(lb, ACCORD), [*lb, "run", "-c"]),
     ):
         config, port, plain = directory / name, free_port(), free_port()
         config.write_text(text.format(port=port, plain=plain, admin=free_port(), backend=backend, pem=pem))

@@ -27,6 +27,8 @@ from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 
+from proxy_configs import spelt_for
+
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
 from harness.many_certificates import issue, site_name, sites_config
@@ -77,8 +79,9 @@ def realtime_priority() -> Iterator[None]:
 class Instance:
     """An instance with one worker and `sites` sites."""
 
-    def __init__(self, directory: Path, sites: int) -> None:
+    def __init__(self, directory: Path, sites: int, command: list[str]) -> None:
         self.directory, self.sites = directory, sites
+        self._section = spelt_for(command, "[instance]")
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.port = free.getsockname()[1]
         self.path = directory / "lb.toml"
@@ -87,7 +90,8 @@ class Instance:
     def write_config(self, status: int) -> None:
         """Write a config in which every route responds with `status`."""
         self.path.write_text(
-            f'[instance]\nworkers = 1\ndata_dir = "{self.directory}/data"\n[access_log]\noutput = "off"\n'
+            f'{self._section}\nworkers = 1\ndata_dir = "{self.directory}/data"\n'
+            '[access_log]\noutput = "off"\n'
             f'[admin]\naddress = "unix:{self.directory}/admin"\n'
             + sites_config(self.directory, self.port, self.sites, self.sites * 5 // 2, status)
         )
@@ -157,7 +161,7 @@ def measure(command: list[str], directory: Path, sites: int) -> str:
     """Return the table row for `sites` sites."""
     for number in range(sites):
         issue(directory, number)
-    instance, started = Instance(directory, sites), time.monotonic()
+    instance, started = Instance(directory, sites, command), time.monotonic()
     with open(directory / "log", "wb") as log:
         process = subprocess.Popen([*command, "run", "-c", instance.path], stderr=log, start_new_session=True)
     try:

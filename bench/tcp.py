@@ -31,6 +31,7 @@ from proxy_configs import (
     nginx_temp_paths,
     program,
     run_script,
+    spelt_for,
 )
 
 
@@ -131,7 +132,7 @@ def start_all(directory: Path, lb: list[str], stack: contextlib.ExitStack) -> li
     proxies = []
     for name, text, command in (
         ("haproxy.cfg", HAPROXY, [program("haproxy"), "-db", "-f"]),
-        ("accord.toml", ACCORD, [*lb, "run", "-c"]),
+        ("accord.toml", spelt_for(lb, ACCORD), [*lb, "run", "-c"]),
     ):
         config, plain, sni = directory / name, free_port(), free_port()
         config.write_text(text.format(plain_listener=plain, sni_listener=sni, admin=free_port(), **backend))

@@ -194,7 +194,7 @@ def revision_header_hook(instance: ControllerApi) -> Any:
     async def add(request: web.Request, response: web.StreamResponse) -> None:
         if request.path.startswith("/v1/"):
             response.headers.setdefault("X-Revision", str(instance.routed_revision()))
-            response.headers.setdefault("X-Raft-Term", str(instance.cluster.term))
+            response.headers.setdefault("X-Cluster-Term", str(instance.cluster.term))
 
     return add
 

@@ -293,7 +293,7 @@ class ClusterMember:
         if self._store != before and self.halted is None:
             log.info(
                 "registry location changed: now using %s",
-                config.store or "the Raft log on the members' own disks",
+                config.store or "the cluster log on the members' own disks",
             )
             self.bootstrap = self._create_bootstrap()
             self._rejoin()
@@ -384,7 +384,7 @@ class ClusterMember:
         if identity.stage is MemberStage.MEMBER:
             if not self.files.has_log:
                 log.warning(
-                    "the Raft log of cluster member %x is missing from data_dir: this instance "
+                    "the cluster log of cluster member %x is missing from data_dir: this instance "
                     "continues as a new member",
                     identity.member,
                 )

@@ -22,8 +22,9 @@ from lb.config.plugins.discovery import validate_plugins, validate_plugins_of_in
 from lb.config.sections.schema import Certificate, Config, Instance
 from lb.config.source.diagnostics import ConfigErrors, Problem
 from lb.config.source.find_file import find_config, state_directory
-from lb.config.source.rollout import AppliedRollout, StoredRollout, shared_sections_digest
+from lb.config.source.rollout import ROLLOUT_FILE, AppliedRollout, StoredRollout, shared_sections_digest
 from lb.config.source.sources import CandidateFile, ConfigFiles, ParsedFiles
+from lb.config.validation.renamed_keys import RenamedKeys, find_old_names
 from lb.config.validation.rollout_policy import (
     files_named_by_rollout,
     find_protected_files,
@@ -94,6 +95,7 @@ def load(
     *,
     at_start: bool = False,
     draft: CandidateFile | None = None,
+    check_stored_rollout: bool = False,
 ) -> LoadedConfig:
     """
     Read, validate and complete a config.
@@ -106,11 +108,14 @@ def load(
         rolled_out: Given the data directory, returns the rollout to apply, if any.
         at_start: Report unusable certificates as warnings; see `check_certificates`.
         draft: A candidate file to validate as part of the config.
+        check_stored_rollout: Report renamed keys in the data directory's rollout, even if it is not applied.
 
     Raises:
         ConfigErrors: The config is invalid. The exception lists the errors.
     """
-    validated = read_and_validate(path, environ, rolled_out, draft=draft)
+    validated = read_and_validate(
+        path, environ, rolled_out, draft=draft, check_stored_rollout=check_stored_rollout
+    )
     return complete_config(validated, environ, retry_s, at_start=at_start)
 
 
@@ -122,6 +127,7 @@ def read_and_validate(
     draft: CandidateFile | None = None,
     cache: LoadCache | None = None,
     run_plugins: bool = True,
+    check_stored_rollout: bool = False,
 ) -> ValidatedFiles:
     """
     Do the first half of `load`, which reads the config files and the rollout.
@@ -135,8 +141,15 @@ def read_and_validate(
     directory = os.path.dirname(os.path.abspath(path))
     data_dir = _resolve_data_dir(files.tree, directory, environ)
     stored = rolled_out(data_dir)
+    old_names = find_old_names(files)
     replaced = tuple(find_referenced_files(files.tree, directory)) if stored else ()
     rollout = _apply_rollout(files, stored)
+    if stored and not stored.id:  # This rollout is only proposed.
+        old_names = find_old_names(files)
+    elif (stored and find_old_names(files)) or check_stored_rollout:
+        old_names += _find_old_names_in_stored_rollout(data_dir, environ)
+    if old_names:
+        raise RenamedKeys(old_names)
     if files.rollout_variables:
         refuse_secret_variables(files, directory)
     # The plugins of a rollout run only once its policy has been checked, which needs a valid config.
@@ -234,6 +247,13 @@ def _digest_with_sources_and_secrets(files: ConfigFiles, sources: list[bytes], s
     return files.digest
 
 
+def _find_old_names_in_stored_rollout(data_dir: str, environ: Mapping[str, str]) -> list[Problem]:
+    """Return the errors with their positions in the stored file, which is where the operator fixes them."""
+    files = ConfigFiles(environ)
+    files.read(os.path.join(data_dir, ROLLOUT_FILE))
+    return find_old_names(files)
+
+
 def _apply_rollout(files: ConfigFiles, stored: StoredRollout | None) -> AppliedRollout | None:
     if stored is None:
         return None
@@ -270,7 +290,7 @@ def _find_plugin_errors(files: ConfigFiles, directory: str) -> list[ConfigErrorA
 
 def _resolve_data_dir(tree: Mapping[str, Any], directory: str, environ: Mapping[str, str]) -> str:
     """Return the data directory from a tree that has not been validated yet."""
-    own = tree.get("instance")
+    own = tree.get("instance", tree.get("node"))  # With the old name, the rollout's edits are listed too.
     data_dir = own.get("data_dir") if isinstance(own, dict) else None
     if not isinstance(data_dir, str):
         # systemd may list several directories, separated by colons. Use the first.

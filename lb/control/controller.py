@@ -262,8 +262,8 @@ class Controller:
             GetSummary.handled_by(admin.overview.summary),
             GetFigures.handled_by(admin.figures.own_figures),
             GetHistory.handled_by(admin.figures.own_history),
-            FindRequest.handled_by(admin.requests.find_local_request_record),
-            ListRequests.handled_by(admin.request_lists.local_requests),
+            FindRequest.handled_by(admin.requests.answer_peer),
+            ListRequests.handled_by(admin.request_lists.answer_peer),
             GetBusiestClients.handled_by(admin.clients.local_busiest_clients),
         ]
         await components.storage.member.serve(sock, handlers, own_report, serving=serving)

@@ -41,7 +41,8 @@ from lb.config.load import (
 from lb.config.plugins.discovery import involves_plugins, preload_builtin_plugins
 from lb.config.sections.schema import Config
 from lb.config.source import rollout
-from lb.config.source.diagnostics import Problem
+from lb.config.source.diagnostics import PROBLEMS_MAX, Problem
+from lb.config.validation.renamed_keys import RenamedKeys
 from lb.config.validation.table_cache import LARGE_SECTIONS, TableCache, fingerprint
 from lb.config.values.secrets import DUMP_PLAINTEXT
 from lb.config.values.section import Section, cached_per_section
@@ -273,7 +274,7 @@ def parse(
     try:
         loaded = _load_config_with_rollout(request, None if isinstance(validated, str) else validated)
     except ConfigErrors as errors:
-        return ConfigInvalid(build, errors.problems, errors.count)
+        return ConfigInvalid(build, errors.problems[:PROBLEMS_MAX], errors.count)
     if isinstance(validated, str):
         loaded = replace(loaded, warnings=(*loaded.warnings, validated))
     data = loaded_config_to_dict(loaded)
@@ -299,7 +300,8 @@ def _load_config_with_rollout(request: ParseRequest, validated: ValidatedFiles |
         validated = validated or read_and_validate(path, os.environ, _rollout_source(request))
         return complete_config(validated, os.environ, CERT_GRACE_S, at_start=at_start)
     except ConfigErrors as errors:
-        if not at_start:
+        # A rollout with old names was valid until the upgrade, so serving another config would be a surprise.
+        if not at_start or isinstance(errors, RenamedKeys):
             raise
         loaded = load(path, os.environ, at_start=True)
         warning = (

@@ -316,7 +316,7 @@ def _host_header_mismatch_hint(target: ProbeTarget, status: int) -> str:
     host = target.check.host or target.host
     if status == 421 and target.tls is not None and sni_from_host(host.encode()) != target.server_name:
         names = f"the TLS server name was {target.server_name}, but the Host header was {host}"
-        return f'; {names}: set the upstream\'s tls.server_name = "host" to make them match'
+        return f'; {names}: set the upstream\'s tls.server_name = "{{host}}" to make them match'
     if status not in BAD_HOST_STATUSES or target.check.host:
         return ""
     return f"; the Host header was {target.host}: if the backend expects another, set health.host"

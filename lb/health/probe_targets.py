@@ -169,7 +169,7 @@ def _addresses_being_deployed(deploy: Deploy | None, entry: UpstreamEntry | None
 
 def _server_name(upstream: Upstream, host_header: str, address: str, hostname: str) -> str:
     """Return the TLS server name that a check sends and expects."""
-    name = upstream.tls.server_name
+    name = upstream.tls.sni_setting
     if name == SNI_FROM_HOST:
         name = sni_from_host(host_header.encode())
     return name or endpoint_server_name(address, hostname)

@@ -340,7 +340,7 @@ def build_upstream(upstream: schema.Upstream, name: str, ca_digest: str, cert_di
         buffer=_to_model(buffer) if buffer.request or buffer.response else None,
         tls=model.UpstreamTls(
             verify=tls.verify,
-            server_name=tls.server_name,
+            server_name=tls.sni_setting,
             ca=ca_digest,
             cert=cert_digest,
         ),

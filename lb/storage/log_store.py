@@ -156,7 +156,7 @@ class LogStore:
             StartError: The log is locked or cannot be accessed.
         """
         if not files.exists(path):
-            raise NoLogError(f"there is no Raft log in {path}")
+            raise NoLogError(f"there is no cluster log in {path}")
         placeholder = LogIdentity(bytes(16), 0)
         storage = cls(files, path, placeholder, sizes or PreallocSizes())
         with storage._handle_startup_errors():

@@ -73,9 +73,9 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
             raise CorruptLog(
                 f"{path}/{snapshots[-1]}",
                 0,
-                "found a snapshot of the registry, but the Raft log that belongs to it is missing",
+                "found a snapshot of the registry, but the cluster log that belongs to it is missing",
             )
-        raise NoLogError(f"there is no Raft log in {path}")
+        raise NoLogError(f"there is no cluster log in {path}")
     replay = WalReplay()
     for segment in segments:
         for frame in segment.frames:
@@ -105,7 +105,7 @@ def read_file(files: FileSystem, path: str) -> bytes:
         return files.read(path)
     except OSError as error:
         if error.errno in (errno.EIO, errno.ENOENT):
-            raise CorruptLog(path, 0, f"cannot read the cluster's Raft log: {error.strerror}") from None
+            raise CorruptLog(path, 0, f"cannot read the cluster log: {error.strerror}") from None
         raise StartError(f"cannot read {path}: {error.strerror}", "make it readable for this user") from None
 
 

@@ -75,7 +75,7 @@ def decode_snapshot(name: str, data: bytes, identity: LogIdentity) -> Snapshot:
     meta = SnapMeta(index, term, ConfState(frozenset(ids[:voters]), frozenset(ids[voters:])))
     if LogIdentity(cluster, member) != identity or snapshot_name(meta) != name.rpartition("/")[2]:
         raise CorruptLog(
-            name, 0, "the registry snapshot does not match its file name or its position in the Raft log"
+            name, 0, "the registry snapshot does not match its file name or its position in the cluster log"
         )
     start += _CRC.size
     body = data[start:]

@@ -275,7 +275,7 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
                 raise CorruptLog(
                     segment.name,
                     found.offset,
-                    f"{found.reason}, but later Raft log files exist, so stored changes were lost",
+                    f"{found.reason}, but later cluster log files exist, so stored changes were lost",
                 )
             segment.torn = found
             break
@@ -286,30 +286,32 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
 def _read_header(name: str, data: bytes) -> SegmentHeader:
     sector = data[:SECTOR]
     if len(sector) < SECTOR:
-        raise CorruptLog(name, len(sector), "the header of the Raft log file is truncated")
+        raise CorruptLog(name, len(sector), "the header of the cluster log file is truncated")
     magic, version, kind, size, cluster, member, number, seq, first, crc = _SEGMENT.unpack_from(sector)
     if magic != SEGMENT_MAGIC:
-        raise CorruptLog(name, 0, "the file is not a Raft log file")
+        raise CorruptLog(name, 0, "the file is not a cluster log file")
     if version != FORMAT or kind != CRC32C:
         raise CorruptLog(
             name,
             8,
-            f"the Raft log file has format {version}.{kind}, but this version reads {FORMAT}.{CRC32C}",
+            f"the cluster log file has format {version}.{kind}, but this version reads {FORMAT}.{CRC32C}",
         )
     header = SegmentHeader(
         LogIdentity(cluster, member), number, size, first, FrameSeqAndChecksum(seq - 1, crc)
     )
     if seq == 0 or header.encode() != sector:
-        raise CorruptLog(name, 0, "the Raft log file is corrupt: header checksum mismatch")
+        raise CorruptLog(name, 0, "the cluster log file is corrupt: header checksum mismatch")
     if segment_name(number) != name.rpartition("/")[2]:
         raise CorruptLog(
             name,
             0,
-            f"the Raft log file has the wrong name: the header identifies the file as segment {number}",
+            f"the cluster log file has the wrong name: the header identifies the file as segment {number}",
         )
     if len(data) > size:
         raise CorruptLog(
-            name, size, f"the Raft log file is corrupt: it is larger than its original size of {size} bytes"
+            name,
+            size,
+            f"the cluster log file is corrupt: it is larger than its original size of {size} bytes",
         )
     return header
 
@@ -318,15 +320,15 @@ def _check_segment_order(segment: Segment, previous: Segment) -> None:
     header, name = segment.header, segment.name
     if header.identity != previous.header.identity:
         raise CorruptLog(
-            name, 0, "the Raft log file belongs to a different member or cluster than the previous file"
+            name, 0, "the cluster log file belongs to a different member or cluster than the previous file"
         )
     if header.number != previous.header.number + 1:
-        raise CorruptLog(name, 0, f"a Raft log file is missing: segment {previous.header.number + 1}")
+        raise CorruptLog(name, 0, f"a cluster log file is missing: segment {previous.header.number + 1}")
     if header.previous != previous.link:
         raise CorruptLog(
             previous.name,
             previous.end,
-            f"the Raft log files do not line up: this file ends with record {previous.link.seq}, "
+            f"the cluster log files do not line up: this file ends with record {previous.link.seq}, "
             f"but {name} continues from record {header.previous.seq}",
         )
 
@@ -350,12 +352,14 @@ def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | TornWrite |
         return TornWrite(offset, len(data), "the frame header is truncated")
     header = _read_frame_header(sector, salt)
     if header is None:
-        raise CorruptLog(segment.name, offset, "a Raft log record is corrupt: frame header checksum mismatch")
+        raise CorruptLog(
+            segment.name, offset, "a cluster log record is corrupt: frame header checksum mismatch"
+        )
     if (header.seq, header.previous_crc) != (previous.seq + 1, previous.crc):
         raise CorruptLog(
             segment.name,
             offset,
-            f"Raft log records are out of sequence: found frame {header.seq} where frame "
+            f"cluster log records are out of sequence: found frame {header.seq} where frame "
             f"{previous.seq + 1} was expected",
         )
     return _read_body(segment, data, salt, header)
@@ -367,14 +371,14 @@ def _read_body(segment: Segment, data: bytes, salt: int, header: _FrameHeader) -
     stop = offset + round_up_to_sector(FRAME_HEADER_BYTES + header.length)
     if stop > segment.header.size:
         raise CorruptLog(
-            segment.name, offset, "a stored record (frame) extends past the end of the Raft log file"
+            segment.name, offset, "a stored record (frame) extends past the end of the cluster log file"
         )
     if stop > len(data):
         return TornWrite(offset, len(data), "the frame is truncated")
     body = data[offset + FRAME_HEADER_BYTES : stop]
     if checksum(body, salt) != header.body_crc:
         if _count_zero_sectors(data[offset:stop]) <= header.zero_sectors:
-            raise CorruptLog(segment.name, offset, "a Raft log record is corrupt: frame checksum mismatch")
+            raise CorruptLog(segment.name, offset, "a cluster log record is corrupt: frame checksum mismatch")
         return _confirm_torn_write(
             segment,
             data,
@@ -386,7 +390,7 @@ def _read_body(segment: Segment, data: bytes, salt: int, header: _FrameHeader) -
         records = tuple(decode_records(body[: header.length]))
     except (ValueError, struct.error) as error:
         raise CorruptLog(
-            segment.name, offset, f"a fully written Raft log record has invalid contents: {error}"
+            segment.name, offset, f"a fully written cluster log record has invalid contents: {error}"
         ) from None
     return Frame(header.seq, offset, stop - offset, header.crc, records)
 
@@ -399,7 +403,7 @@ def _confirm_torn_write(segment: Segment, data: bytes, salt: int, stop: int, rea
             raise CorruptLog(
                 segment.name,
                 segment.end,
-                f"{reason}, but a later Raft log record (frame {header.seq}) follows, so stored "
+                f"{reason}, but a later cluster log record (frame {header.seq}) follows, so stored "
                 "changes were lost",
             )
     return TornWrite(segment.end, stop, reason)
@@ -438,7 +442,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
             _, index, term, entry_kind, length = _ENTRY.unpack_from(body, at)
             at += _ENTRY.size
             if at + length > len(body):
-                raise ValueError(f"Raft log entry {index} is longer than the record that contains it")
+                raise ValueError(f"cluster log entry {index} is longer than the record that contains it")
             yield Entry(index, term, EntryKind(entry_kind), body[at : at + length])
             at += length
         elif kind == 3:
@@ -449,7 +453,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
             conf = ConfState(frozenset(ids[:voters]), frozenset(ids[voters:]))
             yield SnapshotMark(SnapMeta(index, term, conf), bool(restart))
         else:
-            raise ValueError(f"the Raft log has an unknown record type {kind}")
+            raise ValueError(f"the cluster log has an unknown record type {kind}")
 
 
 # --- Replay -----------------------------------------------------------------------------------
@@ -471,7 +475,7 @@ class WalReplay:
             case SnapshotMark(meta=meta, restart=restart):
                 if self.mark is not None and meta.index < self.mark.index:
                     raise ValueError(
-                        f"the Raft log is out of order: a snapshot at index {meta.index} follows"
+                        f"the cluster log is out of order: a snapshot at index {meta.index} follows"
                         f" one at index {self.mark.index}"
                     )
                 self.mark = meta
@@ -482,7 +486,9 @@ class WalReplay:
 
     def _apply_hard_state(self, hard: HardState) -> None:
         if self.hard is not None and hard.term < self.hard.term:
-            raise ValueError(f"the Raft log is out of order: term {hard.term} follows term {self.hard.term}")
+            raise ValueError(
+                f"the cluster log is out of order: term {hard.term} follows term {self.hard.term}"
+            )
         self.hard = hard
 
     def _apply_entry(self, entry: Entry, index: int) -> None:
@@ -490,7 +496,7 @@ class WalReplay:
             first = self.entries[0].index
             if index > first + len(self.entries):
                 raise ValueError(
-                    f"the Raft log has a gap: entry {index} follows entry {self.entries[-1].index}"
+                    f"the cluster log has a gap: entry {index} follows entry {self.entries[-1].index}"
                 )
             # An entry truncates any existing entries at or after its index.
             del self.entries[max(0, index - first) :]
@@ -499,15 +505,17 @@ class WalReplay:
     def finish(self) -> tuple[HardState, SnapMeta]:
         """Return the final hard state and snapshot mark. Raise ValueError if data is missing."""
         if self.hard is None or self.mark is None:
-            raise ValueError("the Raft log is missing its leader election state (term and vote)")
+            raise ValueError("the cluster log is missing its leader election state (term and vote)")
         mark, last = self.mark, self.mark.index
         if self.entries:
             if self.entries[0].index > mark.index + 1:
                 raise ValueError(
-                    f"the Raft log is missing entries {mark.index + 1} to {self.entries[0].index - 1}"
+                    f"the cluster log is missing entries {mark.index + 1} to {self.entries[0].index - 1}"
                 )
             last = max(last, self.entries[-1].index)
         if self.hard.commit > last:
-            raise ValueError(f"the Raft log ends at entry {last}, but entry {self.hard.commit} was committed")
+            raise ValueError(
+                f"the cluster log ends at entry {last}, but entry {self.hard.commit} was committed"
+            )
         commit = max(self.hard.commit, mark.index)
         return HardState(self.hard.term, self.hard.vote, commit), mark

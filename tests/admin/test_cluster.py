@@ -98,7 +98,7 @@ def test_status_reports_the_cluster_and_the_config_source(admin_api: AdminHarnes
 def test_every_response_has_revision_and_term(admin_api: AdminHarness, path: str) -> None:
     response = admin_api.get(path)
 
-    assert (response.headers["X-Revision"], response.headers["X-Raft-Term"]) == ("2", "3")
+    assert (response.headers["X-Revision"], response.headers["X-Cluster-Term"]) == ("2", "3")
 
 
 def test_metrics_cover_the_cluster(admin_api: AdminHarness) -> None:

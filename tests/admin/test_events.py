@@ -102,7 +102,7 @@ def test_stream_starts_with_its_starting_revision(admin_api: AdminHarness) -> No
         created = stream.event()
 
     assert stream.headers["Content-Type"] == "text/event-stream"
-    assert (stream.headers["X-Revision"], stream.headers["X-Raft-Term"]) == ("2", "3")
+    assert (stream.headers["X-Revision"], stream.headers["X-Cluster-Term"]) == ("2", "3")
     assert (created.kind, created.id) == ("created", None)
     assert created.plain == {"revision": 2, "from": 3}
 

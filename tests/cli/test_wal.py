@@ -125,7 +125,7 @@ def test_dump_shows_the_records_before_the_corruption(data_dir: Path) -> None:
 
 @pytest.mark.parametrize("command", ["verify", "dump"])
 def test_missing_log_is_reported(command: str, tmp_path: Path) -> None:
-    for place, message in ((tmp_path, "no Raft log"), (tmp_path / "nowhere", "does not exist")):
+    for place, message in ((tmp_path, "no cluster log"), (tmp_path / "nowhere", "does not exist")):
         done = run(command, str(place))
         assert done.exit_code == 1
         assert message in done.stderr

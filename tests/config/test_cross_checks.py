@@ -73,9 +73,9 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             ["2:9 drain.timeout must not be shorter than drain.soft_timeout"],
         ),
         (
-            '[upstream.a]\nprotocol = "h2"\ntls = { server_name = "host" }',
+            '[upstream.a]\nprotocol = "h2"\ntls = { server_name = "{host}" }',
             [
-                '3:23 server_name = "host" cannot be used with protocol = "h2", because requests'
+                '3:23 server_name = "{host}" cannot be used with protocol = "h2", because requests'
                 " for different hosts share a connection"
             ],
         ),

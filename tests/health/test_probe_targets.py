@@ -177,7 +177,7 @@ def test_sni_matches_the_checked_host(host: str, check: dict[str, str], name: st
         "health": {"path": "/up", **check},
         "backends": ["https://10.0.0.1:443"],
         "host_header": host,
-        "tls": {"server_name": "host"},
+        "tls": {"server_name": "{host}"},
     }
     config = Config.model_validate({"upstream": {"app": settings}})
     subjects = ProbeTargetCollector(lambda *_: ssl.create_default_context())

@@ -235,7 +235,7 @@ def test_a_sector_missing_with_whole_frames_behind_it_is_damage(which: int) -> N
     data = disk.read(name)
     disk.put(name, data[:offset] + bytes(SECTOR) + data[offset + SECTOR :])
 
-    with pytest.raises(CorruptLog, match=f"byte {offset}: .* but a later Raft log record"):
+    with pytest.raises(CorruptLog, match=f"byte {offset}: .* but a later cluster log record"):
         read_back(disk)
 
 
@@ -262,7 +262,7 @@ def test_only_the_last_segment_may_be_torn() -> None:
     segment = read_segment(name, disk.read(name), None, last=True)
     disk.cut(name, segment.frames[-1].offset + SECTOR)
 
-    with pytest.raises(CorruptLog, match="but later Raft log files exist"):
+    with pytest.raises(CorruptLog, match="but later cluster log files exist"):
         read_back(disk)
 
 
@@ -301,8 +301,8 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"", "header of the Raft log file is truncated"),
-        (b"not a log".ljust(SECTOR), "is not a Raft log file"),
+        (b"", "header of the cluster log file is truncated"),
+        (b"not a log".ljust(SECTOR), "is not a cluster log file"),
         (b"accrdwal\x09\x00\x01\x00".ljust(SECTOR, b"\0"), "has format 9.1"),
         (
             SegmentHeader(GROUP, 1, SECTOR, 1, FrameSeqAndChecksum(0, 0)).encode() + b"more",

@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -56,8 +57,17 @@ KEPT: Final = {
     "/v1/locks": ("locks", ("name", "owner", "token")),
     "/v1/splits": ("splits", ("route", "shares")),
     "/v1/hosts": ("hosts", ("name", "site", "state", "owner")),
-    "/v1/status": ("maintenance", ("site", "allow")),
+    "/v1/status": ("maintenance", ("site", "exempt")),
 }
+
+
+def respell_for(program: Path) -> Callable[[str], str]:
+    """Return a function that gives the harness's own keys the names that a `program_of` result expects."""
+    if (program / "lb/config/validation/renamed_keys.py").exists():
+        return str
+    return lambda text: text.replace("[instance]", "[node]").replace(
+        "[cluster]\naddress", "[cluster]\nlisten"
+    )
 
 
 def archives() -> list[Path]:

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Annotated, Final, cast
 
 from aiohttp import web
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
@@ -21,6 +21,7 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.explain.explain import ExplainRequest, decode_snapshot, explain_request, explain_upstream
 from lb.admin.framework.middleware import JsonResponse, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.admin.peers.request_records import record_for_peer, record_from_peer
 from lb.admin.stats.backend_status import add_past_candidate_roles
 from lb.cluster.transport.rpc import Call
 from lb.errors import AccordError
@@ -40,7 +41,7 @@ PEER_TIMEOUT_S: Final = 2.0
 class RequestRecord:
     """A member's record of a request, or None if it has none."""
 
-    record: api.routing.Request | None
+    record: Annotated[api.routing.Request | None, BeforeValidator(record_from_peer)]
 
 
 class FindRequest(Call[RequestRecord], method="find_request"):
@@ -59,7 +60,7 @@ class RecentRequestHandlers:
     async def get(self, request: web.Request) -> JsonResponse[api.Request]:
         """Get the outcome of a recent request, and which backends were eligible for it."""
         id_ = request.match_info["id"]
-        if record := (await self.find_local_request_record(FindRequest(id_))).record:
+        if record := (await self._find_local_record(FindRequest(id_))).record:
             return respond(record)
         replies = await self._instance.cluster.member.ask_others(FindRequest(id_), PEER_TIMEOUT_S)
         if record := next((each.record for each in replies.received.values() if each.record), None):
@@ -78,8 +79,11 @@ class RecentRequestHandlers:
             hint,
         )
 
-    async def find_local_request_record(self, request: FindRequest) -> RequestRecord:
+    async def answer_peer(self, request: FindRequest) -> RequestRecord:
         """Peer call: return this instance's record of a request."""
+        return RequestRecord(record_for_peer((await self._find_local_record(request)).record))
+
+    async def _find_local_record(self, request: FindRequest) -> RequestRecord:
         found = await self._instance.query_workers(RequestsQuery(request.id))
         if not found:
             return RequestRecord(None)

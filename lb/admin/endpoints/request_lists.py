@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Annotated, Final, cast, get_args
 
 from aiohttp import web
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
@@ -19,6 +19,7 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_seconds, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ALL_INSTANCES
+from lb.admin.peers.request_records import list_from_peer, record_for_peer
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.schema import Config
 from lb.config.values.value_types import NAME_MAX, quote_value
@@ -37,7 +38,7 @@ _STATUS: Final = re.compile(r"[1-9](?:[0-9]{2}|xx)")
 class MemberRequests:
     """The merged lists of a member's workers."""
 
-    found: RequestList
+    found: Annotated[RequestList, BeforeValidator(list_from_peer)]
 
 
 class ListRequests(Call[MemberRequests], method="list_requests"):
@@ -68,9 +69,9 @@ class RequestListHandlers:
         instance = self._instance
         call = _parse_call(request.query, self._select_member(request), request[CALLER].token)
         if call.member == instance.name:
-            replies = Replies({instance.name: await self.local_requests(call)}, {})
+            replies = Replies({instance.name: await self._local_requests(call)}, {})
         else:
-            replies = await instance.cluster.member.ask_all(call, self.local_requests(call))
+            replies = await instance.cluster.member.ask_all(call, self._local_requests(call))
         lists = {name: reply.found for name, reply in replies.received.items()}
         merged = merge_request_lists(lists.values(), _row_limit(call.selection))
         return respond(
@@ -86,8 +87,13 @@ class RequestListHandlers:
             }
         )
 
-    async def local_requests(self, call: ListRequests) -> MemberRequests:
+    async def answer_peer(self, call: ListRequests) -> MemberRequests:
         """Peer call: return this instance's matching requests."""
+        reply = await self._local_requests(call)
+        reply.found["requests"] = list(map(record_for_peer, reply.found["requests"]))
+        return reply
+
+    async def _local_requests(self, call: ListRequests) -> MemberRequests:
         name, limit = self._instance.name, _row_limit(call.selection)
         query = RequestListQuery(call.selection, call.wanted, limit, call.follower, call.token)
         lists = await self._instance.query_workers(query) if call.member in (ALL_INSTANCES, name) else []

@@ -179,7 +179,7 @@ def _damage_to_dict(error: CorruptLog) -> dict[str, Any]:
 def _read_until_corruption(files: FileSystem, path: str) -> tuple[list[Segment], CorruptLog | None]:
     names = filter_segment_names(files.list_directory(path))
     if not names:
-        raise OperatorError(f"there is no Raft log in {path}")
+        raise OperatorError(f"there is no cluster log in {path}")
     segments: list[Segment] = []
     for name in names:
         file = f"{path}/{name}"

@@ -24,6 +24,7 @@ from lb.config.files.static_files import unreadable_file_warnings
 from lb.config.load import ConfigErrors, LoadedConfig, find_config, load
 from lb.config.sections.schema import Config
 from lb.config.source.sources import CandidateFile, ConfigFiles
+from lb.config.validation.renamed_keys import rename_running_config
 from lb.config.values.secrets import ALLOW_REDACTED
 from lb.errors import ExistsError, OperatorError, StartError, error_reason
 
@@ -89,7 +90,7 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
     path = find_config(config or place or file, os.environ)
     draft = CandidateFile(place, file) if place and file else None
     try:
-        loaded = load(path, os.environ, draft=draft)
+        loaded = load(path, os.environ, draft=draft, check_stored_rollout=True)
         if os.geteuid() == 0 and not place:
             extra = _validate_as_service_user(path, loaded.config)
             loaded = replace(loaded, warnings=tuple(dict.fromkeys((*loaded.warnings, *extra))))
@@ -217,7 +218,7 @@ def diff() -> None:
     live = find_backend_drift(loaded.config, instance.get(api.Upstreams, "/v1/upstreams")["upstreams"])
     running, desired = (
         Config.model_validate(each, context=ALLOW_REDACTED)  # The API returns secrets redacted.
-        for each in (active["config"], loaded.config.model_dump(mode="json"))
+        for each in (rename_running_config(active["config"]), loaded.config.model_dump(mode="json"))
     )
     changes = compare(running, desired)
     data: api.ConfigChanges = {

@@ -363,7 +363,7 @@ class RaftReplica:
     ) -> AppliedEntry | AttemptOutcome:
         if len(self._pending) >= PENDING_MAX:
             raise WriteNotStoredNow(
-                f"too many writes are queued for the cluster's Raft log (limit {PENDING_MAX})",
+                f"too many writes are queued for the cluster log (limit {PENDING_MAX})",
                 "try again in a moment",
             )
         ctx = self._pending.new_request_id()
@@ -544,7 +544,9 @@ class RaftReplica:
                 self.node.report_unreachable(self._unreachable.pop())
                 raft_driver.process_ready(self.node, self)
         except AssertionError:
-            log.exception("internal error: this cluster member's Raft state is inconsistent; this is a bug")
+            log.exception(
+                "internal error: this cluster member's consensus state is inconsistent; this is a bug"
+            )
             self.halt(
                 "its consensus state is inconsistent", "report the traceback above, and restart this instance"
             )

@@ -190,7 +190,7 @@ class Bootstrap:
             )
         else:
             log.warning(
-                "the cluster's Raft log is missing: bootstrapping again from this instance's "
+                "the cluster log is missing: bootstrapping again from this instance's "
                 "saved copy of the registry (last-good.json)"
             )
             await self.start_new_cluster(registry_for_new_cluster(stored, self._cluster.wall()))

@@ -156,7 +156,7 @@ class IdentityAndLogFiles:
             raise CorruptLog(
                 self.log_path,
                 0,
-                f"the Raft log belongs to member {stored.member:x} of "
+                f"the cluster log belongs to member {stored.member:x} of "
                 f"cluster {stored.cluster}, but "
                 f"{self._path} identifies this instance as member {identity.member:x} of cluster "
                 f"{identity.cluster}",
@@ -218,7 +218,7 @@ class IdentityAndLogFiles:
         self.write(identity)
         if self.has_log:
             log.info(
-                "the registry is now in an external store, so this instance's Raft log was moved to %s",
+                "the registry is now in an external store, so this instance's cluster log was moved to %s",
                 self.move_log_aside("migrated"),
             )
 
@@ -231,7 +231,7 @@ class IdentityAndLogFiles:
                 self._files.sync_directory(str(self._directory))
                 return backup_path
         raise StartError(
-            f"there are too many old Raft log directories next to {self.log_path}",
+            f"there are too many old cluster log directories next to {self.log_path}",
             "remove the old directories",
         )
 

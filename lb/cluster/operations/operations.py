@@ -335,7 +335,7 @@ class ClusterOperations(LeaderRpc):
         if config is not None and config.store is not None:
             raise RefusedError(
                 "unsupported-with-store",
-                f"`lb cluster {command}` requires the built-in Raft log, but this cluster uses an "
+                f"`lb cluster {command}` requires the built-in cluster log, but this cluster uses an "
                 "external store",
                 "see docs/how-to/external-stores.md for what to do instead",
             )

@@ -405,12 +405,12 @@ class PeerTransport:
         """Deliver a message after checking its sender and recipient against the connection."""
         if connection.purpose is not ConnectionPurpose.LINK:
             raise BadMessageError(
-                "the peer violated the cluster protocol: it sent a Raft message on a connection "
+                "the peer violated the cluster protocol: it sent a consensus message on a connection "
                 "that is not used for replication"
             )
         if peek_sender_recipient(data) != (connection.peer.member, connection.local.member):
             raise BadMessageError(
-                "received a Raft message from a cluster member with the wrong sender or recipient"
+                "received a consensus message from a cluster member with the wrong sender or recipient"
             )
         self._on_message(connection.peer.member, data)
 

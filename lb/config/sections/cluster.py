@@ -114,7 +114,7 @@ class Cluster(Section):
     )
     election: Annotated[ElectionAlgorithm, Choice(get_args(ElectionAlgorithm))] | None = setting(
         None,
-        'Leader election algorithm: "paxos" or "raft". A new cluster uses "paxos" by default. A'
+        'Leader election algorithm: "paxos" or "raft". A new cluster uses "paxos", which suits everyone. A'
         " running cluster switches once the config files of all members specify the same"
         " algorithm.",
         "raft",

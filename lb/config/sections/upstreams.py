@@ -48,6 +48,7 @@ from lb.model import FOLLOW, SNI_FROM_HOST, STOP
 from lb.support.fast_dataclass import dataclass
 
 WEIGHT_MAX = 1000
+HOST_PLACEHOLDER = "{host}"  # As `tls.server_name`. Unlike a plain word, it cannot be a host name.
 CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.
 CHECK_TYPES = ("http", "tcp", "grpc", "redis")
 # The headers that describe the connection or the body of a health check, and so are Accord's to set.
@@ -436,8 +437,8 @@ class UpstreamTls(Section):
         "",
         "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the backend's"
         " address. For a kubernetes:// backend, the default is SERVICE.NAMESPACE.svc, and for a srv://"
-        ' backend, it is the domain of the SRV name. For backends with virtual hosts, the keyword "host"'
-        " takes the name from each request's Host header.",
+        " backend, it is the domain of the SRV name. For backends with virtual hosts, the placeholder"
+        ' "{host}" takes the name from each request\'s Host header.',
         "api.internal",
     )
     cert: Annotated[str, FileName(allow_empty=True)] = setting(
@@ -450,7 +451,7 @@ class UpstreamTls(Section):
     @model_validator(mode="after")
     def _check_consistency(self) -> UpstreamTls:
         require_cert_and_key(self.cert, self.key)
-        if self.server_name and not is_host_name_or_ip(self.server_name):
+        if self.server_name not in ("", HOST_PLACEHOLDER) and not is_host_name_or_ip(self.server_name):
             raise value_error(
                 f"{quote_value(self.server_name)} is not a host",
                 "use a host name or an IP address, without a scheme, brackets or a port",
@@ -459,6 +460,27 @@ class UpstreamTls(Section):
         if self.ca and not self.verify:
             raise value_error("ca has no effect when verify is false", "remove one of them", at=("ca",))
         return self
+
+    @property
+    def sni_setting(self) -> str:
+        """`server_name` as the workers and health checks expect it: a name, "" or `SNI_FROM_HOST`."""
+        return SNI_FROM_HOST if self.server_name == HOST_PLACEHOLDER else self.server_name
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyProtocolVersion(Choice):
+    """The value of an upstream's `proxy_protocol`, which is a flag on a listener."""
+
+    def parse(self, value: object) -> str:
+        """Parse the version. false means "off", but true is ambiguous."""
+        if value is True:
+            raise value_error(
+                "proxy_protocol needs the version that the backends expect", 'write "v1" or "v2"'
+            )
+        return "off" if value is False else Choice.parse(self, value)
+
+    def schema(self) -> dict[str, Any]:
+        return {"enum": [*self.options, False]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -539,10 +561,10 @@ class UpstreamKeys(Section):
         'HTTP version to use with backends. gRPC requires "h2" (HTTP/2). With TLS, HTTP/2 is negotiated by'
         " ALPN. Without TLS, Accord uses prior knowledge (h2c).",
     )
-    proxy_protocol: Annotated[str, Choice(("off", "v1", "v2"))] = setting(
+    proxy_protocol: Annotated[str, ProxyProtocolVersion(("off", "v1", "v2"))] = setting(
         "off",
         "Send a PROXY protocol header with the client's address on each backend connection."
-        " Backend connections are then not shared between clients.",
+        ' Backend connections are then not shared between clients. false is the same as "off".',
     )
     via: Bool = setting(
         True,
@@ -616,9 +638,9 @@ class Upstream(UpstreamKeys):
                 "remove one of them",
                 at=("proxy_protocol",),
             )
-        if self.protocol == "h2" and self.tls.server_name == SNI_FROM_HOST:
+        if self.protocol == "h2" and self.tls.server_name == HOST_PLACEHOLDER:
             raise value_error(
-                'server_name = "host" cannot be used with protocol = "h2", because requests for'
+                'server_name = "{host}" cannot be used with protocol = "h2", because requests for'
                 " different hosts share a connection",
                 "set a fixed server name, or remove protocol",
                 at=("tls", "server_name"),

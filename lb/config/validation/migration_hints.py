@@ -257,7 +257,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "to": "write location",
         "url": "write location",
     },
-    "a route": _ROUTE_HINTS,
+    "a route": {**_ROUTE_HINTS, "timeouts": "write timeout or response_timeout, or set it in the upstream"},
     "a site": _SITE_HINTS,
     "a site's route": {
         **_SITE_ROUTE_HINTS,
@@ -290,8 +290,8 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "an upstream": {**_UPSTREAM_HINTS, "backend_tls": "write tls"},
     "an upstream's tls": {
-        "sni": 'write server_name; server_name = "host" takes it from each request',
-        "serverName": 'write server_name; server_name = "host" takes it from each request',
+        "sni": 'write server_name; server_name = "{host}" takes it from each request',
+        "serverName": 'write server_name; server_name = "{host}" takes it from each request',
         "insecureSkipVerify": "write verify = false",
     },
     "an upstream's timeouts": {

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -180,19 +180,21 @@ class Daemon:
         self.out, self.err = workdir / "out.log", workdir / "err.log"
         self.process: subprocess.Popen[bytes] | Fork | None = None
         self.supervisor = 0  # The supervisor's PID, which changes after an upgrade.
+        self.respell: Callable[[str], str] = str  # Adapts the config file to an older version.
         self.write(config)
 
     def write(self, config: str) -> None:
         """Write the config file, replacing `{port}` with the listener's port."""
         self.config = config
         tokens = f'tokens = [{{ name = "ops", token = "{self.token}", role = "admin" }}]\n'
-        self.path.write_text(
+        text = (
             f'[instance]\nname = "{self.name}"\ndata_dir = "{self.data_dir}"\n'
             f"workers = {self.workers_count}\n{self.node}\n"
             f'[admin]\naddress = "127.0.0.1:{self.admin_port}"\n'
             + (tokens if self.token else "")
             + config.replace("{port}", str(self.port))
         )
+        self.path.write_text(self.respell(text))
 
     def start(self) -> Daemon:
         """Start it and wait until it is ready."""
