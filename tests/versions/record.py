@@ -124,8 +124,6 @@ def seen_by(one: Daemon) -> dict[str, Any]:
         rows = one.admin(path).json()[name]
         if name == "upstreams":
             rows = [{**row, "upstream": each["name"]} for each in rows for row in each["backends"]]
-        if name == "maintenance":  # The recordings use the name that the field had in 1.0.0rc6.
-            rows = [{"allow": row.get("exempt"), **row} for row in rows]
         found[path] = sorted(({field: row.get(field) for field in fields} for row in rows), key=json.dumps)
     return found
 

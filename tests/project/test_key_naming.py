@@ -1,0 +1,145 @@
+"""Config keys, plugin settings, metrics and log fields follow "How keys are named" in the README."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, NamedTuple, get_args
+
+import pytest
+
+from lb.config.plugins.discovery import read_plugin_file
+from lb.config.plugins.plugin_settings import build_settings_section
+from lb.config.sections.schema import Config
+from lb.config.validation.renamed_keys import RENAMED_KEYS, RENAMED_SETTINGS
+from lb.config.values.http_types import Network, RequestHashKey
+from lb.config.values.section import Section, config_keys, find_section_type
+from lb.config.values.value_types import Duration, ListenAddress
+from lb.plugin.loader import load_plugin_class
+from lb.telemetry.access_log_format import TEMPLATE_FIELDS
+from lb.telemetry.metric_names import FAMILIES
+from project.source_tree import ROOT
+
+# Settings whose description sounds like a limit, but which have an established name.
+NOT_LIMITS = {"log.level", "cache.memory", "retries.attempts", "rate_limit.burst"}
+# The only lists of networks that are called `allow`. Each keeps all other clients out.
+RESTRICTIONS = {"listener.allow", "route.allow", "ip_filter.allow"}
+
+
+class Key(NamedTuple):
+    """A config key or a plugin setting, with the name of its table or plugin."""
+
+    table: str
+    name: str
+    description: str
+    types: tuple[object, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.table}.{self.name}"
+
+    def has_type(self, kind: type) -> bool:
+        return any(isinstance(each, kind) for each in self.types)
+
+
+def flatten(annotation: Any) -> Iterator[object]:
+    yield annotation
+    for each in get_args(annotation):
+        yield from flatten(each)
+
+
+def keys_of(table: str, section: type[Section]) -> Iterator[Key]:
+    for name, field in config_keys(section).items():
+        yield Key(table, name, field.description or "", (*field.metadata, *flatten(field.annotation)))
+        if inner := find_section_type(field.annotation):
+            yield from keys_of(name, inner)
+
+
+@cache
+def all_keys() -> list[Key]:
+    keys = list(keys_of("", Config))
+    for path in sorted((ROOT / "plugins").glob("*.py")):
+        plugin = load_plugin_class(read_plugin_file(str(path), builtin=True).to_dict(), path.stem)
+        keys += keys_of(path.stem, build_settings_section(plugin))
+    return keys
+
+
+def word_problems(name: str) -> Iterator[str]:
+    """Yield the rules that any name, also that of a metric or a log field, breaks."""
+    words = name.split("_")
+    if not re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name):
+        yield "use lower case and underscores"
+    if {"node", "nodes", "raft", "paxos"} & set(words):
+        yield "say instance, member or cluster"
+    if {"max", "min", "maximum", "minimum"} & set(words[:-1]) and name != "max_age":  # As in HTTP.
+        yield "put _max or _min last"
+    if "timeout" in words[:-1]:
+        yield "put timeout last"
+    if {"listen", "bind", "addr"} & set(words):
+        yield "say address"
+
+
+def key_problems(key: Key) -> Iterator[str]:
+    """Yield the rules that a key breaks, judging its meaning by its type and its description."""
+    yield from word_problems(key.name)
+    last, summary = key.name.rpartition("_")[2], key.description.split(". ")[0].lower()
+    is_limit = str(key) not in NOT_LIMITS
+    waits = re.search(r"timeout|to wait|maximum (time|duration)|time (allowed|limit)|idle|aborted", summary)
+    if key.has_type(Duration) and waits:
+        if (key.table == "timeouts") == (last == "timeout") and last != "delay":
+            yield "a timeout is in a timeouts table, or ends in timeout"
+    elif is_limit and summary.startswith("minimum") and last != "min":
+        yield "a lower limit ends in _min"
+    elif is_limit and summary.startswith("maximum") and (key.table == "limits") == (last == "max"):
+        yield "an upper limit is in a limits table, or ends in _max"
+    if key.has_type(ListenAddress) and last != "address":
+        yield "an address to listen on ends in address"
+    if (key.has_type(RequestHashKey) or '"client_ip"' in key.description) and last != "by":
+        yield "what identifies a client ends in by"
+    exempts = re.search(r"exempt|bypass|need no|skip", summary) or "allow" in key.name
+    if key.has_type(Network) and exempts and key.name != "exempt" and str(key) not in RESTRICTIONS:
+        yield "an exemption is called exempt"
+
+
+def test_keys_and_plugin_settings() -> None:
+    assert len(all_keys()) > 400
+    assert {f"{key}: {problem}" for key in all_keys() for problem in key_problems(key)} == set()
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        Key("a", "max_concurrent", ""),
+        Key("a", "node_name", ""),
+        Key("a", "requests", "Maximum number of requests."),
+        Key("limits", "requests_max", "Maximum number of requests."),
+        Key("limits", "body_rate", "Minimum rate."),
+        Key("keepalive", "idle", "How long an idle connection stays open.", (Duration(),)),
+        Key("timeouts", "read_timeout", "How long to wait.", (Duration(),)),
+        Key("a", "port", "", (ListenAddress(),)),
+        Key("a", "key", 'What to count by, such as "client_ip".'),
+        Key("a", "allow", "Some networks.", (Network(),)),
+        Key("a", "trusted", "Networks that bypass the check.", (Network(),)),
+    ],
+    ids=str,
+)
+def test_each_rule_finds_a_wrong_name(key: Key) -> None:
+    assert len(list(key_problems(key))) == 1
+
+
+def test_metrics_and_log_fields() -> None:
+    labels = {label for metric in FAMILIES.values() for label in metric.labels}
+    names = {*FAMILIES, *labels, *TEMPLATE_FIELDS}
+    assert {f"{name}: {problem}" for name in names for problem in word_problems(name)} == set()
+    assert "instance" in TEMPLATE_FIELDS
+    assert labels.isdisjoint({"instance", "job"})  # Prometheus sets these labels itself.
+
+
+def test_renamed_keys_lead_to_existing_keys() -> None:
+    existing = set(map(str, all_keys()))
+    for table, renamed in (*RENAMED_KEYS.items(), *RENAMED_SETTINGS.items()):
+        for names in renamed.items():
+            assert [(each if "." in each else f"{table}.{each}") in existing for each in names] == [
+                False,
+                True,
+            ]
