@@ -18,7 +18,7 @@ def main() -> None:
     if sys.argv[1:] == ["--version"]:  # Importing click takes several times as long as starting Python.
         sys.stdout.write(f"lb {__version__}\n")
         return
-    gc.disable()  # Imports create no garbage. The root command enables the collector after them.
+    gc.disable()  # Imports create little garbage. The root command enables the collector after them.
     from lb.cli.root import run  # noqa: PLC0415
 
     run()

@@ -27,6 +27,12 @@ IMPORTED_LAST = (
 )
 
 
+def is_complete() -> bool:
+    """Whether the installer or an earlier start has written the bytecode, so that a search is needless."""
+    rarely_imported = Path(__file__).parents[1] / "cluster/stores/zookeeper.py"
+    return os.path.exists(cache_from_source(str(rarely_imported)))
+
+
 def write_missing_pyc(targets: Iterable[tuple[str, str]] = IMPORTED_LAST) -> None:
     """Write any missing .pyc files, without importing or running the modules."""
     if sys.dont_write_bytecode:

@@ -134,7 +134,7 @@ def _serve_fork_requests(sock: socket.socket) -> int:
         sock.send(_double_fork(partial(_run_module, request.args, fd, request.target_fd)))
         os.close(fd)
         import_module(WORKER)  # Import it while idle, because a worker will be requested soon.
-        if request.args[0] != WORKER:
+        if request.args[0] != WORKER and not bytecode.is_complete():
             bytecode.write_missing_pyc()
     return 0
 

@@ -13,13 +13,14 @@ import socket
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from glob import glob
 from typing import Any
 
 from lb.cli.toolkit.output import echo_err
 from lb.config.source.environment import expand_variables
 from lb.errors import UsageError
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
 from lb.support.safe_open import read_regular_file
 

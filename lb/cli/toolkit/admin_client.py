@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
@@ -29,6 +29,7 @@ from lb.cli.toolkit.local_admin import connect_local_admin, connect_unix
 from lb.cli.toolkit.options import QUERY_META_KEY, get_option, wait_deadline
 from lb.cli.toolkit.output import echo_err
 from lb.errors import ExitCode, OperatorError, UsageError
+from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import join_host_port, split_host_port
 from lb.support.local_socket import is_local_admin_socket
 from lb.support.safe_open import read_regular_file

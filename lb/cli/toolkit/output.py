@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import sys
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
@@ -141,13 +140,18 @@ def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
     table_width = sum(widths) + RICH_COLUMN_EXTRA * len(widths)
     # rich would truncate addresses in a table that is too wide; plain lines just wrap.
-    fits = table_width <= shutil.get_terminal_size().columns
-    if sys.stdout.isatty() and fits and _try_print_rich_table(headers, rows):
+    if sys.stdout.isatty() and table_width <= _terminal_width() and _try_print_rich_table(headers, rows):
         return
     for row in (headers, *rows):
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
         cells = [colourize_state(cell.strip(), cell) for cell in cells]
         echo("  ".join(cells).rstrip())
+
+
+def _terminal_width() -> int:
+    import shutil  # noqa: PLC0415  # It imports three compression libraries.
+
+    return shutil.get_terminal_size().columns
 
 
 def _try_print_rich_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
