@@ -82,7 +82,7 @@ INCLUDED_VERSIONS = [
     # These differ from another version only in a value that a snapshot omits if it is the default.
     '[route.NAME]\npath = "/same"\nupstream = "app"\nupgrade = []\n',
     '[route.NAME]\npath = "/same"\nupstream = "app"\nbody_max = 0\n',
-    '[upstream.NAME]\nbackends = "10.0.1.1:80"\ndrain.force = "11m"\nretries.attempts = 2\n',
+    '[upstream.NAME]\nbackends = "10.0.1.1:80"\ndrain.timeout = "11m"\nretries.attempts = 2\n',
 ]
 INCLUDED = ["conf.d/a.toml", "conf.d/b.toml", "conf.d/c.toml"]
 NO_INPUTS = SnapshotInputs(Config(), Registry("id"))
