@@ -108,7 +108,7 @@ def test_one_run_reports_all_errors(workdir: ConfigDir) -> None:
         '20:27 unknown upstream "canary"',
         "22:11 a 301 response requires a location",
         "23:8 this route has no destination",
-        "24:2 [cluster] requires listen",
+        "24:2 [cluster] requires address",
         "26:11 an admin address that other machines can reach requires TLS and tokens",
     ]
 

@@ -8,11 +8,13 @@ from pathlib import Path
 import orjson
 import pytest
 
+from lb.config.display.key_docs import describe_key
 from lb.config.load import load
 from lb.config.source.rollout import StoredRollout
 from lb.config.validation.renamed_keys import RENAMED_KEYS, RENAMED_SETTINGS, RenamedKeys
 from lb.control.active_config import ActiveConfig
 from lb.control.parser_process import ConfigInvalid, ParseRequest, parse
+from lb.errors import OperatorError
 from lb.ipc.worker_config import build_upstream
 from lb.model import SNI_FROM_HOST, AccessLog
 from lb.telemetry.access_log_format import make_log_formatter, rename_log_template
@@ -74,6 +76,13 @@ def test_every_renamed_setting_is_reported_in_every_list(tmp_path: Path, place: 
 )
 def test_hint_gives_the_new_value(tmp_path: Path, text: str, hint: str) -> None:
     assert edits(write(tmp_path, text)) == [f"lb.toml:1 write {hint}"]
+
+
+@pytest.mark.parametrize(("key", "new"), [("node.name", "instance"), ("upstream.drain.force", "timeout")])
+def test_config_doc_gives_the_new_name(key: str, new: str) -> None:
+    with pytest.raises(OperatorError) as raised:
+        describe_key(key)
+    assert f'was renamed to "{new}"' in raised.value.hint
 
 
 def test_keys_that_kept_their_meaning_are_accepted(tmp_path: Path) -> None:

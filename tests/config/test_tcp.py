@@ -166,7 +166,7 @@ def test_redis_check_that_leaves_connections_on_a_former_master_is_reported(
 
 def test_stop_with_two_voters_is_reported(workdir: ConfigDir) -> None:
     cluster = (
-        f'instance.name = "a"\ncluster.secret = "{"0f" * 32}"\ncluster.listen = "10.0.0.1:9901"\n'
+        f'instance.name = "a"\ncluster.secret = "{"0f" * 32}"\ncluster.address = "10.0.0.1:9901"\n'
         'cluster.members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901" }\n'
     )
     warnings = workdir.load(BASE + ELECT + cluster + 'upstream.db.without_quorum = "stop"').warnings

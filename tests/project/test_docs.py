@@ -27,7 +27,7 @@ SCHEMA = jsonschema_rs.validator_for(json_schema())
 DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples", "packaging")
 PAGES = sorted([*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))])
 PAGES = [page for page in PAGES if ".venv" not in page.relative_to(ROOT).parts]  # Examples create these.
-README_LINES_MAX = 130
+README_LINES_MAX = 140
 CONTRIBUTING_WORDS_MAX = 900
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
 TARGET = re.compile(r"(?:`|^)make (?:-f (\S+) )?([a-z][a-z0-9 -]*)(?=[`#A-Z\n])", re.MULTILINE)

@@ -26,6 +26,7 @@ from lb.config.sections.schema import (
 from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, Site, SiteHandling
 from lb.config.sites.routes import INHERITED_KEYS
 from lb.config.validation.migration_hints import KEY_HINTS
+from lb.config.validation.renamed_keys import RENAMED_KEYS
 from lb.config.values.section import config_keys, find_section_type, fixed_default
 from lb.config.values.value_types import (
     Choice,
@@ -323,7 +324,12 @@ def _unknown_key_error(key: str, part: str, section: type[Section]) -> OperatorE
     hint = 'run "lb config doc" to list all keys'
     nouns = [section.noun, "a route", "an upstream", "a listener"]
     hint_section = next((noun for noun in nouns if part in KEY_HINTS.get(noun, {})), None)
-    if hint_section:
+    renamed = (
+        new for each in RENAMED_KEYS.values() for old, new in each.items() if old.split(".")[-1] == part
+    )
+    if (new_name := next(renamed, "").split(".")[-1]) in config_keys(section):
+        hint = f'"{part}" was renamed to "{new_name}"'
+    elif hint_section:
         hint = f"in {hint_section}, {KEY_HINTS[hint_section][part]}"
     elif sibling_hint := did_you_mean(part, config_keys(section)):
         hint = sibling_hint
