@@ -44,7 +44,7 @@ class RootGroup(LazyGroup):
         "Set up and run": {
             "demo": ("instance.run:demo", "Run a local demo"),
             "init": ("instance.config:init", "Write a sample config"),
-            "check": ("instance.config:check", "Validate a config file"),
+            "check": ("instance.check:check", "Validate a config file"),
             "run": ("instance.run:run", "Start an instance"),
             "config": ("instance.config:config", "Show, diff or look up keys"),
             "reload": ("instance.lifecycle:reload", "Apply the config file"),

@@ -66,7 +66,10 @@ CONTROL_PLANE = (
 # The code that each process runs, and what else it must not import.
 PROCESSES = {
     "version": (RUN_LB.format(["--version"]), "click lb.cli.root lb.errors"),
-    "check": (RUN_LB.format(["check", "lb.toml"]), f"{CONTROL_PLANE} asyncio http.client lb.proxy uvloop"),
+    "check": (
+        RUN_LB.format(["check", "lb.toml"]),
+        f"{CONTROL_PLANE} asyncio lb.cli.toolkit.admin_client lb.proxy uvloop",
+    ),
     "supervisor": (
         "import lb.cli.root, lb.cli.instance.run",
         f"{CONTROL_PLANE} http.client lb.proxy pydantic",
