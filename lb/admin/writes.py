@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from aiohttp import web
 
@@ -275,7 +275,7 @@ class RegistryWriter:
 def visible_confirmation(request: web.Request, members: api.Confirmation) -> api.VisibleConfirmation:
     """Return `members` as the caller may see them: the role `register` must not learn their names."""
     if request[CALLER].role != "register":
-        return {**members}
+        return cast("api.VisibleConfirmation", members)
     return {"confirmed": False} if any(members.values()) else {}
 
 

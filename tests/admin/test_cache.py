@@ -173,7 +173,7 @@ def ask(admin_api: AdminHarness, host: str, target: str, **fields: str) -> int:
 def test_unconfirmed_purges_are_reported_to_scripts(admin_api: AdminHarness) -> None:
     admin_api.instance.cluster.add_fake_member("b")
 
-    result = purge(admin_api, "--tag", "a", "--wait", "30s")
+    result = purge(admin_api, "--tag", "a", "--wait", "0s")
 
     assert result.exit_code == ExitCode.UNCONFIRMED
     assert "b (out of contact)" in result.stderr

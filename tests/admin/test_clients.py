@@ -44,7 +44,7 @@ def test_client_is_blocked_and_unblocked(admin_api: AdminHarness) -> None:
     assert run(admin_api, "unblock", "203.0.113.7").exit_code == 0
     assert blocked(admin_api) == {}
     result = run(admin_api, "unblock", "203.0.113.7")
-    assert result.exit_code == 1
+    assert result.exit_code == 14
     assert "no block exists for exactly 203.0.113.7" in result.stderr
 
 

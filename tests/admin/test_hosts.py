@@ -129,7 +129,7 @@ def test_commands_add_show_move_and_remove_a_name(hosts: AdminHarness) -> None:
     assert "shop.example.org" in run(hosts, "host", "list", "plain", "--state", "ready").output
     assert "ready" in run(hosts, "host", "show", "plain", "shop.example.org").output
     elsewhere = run(hosts, "host", "show", "customers", "shop.example.org")
-    assert (elsewhere.exit_code, "belongs to site plain" in elsewhere.output) == (1, True)
+    assert (elsewhere.exit_code, "belongs to site plain" in elsewhere.output) == (14, True)
     assert run(hosts, "host", "show", "plain", "shop.example.org", "more").exit_code == 2
     explained = hosts.ask("POST", "/v1/explain", {"method": "GET", "url": "http://shop.example.org:8080/"})
     assert explained.plain["route"] == "plain"

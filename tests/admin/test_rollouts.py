@@ -108,7 +108,7 @@ def test_rollout_commands_work(admin_api: AdminHarness, tmp_path: Path) -> None:
     assert "unconfirmed  new.toml, a" in shown.stdout
     assert run(admin_api, "confirm").exit_code == 0
     assert run(admin_api, "detach").exit_code == 0
-    assert run(admin_api, "rollback").exit_code == 1
+    assert run(admin_api, "rollback").exit_code == 14
     assert "detached" in run(admin_api, "status").stdout
     [plain] = json.loads(run(admin_api, "status", "-o", "json").stdout)["rollouts"]
     assert plain["state"] == "detached"

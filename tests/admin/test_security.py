@@ -71,6 +71,7 @@ MAY = {
     "POST /v1/agents/{agent}/renew": "gwa",
     "GET /v1/events": "rwa",
     "GET /v1/cluster": "rwa",
+    "GET /v1/confirmation": "-",
     "GET /v1/cluster/ok-to-stop": "rwa",
     "PUT /v1/cluster/members/{name}": "a",
     "DELETE /v1/cluster/members/{name}": "a",

@@ -191,17 +191,17 @@ def test_cli_sends_its_token(tmp_path: Path) -> None:
         (tmp_path / "my.token").write_text(f"{TOKENS['read']}\n")
         ca = ("--ca", "ca.pem")
 
-        assert lb_says(admin_api, "status").exit_code == 4
-        assert lb_says(admin_api, "status", *ca).exit_code == 4
+        assert lb_says(admin_api, "status").exit_code == 12
+        assert lb_says(admin_api, "status", *ca).exit_code == 12
         assert lb_says(admin_api, "status", *ca, LB_TOKEN=TOKENS["read"]).exit_code == 0
         assert lb_says(admin_api, "status", LB_CA="ca.pem", LB_TOKEN_FILE="my.token").exit_code == 0
         waiting = lb_says(admin_api, "status", "--wait", "60s", *ca)
         drain = ("backend", "drain", "app", "127.0.0.1:9001", *ca)
         refused = lb_says(admin_api, *drain, LB_TOKEN=TOKENS["read"])
 
-        assert waiting.exit_code == 4
+        assert waiting.exit_code == 12
         assert "this request requires a token" in waiting.stderr
-        assert refused.exit_code == 4
+        assert refused.exit_code == 12
         assert "role read" in refused.stderr
 
 
@@ -215,7 +215,7 @@ def test_cli_presents_its_certificate(tmp_path: Path) -> None:
     with TlsAdminApi(tmp_path, tls, client_ca=str(tmp_path / "ca.pem")) as admin_api:
         for words in (("status",), drain):
             anonymous = lb_says(admin_api, *words, **env)
-            assert anonymous.exit_code == 4
+            assert anonymous.exit_code == 12
             assert "LB_CERT" in anonymous.stderr
         assert lb_says(admin_api, *drain, **env, LB_CERT="alice.pem").exit_code == 0
         assert author_of(admin_api)["token"].startswith("write (CN=alice,")

@@ -117,7 +117,7 @@ def test_token_is_stripped_of_its_newline_and_never_printed() -> None:
             assert run("upstream", "list", LB_TOKEN=f"secret-of-ours{end}", LB_ADMIN=admin).exit_code == 0
             assert fake.last("GET").headers["Authorization"] == "Bearer secret-of-ours"
         wrong = run("upstream", "list", LB_TOKEN="secret-of-ours\u2019", LB_ADMIN=admin)
-    assert wrong.exit_code == 4
+    assert wrong.exit_code == 12
     assert "$LB_TOKEN contains a character" in wrong.stderr
     assert "secret" not in wrong.output
 
@@ -132,7 +132,7 @@ def test_admin_url_may_have_a_path_prefix() -> None:
 def test_invalid_host_is_a_clear_error() -> None:
     for host in ("lb..example", f"{'a' * 64}.example"):
         result = run("status", LB_ADMIN=f"http://{host}:9900")
-        assert result.exit_code == 4
+        assert result.exit_code == 2
         assert "the host name in" in result.stderr
 
 

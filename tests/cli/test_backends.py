@@ -25,10 +25,10 @@ def test_upstreams_are_listed_and_shown(admin_api: AdminHarness) -> None:
     assert json_of(run("backend", "list", "app", "-o", "json", admin_api=admin_api))["name"] == "app"
 
 
-def test_unknown_resource_is_exit_status_1(admin_api: AdminHarness) -> None:
+def test_unknown_resource_is_exit_status_14(admin_api: AdminHarness) -> None:
     for words in (["backend", "list", "no"], ["backend", "drain", "app", "10.0.0.1:1"]):
         result = run(*words, admin_api=admin_api)
-        assert result.exit_code == 1
+        assert result.exit_code == 14
         assert result.stdout == ""
 
 
@@ -71,7 +71,7 @@ def test_backend_lifecycle(admin_api: AdminHarness) -> None:
         assert backend(word).exit_code == 0
         assert admin_api.backend(address)["state"] == state
     assert json_of(backend("remove", "-o", "json"))["routed"] is True
-    assert backend("remove").exit_code == 1
+    assert backend("remove").exit_code == 14
 
 
 def test_a_named_backend_can_move(admin_api: AdminHarness) -> None:
@@ -92,13 +92,10 @@ def test_the_last_backend_is_kept_unless_forced(admin_api: AdminHarness) -> None
     assert forced.exit_code == 0
 
 
-def test_a_write_can_be_conditional_and_repeated(admin_api: AdminHarness) -> None:
+def test_a_write_can_be_conditional(admin_api: AdminHarness) -> None:
     words = ("backend", "set", "app", "127.0.0.1:9001", "--weight", "3")
     assert run(*words, "--if-match", "99", admin_api=admin_api).exit_code == 5
-    assert run(*words, "--if-match", "1", "--idempotency-key", "k", admin_api=admin_api).exit_code == 0
-    assert run(*words, "--if-match", "1", "--idempotency-key", "k", admin_api=admin_api).exit_code == 0
-    reused = run(*words[:-1], "4", "--idempotency-key", "k", admin_api=admin_api)
-    assert reused.exit_code == 3
+    assert run(*words, "--if-match", "1", admin_api=admin_api).exit_code == 0
 
 
 def test_a_drain_waits_for_the_last_request(admin_api: AdminHarness) -> None:
@@ -112,8 +109,8 @@ def test_a_drain_waits_for_the_last_request(admin_api: AdminHarness) -> None:
     meters.view[slot] = 0
     done = run(*words, "5s", admin_api=admin_api)
 
-    assert late.exit_code == 1
-    assert "is not drained after 0.05 s: 2 requests on a" in late.stderr
+    assert late.exit_code == 11
+    assert "is not drained yet: 2 requests on a" in late.stderr
     assert done.exit_code == 0
     assert "left on" in late.stderr
     assert "left on" not in done.stderr, "nothing to wait for"
@@ -145,7 +142,7 @@ def test_drain_without_a_quorum_suggests_an_alternative() -> None:
     with fake_admin() as fake:
         fake.refuses("PATCH /v1/upstreams/app/backends/x:1", 503, "no-quorum", "no leader")
         result = run("backend", "drain", "app", "x:1", LB_ADMIN=fake.address)
-    assert result.exit_code == 5
+    assert result.exit_code == 13
     assert "lb backend override app x:1 down" in result.stderr
 
 

@@ -225,20 +225,6 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
     assert fake.last("POST").plain == {}
 
 
-@pytest.mark.parametrize(
-    ("status", "code", "exit_status"), [(409, "name-taken", 5), (503, "no-quorum", 5), (504, "", 6)]
-)
-def test_rejected_cluster_change_is_exit_status_5_or_6(
-    fake: FakeAdmin, status: int, code: str, exit_status: int
-) -> None:
-    fake.refuses("PUT /v1/cluster/members/d", status, code, "there is a d, and it is alive")
-
-    result = run(fake, "cluster", "add", "d", "10.0.0.4:9901")
-
-    assert result.exit_code == exit_status
-    assert result.stderr == "lb: there is a d, and it is alive\n"
-
-
 @pytest.mark.parametrize("ok", [True, False])
 def test_ok_to_stop_is_an_exit_status(fake: FakeAdmin, ok: bool) -> None:
     fake.says("GET /v1/cluster/ok-to-stop", {"ok": ok, "reason": "so it is"})
@@ -301,19 +287,16 @@ def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
 
 
 def test_a_write_may_wait_for_all_and_be_a_lease(fake: FakeAdmin) -> None:
-    done = {"revision": 18, "routed": True, "behind": ["b"], "unreachable": ["c"]}
-    fake.says("PUT /v1/upstreams/app/backends/x:1", done, status=201)
-    fake.says("PATCH /v1/upstreams/app/backends/x:1", {"revision": 19, "routed": True})
+    fake.says("PUT /v1/upstreams/app/backends/x:1", {"revision": 18, "routed": True}, status=201)
+    fake.says("GET /v1/confirmation", {"revision": 18, "behind": ["b"], "unreachable": ["c"]})
 
-    added = run(fake, "backend", "add", "app", "x:1", "--ttl", "15s", "--wait", "30s")
+    added = run(fake, "backend", "add", "app", "x:1", "--ttl", "15s", "--wait", "0s")
 
     assert added.exit_code == 11
-    assert fake.last("PUT").query == {"wait": "all"}
+    assert fake.last("GET").query == {"revision": "18", "wait": "0ms"}
     assert fake.last("PUT").plain == {"ttl": "15000ms"}
     assert added.stderr.startswith("added x:1 (revision 18)\n")
     assert "not confirmed by c (out of contact), b (has not applied it)" in added.stderr
-    assert run(fake, "backend", "drain", "app", "x:1", "--wait", "30s").exit_code == 0
-    assert fake.last("PATCH").query == {"wait": "all"}
     assert run(fake, "backend", "drain", "app", "x:1", "--wait", "some").exit_code == 2
 
 

@@ -40,21 +40,22 @@ WRITES_THAT_CAN_WAIT = (
     "split set canary app=50% images=50%",
     "split reset canary",
     "host remove shop old.example.org",
+    "host sync shop names.txt --force",
+    "cluster bump-revision",
+    "cluster remove d",
 )
 OTHER_WRITES = (
     "host add shop new.example.org",
-    "host sync shop names.txt --force",
     "deploy app 10.9.0.2:80 --no-wait",
     "deploy app --abort",
-    "cluster bump-revision",
-    "cluster remove d",
     "reload",
 )
 WAITS = (
-    "host add shop late.example.org --wait 30s",
+    "host add shop late.example.org --wait 0s",
     "backend drain app 127.0.0.1:9001 --wait 1s",
     "rollout apply new.toml --confirm-timeout 1h",
-    "rollout confirm",
+    "reload --wait 0s",
+    "rollout confirm --wait 0s",
     "rollout rollback",
     "rollout apply new.toml",
     "rollout detach",
@@ -82,7 +83,7 @@ def test_every_command_counts_a_silent_member(shop: AdminHarness, stopped: bool)
             result.output,
         )
 
-    for option in ("", " --wait 30s"):
+    for option in ("", " --wait 0s"):
         run("host", "add", "shop", "old.example.org", admin_api=shop)
         for command in WRITES_THAT_CAN_WAIT:
             check(command + option, waits=bool(option))
@@ -95,7 +96,7 @@ def test_every_command_counts_a_silent_member(shop: AdminHarness, stopped: bool)
 def test_json_output_has_the_same_exit_code(shop: AdminHarness) -> None:
     shop.instance.cluster.add_fake_member("cedar", live=False)
 
-    result = run("client", "block", "10.1.0.1", "--wait", "30s", "-o", "json", admin_api=shop)
+    result = run("client", "block", "10.1.0.1", "--wait", "0s", "-o", "json", admin_api=shop)
 
     assert (result.exit_code, '"cedar"' in result.stdout) == (ExitCode.UNCONFIRMED, True)
 
@@ -108,7 +109,7 @@ def test_register_token_fails_without_learning_a_name(shop: AdminHarness) -> Non
     shop.instance.cluster.add_fake_member("cedar", live=False)
     words = ("backend", "add", "app", "10.9.0.1:80", "--ttl", "15s")
 
-    for option, code in (((), ExitCode.OK), (("--wait", "30s"), ExitCode.UNCONFIRMED)):
+    for option, code in (((), ExitCode.OK), (("--wait", "0s"), ExitCode.UNCONFIRMED)):
         result = run(*words, *option, admin_api=shop, LB_TOKEN=TOKEN)
         assert result.exit_code == code
         assert "not confirmed by at least one instance" in result.stderr

@@ -90,7 +90,7 @@ def test_compacted_revision_is_an_error(fake: FakeAdmin) -> None:
 
     asked = run(fake, "--from", "1")
 
-    assert asked.exit_code == 1
+    assert asked.exit_code == 14
     assert "revision 0 was compacted" in asked.stderr
 
 
@@ -118,7 +118,7 @@ def test_following_resumes_at_the_last_event(fake: FakeAdmin, monkeypatch: pytes
 
     result = run(fake, "-f")
 
-    assert result.exit_code == 1
+    assert result.exit_code == 14
     assert [line.split()[5] for line in result.stdout.splitlines()] == ["one", "two", "three"]
     assert asked_from(fake) == [
         (None, None), ("6", None), ("9", "8"), ("10", "9"), ("10", "9"), ("11", "10")
@@ -130,7 +130,7 @@ def test_following_resumes_at_the_last_event(fake: FakeAdmin, monkeypatch: pytes
 def test_permission_error_is_reported(fake: FakeAdmin) -> None:
     fake.refuses("GET /v1/events", 401, "no-token", "a token is needed")
 
-    assert run(fake, "-f").exit_code == 4
+    assert run(fake, "-f").exit_code == 12
 
 
 def test_unreachable_instance_is_exit_status_4() -> None:

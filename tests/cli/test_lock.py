@@ -164,7 +164,7 @@ def test_locks_are_listed_and_broken(admin_api: AdminHarness) -> None:
     assert "db2" in run("list").stdout
     assert run("break", NAME).exit_code == 2, "it asks first"
     assert run("break", NAME, "--yes").exit_code == 0
-    assert run("break", NAME, "--yes").exit_code == 1
+    assert run("break", NAME, "--yes").exit_code == 14
     assert admin_api.instance.store.registry.locks == {}
 
 

@@ -113,7 +113,7 @@ def test_no_command_prints_untrusted_terminal_escapes(
     admin_api.instance.remembered.append(exchange(4, "/x", 502, "backend_reset"))
     monkeypatch.setattr("lb.cli.observe.requests.time", SimpleNamespace(sleep=press_ctrl_c))
     parse = admin_client._parse_json
-    monkeypatch.setattr(admin_client, "_parse_json", lambda raw, address: poisoned(parse(raw, address)))
+    monkeypatch.setattr(admin_client, "_parse_json", lambda *response: poisoned(parse(*response)))
     repeated, wrong = 0, []
     for words, typed in TYPED.items():
         printed = run(*words.split(), *typed.split(), "-o", output, admin_api=admin_api)

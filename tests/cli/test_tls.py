@@ -58,7 +58,7 @@ def test_specified_ca_is_trusted(fake: FakeAdmin) -> None:
     stranger = ok_to_stop(LB_ADMIN=url)
     known = ok_to_stop(LB_ADMIN=url, LB_CA="ca.pem")
 
-    assert stranger.exit_code == 4
+    assert stranger.exit_code == 12
     assert "cannot verify the certificate" in stranger.stderr
     assert "$LB_CA" in stranger.stderr
     assert known.exit_code == 0
@@ -68,7 +68,7 @@ def test_certificate_for_another_name_is_rejected(files: Path) -> None:
     with fake_admin(serving(files, "named")) as fake:
         result = ok_to_stop(LB_ADMIN=f"https://{fake.address}", LB_CA="ca.pem")
 
-    assert result.exit_code == 4
+    assert result.exit_code == 12
     assert "a host name that the certificate covers" in result.stderr
 
 
@@ -82,7 +82,7 @@ def test_certificate_from_the_config_file_is_trusted(files: Path) -> None:
 
         assert ok_to_stop().exit_code == 0
         assert ok_to_stop(LB_CA="ca.pem").exit_code == 0  # LB_CA applies only to remote instances.
-        assert ok_to_stop("-c", "other.toml").exit_code == 4
+        assert ok_to_stop("-c", "other.toml").exit_code == 12
 
 
 def test_client_certificate_is_presented(files: Path) -> None:
@@ -95,10 +95,10 @@ def test_client_certificate_is_presented(files: Path) -> None:
         me = ok_to_stop(**shown)
         missing = ok_to_stop(**{**shown, "LB_CERT": "no.pem"})
 
-    assert anonymous.exit_code == 4
+    assert anonymous.exit_code == 12
     assert "$LB_CERT" in anonymous.stderr
     assert me.exit_code == 0
-    assert missing.exit_code == 4
+    assert missing.exit_code == 12
     assert "cannot read a certificate" in missing.stderr
 
 

@@ -14,7 +14,6 @@ from pydantic.fields import FieldInfo
 
 from config.harness import ConfigDir
 from lb.admin.endpoints.deploys import _parse_settings
-from lb.cli.instance.lifecycle import READY_TIMEOUT_S
 from lb.cli.traffic.deploy import deploy
 from lb.cluster.membership.bootstrap import DEFAULT_ELECTION
 from lb.config.display.key_docs import EFFECTIVE_DEFAULTS, SITE_DEFAULT, describe_key, list_keys
@@ -112,10 +111,6 @@ def test_defaults_in_the_help_of_deploy() -> None:
     assert Duration().parse(stated("step_time")) == settings.step_time_s
     assert Duration().parse(stated("health_timeout")) == settings.health_timeout_s
     assert f"{settings.split_by} (default)" in helps["by"]
-
-
-def test_default_wait_of_status() -> None:
-    assert f"(default: {READY_TIMEOUT_S:g}s) until the instance" in (DOCS / "reference/cli.md").read_text()
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import click
 
 from lb.cli.root import RootGroup, lb
-from lb.cli.toolkit.admin_client import RETRY_DELAYS_S, RETRY_TIME_MAX_S
+from lb.cli.toolkit.admin_client import LATE_REQUEST_TIMEOUT_S, RETRY_DELAYS_S, RETRY_TIME_MAX_S
 from lb.errors import EXIT_CODE_MEANINGS
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/cli.md"
@@ -27,7 +27,8 @@ WAITS_AND_RETRIES: Final = f"""
 On a command that changes something, `--wait DURATION` waits until the change has taken effect on every \
 instance.
 If the time runs out first, the exit code is 11.
-A request that is under way at that moment is still answered, so that the command can report its outcome.
+Each request still gets {LATE_REQUEST_TIMEOUT_S:.0f} seconds for its response, so a slow instance can delay \
+the exit.
 
 If the outcome of a write is unknown, `lb` repeats it with the same [idempotency \
 key](admin-api.md#idempotency-keys), so it is applied only once.

@@ -1,8 +1,8 @@
 """
 Peer calls that let one member's admin API respond for the whole cluster.
 
-They implement `?view=cluster` and `?wait=all`, and find the members whose config still lists an
-upstream. A member reports the same data to its peers as to its own operators.
+They implement `?view=cluster`, `?wait=all` and `/v1/confirmation`, and find the members whose config still
+lists an upstream. A member reports the same data to its peers as to its own operators.
 """
 
 from __future__ import annotations

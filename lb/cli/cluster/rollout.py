@@ -25,8 +25,8 @@ from lb.cli.toolkit.writes import (
     is_waiting,
     remaining_wait,
     require_confirmation,
-    update_confirmation,
     wait_for_effect,
+    with_confirmation,
     write_options,
 )
 from lb.config.source.find_file import find_config
@@ -200,8 +200,9 @@ def _post_rollout(path: str, body: Body) -> api.Rollout:
     ).data
 
     def is_applied(client: AdminClient) -> bool:
+        nonlocal data
         latest = client.get(api.Rollout, f"/v1/rollouts/{data['id']}")
-        update_confirmation(data, latest)
+        data = with_confirmation(data, latest)
         data["members"] = latest["members"]
         return not describe_unconfirmed(_unconfirmed_members(data))
 

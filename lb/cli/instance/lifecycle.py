@@ -45,10 +45,10 @@ from lb.cli.toolkit.polling import poll_until
 from lb.cli.toolkit.writes import (
     is_waiting,
     require_confirmation,
-    update_confirmation,
     wait_for_confirmation,
     wait_option,
     warn_if_unconfirmed,
+    with_confirmation,
 )
 from lb.errors import AccordError, ExitCode, OperatorError, UnconfirmedError
 
@@ -142,7 +142,7 @@ def reload(dry_run: bool, undo: bool) -> None:
             print_result(error.problem)
         raise
     if waits := is_waiting() and not dry_run:
-        update_confirmation(data, wait_for_confirmation())
+        data = with_confirmation(data, wait_for_confirmation())
     print_result(data, lambda: print_reload_result(data, dry_run))
     if data["changed"] and not dry_run and not wants_json():
         _warn_unusable_upstreams(resolve_admin_client(), "" if undo else UNDO_HINT)

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 OPTION_HEADERS = {"if_match": "If-Match"}
 REQUEST_TIMEOUT_S = 15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
 LATE_REQUEST_TIMEOUT_S = 7.0  # The response timeout after a deadline. It leaves time for `no-quorum`.
+PROBE_TIMEOUT_S = 5.0
 RETRY_DELAYS_S = (0.2, 0.5, 1.0, 2.0, 4.0)  # The pause before each retry of a write.
 RETRY_TIME_MAX_S = 20.0  # No retry starts later than this after the first attempt has failed.
 # The statuses with which a proxy in front of the admin API reports its own errors, in any format.
@@ -233,14 +234,14 @@ class AdminClient:
             time.sleep(delay)
             try:
                 return send()
-            except OperatorError as error:
-                problem = error if isinstance(error, ApiProblemError) else None
+            except OperatorError as failure:
+                problem = failure if isinstance(failure, ApiProblemError) else None
                 if problem and problem.is_outcome:
                     raise
-                if error.exit_status != ExitCode.UNKNOWN_OUTCOME:
-                    reason = f"{first}; a retry failed: {error.summary}"
+                if failure.exit_status != ExitCode.UNKNOWN_OUTCOME:
+                    reason = f"{first}; a retry failed: {failure.summary}"
                     unknown = UnknownOutcomeError(reason, problem.code if problem else "")
-                if error.exit_status not in TEMPORARY:
+                if failure.exit_status not in TEMPORARY:
                     break
         raise unknown
 
@@ -248,7 +249,7 @@ class AdminClient:
         """Return whether the instance is ready and, if not, the reason."""
         status, parsed = self._send_request("GET", "/readyz", None, {}, timeout_s)
         readiness = cast("api.Readiness", parsed if isinstance(parsed, dict) else {})
-        if status >= 400 and "ready" not in readiness:
+        if status >= 400 and "reason" not in readiness:
             raise ApiProblemError(status, parsed)
         return status == 200, readiness.get("reason", "")
 
@@ -348,12 +349,13 @@ class AdminClient:
             fallback.close()
         return sock or fallback
 
+    def _tls_context(self) -> ssl.SSLContext:
+        # $LB_CA is for remote instances; the local instance's certificate is pinned.
+        ca = self.ca or ("" if self.pinned_cert else os.environ.get("LB_CA", ""))
+        return make_tls_context(self.pinned_cert, ca)
+
     def _connect_to_address(self, timeout_s: float) -> socket.socket:
-        context = None
-        if self.secure:
-            # $LB_CA is for remote instances; the local instance's certificate is pinned.
-            ca = self.ca or ("" if self.pinned_cert else os.environ.get("LB_CA", ""))
-            context = make_tls_context(self.pinned_cert, ca)
+        context = self._tls_context() if self.secure else None
         try:
             return _connect(self.address, timeout_s, context)
         except (OSError, UnicodeError) as error:
@@ -382,6 +384,22 @@ class AdminClient:
             "check that the instance is running, or set its address with --admin, $LB_ADMIN or admin.address",
         )
 
+    def _rejects_certificate(self) -> bool:
+        """
+        Return whether the server rejects the client's certificate, or the lack of one.
+
+        With TLS 1.3, that can look like any other closed connection. With TLS 1.2, the handshake fails.
+        """
+        import ssl  # noqa: PLC0415
+
+        context = self._tls_context()
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        try:
+            _connect(self.address, PROBE_TIMEOUT_S, context).close()
+        except OSError as error:
+            return isinstance(error, ssl.SSLError | ConnectionResetError) and "VERSION" not in str(error)
+        return False
+
     def _no_response_error(self, method: str, reason: str, error: Exception) -> OperatorError:
         if method == "GET":
             hint = ""
@@ -394,8 +412,7 @@ class AdminClient:
                     "the controller process is stuck or restarting, but the workers may still be"
                     " serving traffic; check the instance's log"
                 )
-            # In TLS 1.3, the alert that rejects a client's certificate arrives after the handshake.
-            is_denied = "_ALERT_" in str(getattr(error, "reason", ""))
+            is_denied = self.secure and not isinstance(error, TimeoutError) and self._rejects_certificate()
             kind = AuthenticationError if is_denied else UnreachableError
             return kind(f"{self.address} did not respond: {reason}", hint)
         return UnknownOutcomeError(f"{self.address} did not respond: {reason}")

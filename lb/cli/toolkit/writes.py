@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import TypeVar, cast
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import AdminClient, ApiResponse, resolve_waiting_client
@@ -24,6 +24,8 @@ from lb.cli.toolkit.polling import poll_until
 from lb.errors import OperatorError, UnconfirmedError
 
 RISK = "which may still serve clients with the old state"
+
+Response = TypeVar("Response", bound=Mapping[str, object])  # It may have the fields of a confirmation.
 
 wait_option = option_stored_in_context(
     "--wait",
@@ -84,41 +86,37 @@ def wait_for_confirmation(revision: int | None = None) -> api.VisibleConfirmatio
     return found
 
 
-def finish_write(data: Any, *messages: str | Callable[[], None], revision: int | None = None) -> None:
+def with_confirmation(data: Response, latest: Mapping[str, object]) -> Response:
+    """Return a response with the fields of `api.VisibleConfirmation` taken from a later one."""
+    names = ("behind", "unreachable", "confirmed")
+    kept = {name: value for name, value in data.items() if name not in names}
+    return cast("Response", kept | {name: latest[name] for name in names if name in latest})
+
+
+def finish_write(data: Mapping[str, object], *messages: str | Callable[[], None]) -> None:
     """
     Wait if the command has `--wait`, print like `print_result`, and report instances that lack the change.
-
-    Args:
-        data: The response to the write. Its `api.VisibleConfirmation` is updated after a wait.
-        revision: The revision to wait for, by default the instance's latest.
 
     Raises:
         UnconfirmedError: The command has waited, and an instance has not confirmed the change.
     """
-    if is_waiting():
-        update_confirmation(data, wait_for_confirmation(revision))
-    print_result(data, *messages)
-    if is_waiting():
-        require_confirmation(data)
-    warn_if_unconfirmed(data)
-
-
-def update_confirmation(data: Any, latest: Any) -> None:
-    """Replace the fields of `api.VisibleConfirmation` in a response with those of a later one."""
-    for name in ("behind", "unreachable", "confirmed"):
-        data.pop(name, None)
-        if name in latest:
-            data[name] = latest[name]
-    if "routed" in data and not describe_unconfirmed(data):
-        data["routed"] = not _reason_for_no_traffic(data)
+    _report(with_confirmation(data, wait_for_confirmation()) if is_waiting() else data, *messages)
 
 
 def print_write_result(response: ApiResponse[api.WriteResult], message: str) -> None:
-    """Call `finish_write` for a write that responds with `api.WriteResult`."""
-    data, revision = response.data, response.data["revision"]
-    finish_write(
-        data, f"{message} (revision {revision})", lambda: _warn_if_not_applied(data), revision=revision
-    )
+    """Like `finish_write`, for a write that responds with `api.WriteResult`."""
+    data = response.data
+    if is_waiting():
+        data = with_confirmation(data, wait_for_confirmation(data["revision"]))
+        data["routed"] = not _reason_for_no_traffic(data) and (
+            data["routed"] or not describe_unconfirmed(data)
+        )
+    _report(data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data))
+
+
+def _report(data: Mapping[str, object], *messages: str | Callable[[], None]) -> None:
+    print_result(data, *messages)
+    (require_confirmation if is_waiting() else warn_if_unconfirmed)(cast("api.Confirmation", data))
 
 
 def describe_unconfirmed(data: api.Confirmation) -> str:

@@ -46,7 +46,7 @@ def test_traffic_of_three_members(group: MakeGroup, backends: list[Backend]) -> 
     assert get("/v1/status")["traffic"]["requests"] == 1, "the API's default is this instance"
     assert f" on instance {asked.name}: " in run(asked, "status", "--wait", "60s").stdout
     unknown = run(asked, "status", "--instance", "z")
-    assert unknown.exit_code == 1
+    assert unknown.exit_code == 14
     assert "use one of these names: a, b, c" in unknown.stderr
 
     with suspended(silent.controller()):

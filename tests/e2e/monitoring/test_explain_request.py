@@ -68,7 +68,7 @@ def test_failed_requests_are_remembered_without_an_access_log(shared: Shared) ->
     assert (failed["path"], failed["outcome"]) == ("/lost", "backend_refused")
     assert one.admin(f"/v1/requests/{failed['id']}").json()["candidates"][0]["outcome"]
     unknown = lb(one, "explain", "1-2")
-    assert (unknown.status, unknown.out) == (1, "")
+    assert (unknown.status, unknown.out) == (14, "")
     assert "no record of request 1-2" in unknown.err
 
 

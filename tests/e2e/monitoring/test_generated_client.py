@@ -284,6 +284,7 @@ def shrink_cluster(call: GeneratedClient, cluster: Cluster) -> None:
     call("get_certificates_backup", fails=403)  # Private keys do not travel over TCP.
     call("post_certificates_restore", body={"files": {}}, fails=403)
     call("post_cluster_bump_revision")
+    assert call("get_confirmation").revision
     call("post_store_migrate", body={"to": ""})
 
 
