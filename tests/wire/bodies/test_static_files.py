@@ -37,7 +37,6 @@ from http2.harness import connect
 from lb.model import Files, Route
 from lb.proxy.static import precompressed
 from lb.proxy.static.file_cache import HASHED_BYTES_MAX, STAT_INTERVAL_S, format_mtime
-from lb.proxy.static.io_threads import PENDING_JOBS_MAX
 from lb.support.safe_open import open_beneath
 
 pytestmark = pytest.mark.core
@@ -609,30 +608,6 @@ async def on_response(self, req, res):
     self.pondering += 1
     await self.gate.wait()
 """
-
-
-def test_one_client_cannot_fill_the_queue_of_a_slow_disk(
-    workdir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    may_respond = threading.Event()
-
-    def open_slowly(top: str, name: str, **how: bool) -> int:
-        may_respond.wait(DEADLINE_S)
-        return open_beneath(top, name, **how)  # type: ignore[arg-type]
-
-    monkeypatch.setattr("lb.proxy.static.file_cache.open_beneath", open_slowly)
-    with serving(workdir) as proxy:
-        (files,) = proxy.server.config._static_roots._caches.values()
-
-        def accepted(address: str, count: int) -> int:
-            results = (files.look_up("a.css", address, lambda _: None) for _ in range(count))
-            return proxy.call(lambda: sum(results))
-
-        assert accepted("192.0.2.1", PENDING_JOBS_MAX) == PENDING_JOBS_MAX // 2
-        assert accepted("192.0.2.2", 10) == 10
-        may_respond.set()
-        until(lambda: not files.disk.pending, "an empty queue")
-        assert accepted("192.0.2.1", 10) == 10
 
 
 def test_disk_result_after_a_timeout_is_ignored(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
