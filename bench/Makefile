@@ -48,6 +48,7 @@ footprint: compiled bench-packages ## Measure commands, a start, reloads and idl
 
 instructions: compiled instructions-packages ## Count the instructions per request in Accord, nginx and HAProxy (about 5 minutes)
 	$(BIN)/python bench/worker_instructions.py --python $(COMPILED)/venv/bin/python $(OPTIONS)
+	$(BIN)/python bench/edge_instructions.py --python $(COMPILED)/venv/bin/python
 
 instructions-python: $(VENV)/.installed instructions-packages ## Count the instructions per request in Accord's own uncompiled code
 	$(BIN)/python bench/instructions.py $(OPTIONS)

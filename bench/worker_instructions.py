@@ -7,6 +7,7 @@ not the kernel. Machine load has little effect on the counts.
 
     make -f bench/Makefile instructions                                          # also runs `make compiled`
     python bench/worker_instructions.py --only nginx,accord --visits django,WebSocket
+    python bench/worker_instructions.py --also old /other/venv/bin/python /other/bench/one_worker.py
 """
 
 from __future__ import annotations
@@ -15,22 +16,27 @@ import argparse
 import contextlib
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 from cache_hits import change
 from closed_loop import Visit, ask, visits
 from compare import stop
-from proxy_configs import BenchError, Proxy, accord, certificate, free_port, haproxy, nginx
+from proxy_configs import BenchError, Proxy, accord, certificate, free_port, haproxy, nginx, run_script
 
 ROOT = Path(__file__).resolve().parent.parent
 COMPILED = ROOT / "out/compiled/venv/bin/python"
-NAMES = ("nginx", "haproxy", "accord", "accord-combined")
+PEERS = ("nginx", "haproxy")
+NAMES = (*PEERS, "accord", "accord-combined")
+# The safe path makes the worker import the compiled package rather than the checkout.
+WORKER_ENVIRONMENT = {"PYTHONSAFEPATH": "1", "PYTHONHASHSEED": "0"}
 COUNTS = (64, 576)
 WARM_UP = 64  # Requests of each kind before counting starts.
 START_SECONDS_MAX = 600.0
@@ -58,13 +64,52 @@ upstream = "app"
 """
 
 
-def commands(directory: Path, backend: int, python: Path) -> dict[str, Proxy]:
+def add_build_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that select the builds of Accord, and `--keep`."""
+    parser.add_argument("--python", type=Path, default=COMPILED, help="whose `lb` is counted")
+    parser.add_argument(
+        "--also",
+        action="append",
+        nargs=3,
+        default=[],
+        metavar=("NAME", "PYTHON", "SCRIPT"),
+        help="count another build too; SCRIPT is the one_worker.py of its checkout",
+    )
+    parser.add_argument("--keep", type=Path, help="keep the output in this directory, for callgrind_annotate")
+
+
+@dataclass(frozen=True)
+class Build:
+    """A build of Accord: the Python in which it is installed, and the `one_worker.py` of its checkout."""
+
+    python: Path
+    script: Path
+
+    @property
+    def lb(self) -> str:
+        """The `lb` command of this build."""
+        return shlex.quote(str(self.python.with_name("lb")))
+
+    def command(self, config: Path | str) -> list[str]:
+        """Return the command that runs one worker."""
+        return [str(self.python), str(ROOT / "bench/steady_clock.py"), str(self.script), str(config)]
+
+
+def builds(given: argparse.Namespace) -> dict[str, Build]:
+    """Return the builds that the options of `add_build_arguments` select."""
+    if not given.python.exists():
+        raise BenchError(f"{given.python} does not exist. Run `make compiled`, or pass --python.")
+    paths = [("accord", given.python, ROOT / "bench/one_worker.py"), *given.also]
+    return {name: Build(Path(python).absolute(), Path(script).absolute()) for name, python, script in paths}
+
+
+def commands(directory: Path, backend: int, workers: dict[str, Build]) -> dict[str, Proxy]:
     """Return each program as one process that serves in the foreground."""
     pem = certificate(directory)
     made = {
         "nginx": nginx(directory, [backend], pem),
         "haproxy": haproxy(directory, [backend], pem),
-        "accord": accord(directory, [backend], "", pem),
+        **{name: accord(directory, [backend], build.lb, pem, name) for name, build in workers.items()},
         "accord-combined": accord(directory, [backend], "", pem, "accord-combined", "combined"),
     }
     (directory / "site").mkdir(exist_ok=True)
@@ -77,11 +122,9 @@ def commands(directory: Path, backend: int, python: Path) -> dict[str, Proxy]:
             with Path(proxy.command[-1]).open("a") as file:
                 file.write(BY_ACCORD.format(directory=directory, port=port))
     made["nginx"].command += ["-g", "master_process off;"]
-    for name in ("accord", "accord-combined"):
-        worker = Path(__file__).with_name("one_worker.py")
-        made[name].command = [str(python), str(worker), made[name].command[-1]]
-        # Import the compiled package rather than the checkout.
-        made[name].environment = {"PYTHONSAFEPATH": "1", "PYTHONHASHSEED": "0"}
+    for name, build in {**workers, "accord-combined": workers["accord"]}.items():
+        made[name].command = build.command(made[name].command[-1])
+        made[name].environment = WORKER_ENVIRONMENT
     return made
 
 
@@ -109,7 +152,7 @@ def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], directory: Path) 
     raise BenchError(f"{proxy.name} does not answer:\n{stderr}")
 
 
-def count(proxy: Proxy, pid: int, visit: Visit, port: int, out: Path) -> float:
+def count(proxy: Proxy, pid: int, visit: Visit, port: int, directory: Path) -> float:
     """
     Return the instructions per visit, or 0 if the proxy has no listener for it.
 
@@ -120,13 +163,13 @@ def count(proxy: Proxy, pid: int, visit: Visit, port: int, out: Path) -> float:
     visit(port, WARM_UP)
     write_log(proxy, pid)
     tell(pid, "--zero")
-    costs = []
+    costs, dumps = [], f"{proxy.name}.callgrind.*"
     for times in COUNTS:
         visit(port, times)
         write_log(proxy, pid)
-        before = set(out.parent.glob(f"{out.name}.*"))
+        before = set(directory.glob(dumps))
         tell(pid, "--dump")
-        (dump,) = set(out.parent.glob(f"{out.name}.*")) - before
+        (dump,) = set(directory.glob(dumps)) - before
         total = re.search(r"^totals: (\d+)", dump.read_text(), re.MULTILINE)
         assert total is not None, "callgrind writes one"
         costs.append(int(total[1]))
@@ -135,7 +178,7 @@ def count(proxy: Proxy, pid: int, visit: Visit, port: int, out: Path) -> float:
 
 def write_log(proxy: Proxy, pid: int) -> None:
     """Make Accord flush its buffered log lines. The other proxies write them immediately."""
-    if proxy.name.startswith("accord"):
+    if proxy.name not in PEERS:
         os.kill(pid, signal.SIGUSR1)
         ask("/1k", proxy.port, 1)  # The flush is done once this request returns.
 
@@ -158,23 +201,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--only", default=",".join(NAMES), help=f"some of {', '.join(NAMES)}")
     parser.add_argument("--visits", default="", help="words of their names, with commas between")
-    parser.add_argument("--python", type=Path, default=COMPILED, help="whose `lb` is counted")
-    parser.add_argument("--keep", type=Path, help="keep the output in this directory, for callgrind_annotate")
+    add_build_arguments(parser)
     given = parser.parse_args()
+    workers = builds(given)
     names = [name for name in NAMES if name in given.only.split(",")]
+    names += [name for name in workers if name not in NAMES]
     words = given.visits.lower().split(",")
     wanted = [each for each in visits() if any(word in each[0].lower() for word in words)]
-    if not given.python.exists():
-        print(f"{given.python} is not there: `make compiled` makes it", file=sys.stderr)
-        return 1
     with contextlib.ExitStack() as stack:
         if given.keep:
             given.keep.mkdir(parents=True, exist_ok=True)
-        directory = given.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        directory = (given.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).resolve()
         backend = free_port()
         script = str(Path(__file__).with_name("sample_app.py"))
         stack.callback(stop, subprocess.Popen([sys.executable, script, str(backend)]))
-        made = commands(directory.resolve(), backend, given.python)
+        made = commands(directory, backend, workers)
         running = {name: start(made[name], directory) for name in names}
         for process in running.values():
             stack.callback(stop, process)
@@ -191,7 +232,7 @@ def main() -> int:
                     running[name].pid,
                     visit,
                     listener_port(made[name], listener),
-                    directory / f"{name}.callgrind",
+                    directory,
                 )
                 for name in names
             ]
@@ -201,4 +242,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_script(main)

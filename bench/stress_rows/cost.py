@@ -57,21 +57,18 @@ def cpu_per_operation(servers: list[Server], workload: Workload, rounds: int, un
     return samples
 
 
-def _browser_script(user: int, prefix: str, requests: int) -> Script:
-    """Return a browser's HTTP/2 requests, for paths that repeat."""
+def repeating_script(prefix: str, paths: int, user: int, requests: int) -> Script:
+    """Return a browser's HTTP/2 requests, for `paths` distinct paths."""
     rng = random.Random(user)
     return http2_script(
-        [
-            (name, f"{prefix}/{rng.randrange(_DISTINCT_PATHS)}" if name == ":path" else value)
-            for name, value in headers
-        ]
+        [(name, f"{prefix}/{rng.randrange(paths)}" if name == ":path" else value) for name, value in headers]
         for headers in visit(user, [prefix] * requests)
     )
 
 
 def http2_workload(prefix: str, users: int, requests: int, body_min: int = 900) -> Workload:
     """Return a workload in which each of `users` browsers sends `requests` requests."""
-    scripts = [_browser_script(user, prefix, requests) for user in range(users)]
+    scripts = [repeating_script(prefix, _DISTINCT_PATHS, user, requests) for user in range(users)]
 
     def run(server: Server) -> int:
         clients = connect(server.ports.web, "h2", users)
