@@ -188,9 +188,8 @@ def has_compiler() -> bool:
 
 def compile_into(directory: Path, root: Path) -> list[Path]:
     """Compile the project at `root` into `directory`, and return the shared libraries."""
-    # The tests or mypy already establish what the data path asserts.
-    compile_library(directory, root, "compiled", data_path_modules(root), strip_asserts=True)
-    compile_library(directory, root, "consensus", find_modules(root, CONSENSUS_MODULES), strip_asserts=False)
+    compile_library(directory, root, "compiled", data_path_modules(root), is_data_path=True)
+    compile_library(directory, root, "consensus", find_modules(root, CONSENSUS_MODULES), is_data_path=False)
     return list((directory / "lib").rglob("*.so"))
 
 
@@ -202,7 +201,7 @@ def add_compiler_options(extensions: Iterable[Any], headers: Path) -> None:
         extension.include_dirs = [*extension.include_dirs, str(headers)]
 
 
-def compile_library(directory: Path, root: Path, name: str, names: list[str], *, strip_asserts: bool) -> None:
+def compile_library(directory: Path, root: Path, name: str, names: list[str], *, is_data_path: bool) -> None:
     """Compile `names` as one mypyc group, within which calls bypass the interpreter."""
     from mypyc.build import mypycify  # noqa: PLC0415  # Installed only when compiling.
     from setuptools import Distribution  # noqa: PLC0415
@@ -216,8 +215,10 @@ def compile_library(directory: Path, root: Path, name: str, names: list[str], *,
         group_name=f"lb.{name}",
         target_dir=str(source),
         debug_level="0",
-        strip_asserts=strip_asserts,
-        opt_level="1",
+        strip_asserts=is_data_path,  # The tests or mypy already establish what the data path asserts.
+        # With GCC 12, -O2 saves 2 to 4 % of the instructions per request, but takes 1.4 times as long to
+        # compile as -O1. That is one more CPU minute, which only the data path is worth.
+        opt_level="2" if is_data_path else "1",
         multi_file=True,  # Halves the C compiler's work at no cost in speed.
     )
     add_compiler_options(extensions, source / "lb")
