@@ -2,8 +2,8 @@
 Detects long-polling requests and streaming responses, which may legitimately be idle for long.
 
 Headers are the main evidence: Accept, Content-Type and RPC markers. Otherwise the path is compared
-with those of well-known APIs. Bodies are never inspected. The checks run only after a timeout has
-expired, so they add no cost to other requests.
+with those of well-known APIs. Bodies are never inspected. The checks run only for slow requests and
+for cache misses, so they add no cost to other requests.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ _STREAM_TYPES: Final = re.compile(
     rb"|concat(?:enated)?-json)"
     rb"|(?:application|text)/[^\r,]*;[ \t]*stream=watch)"
 )
+_RPC_CONTENT_TYPE: Final = re.compile(rb"\r\ncontent-type:[ \t]*+application/(?:grpc|connect\+)")
 _PREFER_WAIT: Final = re.compile(rb"wait=(?<!\wwait=)")
 _WATCH_QUERY: Final = re.compile(rb"&(?:watch|follow)=(?:1|[Tt]rue)(?:&|\Z)")
 _DOCKER_PATHS: Final = re.compile(
@@ -88,12 +89,9 @@ def is_long_poll(request: RequestHead) -> bool:
     lines = request.fields.forwarded.lower()
     return (
         _has_stream_type(header_values(lines, b"accept"))
-        or any(
-            value.startswith((b"application/grpc", b"application/connect+"))
-            for value in header_values(lines, b"content-type")
-        )
+        or _RPC_CONTENT_TYPE.search(lines) is not None
         or b"\r\nconnect-protocol-version:" in lines
-        or any(_PREFER_WAIT.search(value) for value in header_values(lines, b"prefer"))
+        or (b"\r\nprefer:" in lines and any(map(_PREFER_WAIT.search, header_values(lines, b"prefer"))))
         or b": microsoft signalr/" in lines  # SignalR may use any path, but clients name it.
         or is_long_poll_target(request.target)
         or _is_llm_api_request(request)

@@ -288,7 +288,7 @@ def _parse_header_lines(
             names |= name_hash_bits(data[line + 2], data[colon - 1], colon - line - 2)
         else:
             if run < line:
-                forwarded += data[run:line]
+                forwarded = forwarded + data[run:line]  # When compiled, `+=` is slower.
             run = end
         line = end
     return forwarded + data[run:line], names, line + 2 if data[line + 3] == _LF else 0
@@ -335,8 +335,18 @@ def _record_response_header(fields: ResponseFields, category: int, data: bytes, 
         fields.chunked = value == b"chunked"
         return fields.chunked
     if category == _KEEP_ALIVE:
-        parse_keep_alive(fields, value)
+        _record_keep_alive(fields, value)
     return category == _KEEP_ALIVE
+
+
+def _record_keep_alive(fields: ResponseFields, value: bytes) -> None:
+    """Like `parse_keep_alive`, but without a regular expression if the value is only a timeout."""
+    is_short = value.startswith(b"timeout=") and len(value) <= len(b"timeout=999999")
+    seconds = _parse_decimal(value, len(b"timeout="), len(value)) if is_short else -1
+    if seconds >= 0:
+        fields.keep_alive = seconds
+    else:
+        parse_keep_alive(fields, value)
 
 
 def _is_keep_alive(value: bytes) -> bool:

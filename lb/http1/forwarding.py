@@ -14,7 +14,7 @@ from typing import Final
 from lb.http.client_info import ClientInfo
 from lb.http.header_policy import DROPPED_FROM_REQUEST, is_identity_header, punctuation_to_dashes
 from lb.http.message import RequestFields, RequestHead, ResponseFields, ResponseHead
-from lb.http1.framing import LAST_CHUNK, BytesLike
+from lb.http1.framing import LAST_CHUNK, BytesLike, as_bytes
 
 MAX_FORWARDS_METHODS: Final = frozenset({b"TRACE", b"OPTIONS"})  # RFC 9110 7.6.2
 # Fields for framing, routing, authentication or content metadata must precede the content (RFC 9110
@@ -26,6 +26,7 @@ NOT_IN_TRAILERS: Final = DROPPED_FROM_REQUEST | frozenset(
     b" set-cookie vary via www-authenticate".split()
 )
 VIA_LOOPS_MAX: Final = 4  # An instance may legitimately route to its own listener once or twice.
+_VIA_VERSIONS: Final = (b"1.1", b"1.1", b"2.0", b"3.0")  # The index is `RequestHead.minor`.
 
 # RFC 9110 9.2.2. This is an allow-list, because an unknown method may not be idempotent. The last
 # four are read-only methods, used by WebDAV, CalDAV and CardDAV (RFC 4918, 3253, 5323).
@@ -67,18 +68,16 @@ def build_request_headers(
     if fields.expects_continue and head.minor:  # Ignored in HTTP/1.0 (RFC 9110 10.1.1).
         framing += b"\r\nExpect: 100-continue"
     if upgrade or fields.te:
-        framing += _hop_by_hop_lines(fields, upgrade)
+        framing = framing + _hop_by_hop_lines(fields, upgrade)
     client_host = client.host or fields.host
     forwarded = b"\r\nX-Forwarded-Host: " + client_host if client_host else b""
     if client.certificate is not None:
         forwarded += client.certificate.header_lines
     fields.memo_key = key
-    fields.memo = b"".join((
-        b"\r\nHost: ", host, fields.forwarded, framing,
-        b"\r\nX-Forwarded-For: ", client.forwarded_for,
-        b"\r\nX-Forwarded-Proto: ", client.proto, client.real_ip, forwarded,
-        _via_line(fields.via, via, head.minor), b"\r\n\r\n",
-    ))  # fmt: skip
+    fields.memo = b"\r\nHost: %b%b%b\r\nX-Forwarded-For: %b\r\nX-Forwarded-Proto: %b%b%b%b\r\n\r\n" % (
+        host, fields.forwarded, framing, client.forwarded_for, client.proto, client.real_ip, forwarded,
+        _via_line(fields.via, via, head.minor),
+    )  # fmt: skip
     return fields.memo
 
 
@@ -100,8 +99,7 @@ def _via_line(received: bytes, own_name: bytes, minor: int) -> bytes:
     """Return the Via line with this proxy appended, or b"" if it would be empty."""
     if not own_name:
         return b"\r\nVia: " + received if received else b""
-    line = b"\r\nVia: " + received + b", " if received else b"\r\nVia: "
-    return line + (b"%d.0 " % minor if minor > 1 else b"1.1 ") + own_name
+    return b"\r\nVia: %b%b %b" % (received + b", " if received else b"", _VIA_VERSIONS[minor], own_name)
 
 
 def upstream_host_header(policy: str, client_host: bytes | None, authority: str) -> bytes:
@@ -141,7 +139,7 @@ def encode_response_head(
     if not fields.has_date:
         framing = b"%b\r\nDate: %b" % (framing, date)
     end = b"\r\nConnection: close\r\n\r\n" if close else b"\r\n\r\n"
-    return b"".join((b"HTTP/1.1 ", status_text, fields.forwarded, framing, end, payload))
+    return b"HTTP/1.1 %b%b%b%b%b" % (status_text, fields.forwarded, framing, end, as_bytes(payload))
 
 
 def encode_head_cached(head: ResponseHead, date: bytes) -> bytes:

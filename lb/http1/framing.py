@@ -14,7 +14,8 @@ is None while the body is incomplete, and otherwise the bytes after it (possibly
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final, Protocol
+from abc import abstractmethod
+from typing import TYPE_CHECKING, Final
 
 from lb.http.message import RequestFields, ResponseFields
 
@@ -48,11 +49,16 @@ _TRAILER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t -~\x80-\xff]*")
 BytesLike = bytes | memoryview  # A memoryview avoids copying large bodies.
 
 
+def as_bytes(data: BytesLike) -> bytes:
+    """Return `bytes(data)`. In compiled code, that call is slow even if it has nothing to convert."""
+    return data if isinstance(data, bytes) else bytes(data)
+
+
 class FramingError(Exception):
     """The received bytes violate the framing of the message body."""
 
 
-class BodyReader(Protocol):
+class BodyReader:
     """
     An incremental decoder that finds the end of a message body.
 
@@ -60,28 +66,25 @@ class BodyReader(Protocol):
     trailer lines, each ending with CRLF.
     """
 
-    until_close: bool
+    __slots__ = ()
+    until_close = False
+    trailers = b""
 
-    @property
-    def trailers(self) -> bytes: ...
-
+    @abstractmethod
     def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
         """
         Return the content in `data`, and the bytes after the body or None. May raise FramingError.
         """
-        ...
 
+    @abstractmethod
     def would_complete(self, data: bytes) -> bool:
         """Whether `data` would complete the body. Consumes nothing. May raise FramingError."""
-        ...
 
 
-class ContentLengthReader:
+class ContentLengthReader(BodyReader):
     """A body of known length."""
 
     __slots__ = ("remaining",)
-    until_close = False
-    trailers = b""
 
     def __init__(self, length: int) -> None:
         self.remaining = length
@@ -101,12 +104,11 @@ class ContentLengthReader:
         return len(data) >= self.remaining
 
 
-class UntilCloseReader:
+class UntilCloseReader(BodyReader):
     """A response body that ends with the connection (RFC 9112 6.3, last case)."""
 
     __slots__ = ()
     until_close = True
-    trailers = b""
 
     def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
         return data, None
@@ -115,7 +117,7 @@ class UntilCloseReader:
         return False
 
 
-class ChunkedDecoder:
+class ChunkedDecoder(BodyReader):
     """
     A decoder for the chunked transfer coding (RFC 9112 7.1).
 
@@ -141,7 +143,6 @@ class ChunkedDecoder:
         "steps_max",
         "trailers",
     )  # fmt: skip
-    until_close = False
 
     def __init__(self) -> None:
         self._partial = b""  # an incomplete line, or the deferred input
@@ -155,7 +156,7 @@ class ChunkedDecoder:
         self.has_deferred = False
 
     def feed(self, data: BytesLike) -> tuple[BytesLike, BytesLike | None]:
-        data = bytes(data)
+        data = as_bytes(data)
         if self._partial:
             data, self._partial = self._partial + data, b""
         pieces: list[bytes] = []

@@ -52,7 +52,6 @@ _STATIC: Final[list[Field]] = [
     for name, _, value in (each.partition(b"=") for each in (b"=|" + _STATIC_TABLE_TEXT).split(b"|"))
 ]
 _STATIC_FIELDS: Final = [DecodedField(FieldName(name, is_static=True), value) for name, value in _STATIC]
-_CR: Final = 0x0D
 _SPACE: Final = 0x20
 _DYNAMIC: Final = 62  # the index of the newest dynamic table entry
 _BYTES: Final = [bytes((octet,)) for octet in range(256)]
@@ -414,12 +413,6 @@ class _TableEntry:
         self.size = size  # the length of its name and value
         self.next: _TableEntry | None = None  # the indexed line that last followed this one
 
-    def is_line_at(self, lines: bytes, at: i64) -> bool:
-        """Whether this entry is the whole line that starts at offset `at`."""
-        end: i64 = at + len(self.key)
-        is_line_end = end == len(lines) or (at < end < len(lines) and lines[end] == _CR)
-        return is_line_end and lines[at:end] == self.key
-
 
 class Encoder:
     """
@@ -471,25 +464,24 @@ class Encoder:
                 pieces.append(encoded)
                 self.last_size += name.size + len(value)
             else:
-                self._append_field(pieces, name, value, b"%b:%b" % (text, value) if name.may_index else b"")
-        self._append_lines(pieces, lines)
+                key = b"%b\r%b" % (text, value) if name.may_index else b""  # No line can equal this key.
+                self._append_field(pieces, name, value, key)
+        if lines:
+            self._append_lines(pieces, lines)
         return b"".join(pieces)
 
     def _append_lines(self, pieces: list[bytes], lines: bytes) -> None:
-        at: i64 = 0
         previous: _TableEntry | None = None
-        while at < len(lines):
+        for line in lines[2:].split(b"\r\n"):
             entry = self._first if previous is None else previous.next
-            if entry is not None and entry.is_line_at(lines, at):
+            if entry is not None and entry.key == line:
                 self._append_index(pieces, entry)
-                at += len(entry.key)
                 previous = entry
                 continue
-            end: i64 = lines.find(b"\r", at + 1)
-            line = lines[at:end] if end >= 0 else lines[at:]
-            at += len(line)
+            if line in (b"Connection: TE", b"Transfer-Encoding: chunked"):
+                continue  # Every gRPC call has both, and `_append_field` would drop them.
             text, _, value = line.partition(b":")
-            entry = self._append_field(pieces, _encoded_name(text[2:]), _strip(value), line)
+            entry = self._append_field(pieces, _encoded_name(text), _strip(value), line)
             if entry is not None:
                 if previous is None:
                     self._first = entry

@@ -101,12 +101,13 @@ def decode(data: bytes) -> bytes | None:
 def decode_with_tables(data: bytes) -> bytes | None:
     """Decode four bits per step, using only integers."""
     nodes, counts, symbols = _STEPS
-    text = bytearray(data + data)  # The content is irrelevant. A byte yields at most two symbols.
+    # The content is irrelevant, and the shortest code has five bits.
+    text = bytearray((data + data)[: len(data) * 8 // 5])
     size: i64 = 0
     node: i64 = 0
     seen: i64 = 0
-    for byte in data:
-        octet: i64 = byte
+    for at in range(len(data)):  # When compiled, indexing is faster than iterating.
+        octet: i64 = data[at]
         high: i64 = node << 4 | octet >> 4
         node = nodes[high]
         low: i64 = node << 4 | octet & 15
@@ -114,13 +115,15 @@ def decode_with_tables(data: bytes) -> bytes | None:
         first: i64 = counts[high]
         second: i64 = counts[low]
         seen |= first | second
-        if first:
+        if first == 1:
             text[size] = symbols[high]
             size += 1
-        if second:
+        if second == 1:
             text[size] = symbols[low]
             size += 1
-    return None if seen & _INVALID or node not in _FINAL_NODES else bytes(text)[:size]
+    if seen & _INVALID or node not in _FINAL_NODES:
+        return None
+    return b"" + text[:size]  # When compiled, this is three times as fast as `bytes`.
 
 
 class _State(dict[int, tuple["_State", bytes]]):

@@ -201,7 +201,8 @@ def response_from_h2(
 
 def response_to_h2(head: ResponseHead, date: bytes) -> Fields:
     """Return the fields that a response needs besides its forwarded lines. `date` is the default Date."""
-    fields, length = [(b":status", b"%d" % head.status)], head.fields.length
+    status = b"200" if head.status == 200 else b"%d" % head.status
+    fields, length = [(b":status", status)], head.fields.length
     # gRPC clients treat every field next to grpc-status as service metadata.
     if head.status != 204 and (
         length > 0 or (length == 0 and b"\r\ngrpc-status:" not in head.fields.forwarded)

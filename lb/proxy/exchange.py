@@ -60,7 +60,7 @@ from lb.http1.forwarding import (
     filter_request_trailers,
     upstream_host_header,
 )
-from lb.http1.framing import BodyReader, BytesLike
+from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http1.parser import GRPC_OK_TRAILERS, grpc_to_http_status, with_body_length, with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.http2.translate import with_underscore_headers
@@ -334,8 +334,7 @@ class Exchange(FilterExchange):
         if self.request_filter is None:
             self.forward_request_data(payload, end_stream=end_stream)
         else:
-            data = payload if isinstance(payload, bytes) else bytes(payload)
-            self.request_filter.on_request_data(data, end_stream=end_stream)
+            self.request_filter.on_request_data(as_bytes(payload), end_stream=end_stream)
 
     def forward_request_data(self, payload: BytesLike, *, end_stream: bool) -> None:
         """Forward request body data, or buffer it until a backend connection is available."""

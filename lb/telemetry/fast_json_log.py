@@ -13,6 +13,7 @@ from typing import Final
 
 import orjson
 
+from lb.support.charset import charset, consists_of
 from lb.telemetry.request_record import Record, TcpRecord
 
 VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2", b"HTTP/3", b"TCP")
@@ -23,6 +24,8 @@ _THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 _UNITS: Final = [b"%d." % number for number in range(1000)]
 # Bytes that JSON does not escape: printable ASCII except `"` and `\`.
 SAFE_BYTES: Final = bytes({*range(0x20, 0x7F)} - {*b'"\\'})
+_SAFE: Final = charset(SAFE_BYTES)
+_QUERY: Final = 0x3F
 
 # Route, upstream, backend; the attempt's backend, endpoint and outcome; reused, outcome, cache, site.
 _FragmentKey = tuple[str, str, str, str, str, str, bool, str, str, str]
@@ -41,6 +44,7 @@ class CachedRouteJson:
         "prefix",
         "reused",
         "route",
+        "site",
         "suffix",
         "tried",
         "tried_end",
@@ -51,6 +55,7 @@ class CachedRouteJson:
         route, upstream, backend, tried, endpoint, tried_end, reused, end, cache, site = names
         self.route, self.upstream, self.tried, self.endpoint = route, upstream, tried, endpoint
         self.tried_end, self.reused, self.end, self.cache = tried_end, reused, end, cache
+        self.site = site
         before = orjson.dumps({"route": route, "upstream": upstream, "backend": backend})[1:-1]
         ending = {"reused": reused, "outcome": end} | ({"cache": cache} if cache else {})
         ending |= {"site": site} if site else {}
@@ -105,29 +110,32 @@ class FastJsonFormatter:
         return [self._format_line(record) for record in records]
 
     def _format_line(self, record: Record) -> bytes:
-        if record.plugin or (record.user and record.user.translate(None, SAFE_BYTES)):
+        if record.plugin or (record.user and not consists_of(record.user, _SAFE)):
             return b""
         if record.tries:
             tried, tried_seconds, tried_end, endpoint = record.tries[-1]
         else:
             tried, tried_seconds, tried_end, endpoint = "", -1.0, "", ""  # a local response
         second = int(record.ended)
-        path, _, query = record.target.partition(b"?")
-        if query and self._redact_query:
-            query = REDACTED
+        path, query = record.target, b""
+        if _QUERY in path:
+            path, _, query = path.partition(b"?")
+            if query and self._redact_query:
+                query = REDACTED
         listener = self._listeners.get(record.listener_name) or self._cache_listener_json(record)
         client = self._clients.get(record.client_address) or self._cache_client_json(record)
         fragment = self._last.get(record.backend_key)
         if (
             fragment is None
-            or fragment.route is not record.route_name
-            or fragment.upstream is not record.upstream_name
-            or fragment.tried is not tried
-            or fragment.endpoint is not endpoint
-            or fragment.tried_end is not tried_end
+            or fragment.route != record.route_name
+            or fragment.site != record.site_name
+            or fragment.upstream != record.upstream_name
+            or fragment.tried != tried
+            or fragment.endpoint != endpoint
+            or fragment.tried_end != tried_end
             or fragment.reused != record.reused
-            or fragment.end is not record.end
-            or fragment.cache is not record.cache
+            or fragment.end != record.end
+            or fragment.cache != record.cache
         ):
             fragment = self._cached_route_json((
                 record.route_name, record.upstream_name, record.backend_key, tried, endpoint,
@@ -179,7 +187,7 @@ def needs_escapes(records: Sequence[Record]) -> bool:
     values: list[bytes] = []
     for record in records:
         values += (record.request_id, record.method, record.host, record.target)
-    return bool(b"".join(values).translate(None, SAFE_BYTES))
+    return not consists_of(b"".join(values), _SAFE)
 
 
 class TimestampCache:

@@ -85,7 +85,7 @@ class BufferedResponseStats(Generic[K]):
         self._count += 1
         if seconds > self._upper or seconds <= self._lower:
             self._select_histogram_bucket(seconds)
-        self._buckets[self._bucket] += 1
+        self._buckets[self._bucket] = self._buckets[self._bucket] + 1  # When compiled, `+=` is slower.
         self._sum += seconds
 
     def _switch_current_kind(self, kind: K) -> None:

@@ -212,6 +212,13 @@ def facts_of_answer(head: ResponseHead) -> dict[str, object]:
     return values | {name: getattr(head, name) for name in names}
 
 
+@pytest.mark.parametrize(
+    "value", [b"timeout=0", b"timeout=999999", b"timeout=1234567", b"timeout=", b"timeout=5,x", b"TIMEOUT=5"]
+)
+def test_both_parsers_read_the_same_keep_alive_timeout(value: bytes) -> None:
+    assert compare_answers(ANSWER.replace(b"timeout=5", value))
+
+
 def test_typical_responses_use_the_fast_path() -> None:
     assert compare_answers(ANSWER)
     assert compare_answers(b"HTTP/1.1 304 Not Modified\r\n\r\n")

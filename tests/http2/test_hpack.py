@@ -120,6 +120,7 @@ def test_huffman_decoding(decode: Callable[[bytes], bytes | None]) -> None:
     for size in range(200):
         text = rng.randbytes(size)
         assert decode(CODE.encode(text)) == text
+        assert decode(CODE.encode(b"a" * size)) == b"a" * size  # the shortest code, and so the longest text
     assert decode(CODE.encode(b"a") + b"\xff") is None  # a whole byte of padding
     assert decode(b"\xff\xff\xff\xff" + CODE.encode(b"abc")) is None  # EOS within the string
     assert decode(b"\x00") is None  # padding that is not all ones

@@ -116,6 +116,7 @@ def test_fast_and_slow_paths_agree(changes: dict[str, Any]) -> None:
     "change",
     [
         {"route_name": "other"},
+        {"site_name": "api"},
         {"upstream_name": "other"},
         {"tries": [("other", 0.011, "ok", "")]},
         {"tries": [("10.0.0.4:80", 0.011, "backend_reset", "")]},

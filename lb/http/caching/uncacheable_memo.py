@@ -29,13 +29,24 @@ _LINE: Final = 3
 _NO_SIGNATURE: Final = 4
 
 
+class _Header:
+    """A header name. `start` is the start of its lines, and `role` is what they add to a signature."""
+
+    __slots__ = ("role", "start")
+
+    def __init__(self, name: bytes, role: int) -> None:
+        self.start = name + b":"
+        self.role = role
+
+
 class UncacheableMemo:
     """The recent reasons for which one route's responses were not stored."""
 
     def __init__(self, session_headers: Iterable[bytes]) -> None:
         """`session_headers` names further headers that make a response private."""
         self._presence_headers = PRESENCE_HEADERS | {name.lower() for name in session_headers}
-        self._roles: dict[bytes, int] = {}  # by header name, as it was spelled
+        self._headers: dict[bytes, _Header] = {}  # by name, as it was spelled
+        self._order: list[_Header] = []  # The headers of the last response, which the next usually repeats.
         self._reasons: dict[bytes, str] = {}
 
     def signature(self, status: int, lines: bytes, *, personal: bool) -> bytes:
@@ -46,13 +57,15 @@ class UncacheableMemo:
         rarely repeat. `personal` means that the request had credentials.
         """
         parts = [b"%d" % (-status if personal else status)]
-        for line in lines.split(b"\r\n"):
-            name = line.partition(b":")[0]
-            role = self._roles.get(name, 0) or self._find_role(name)
-            if role == _NO_SIGNATURE:
+        previous, self._order = self._order, []
+        for number, line in enumerate(lines.split(b"\r\n")[1:]):
+            is_expected = number < len(previous) and line.startswith(previous[number].start)
+            header = previous[number] if is_expected else self._find_header(line.partition(b":")[0])
+            self._order.append(header)
+            if header.role == _NO_SIGNATURE:
                 return b""
-            if role != _NOTHING:
-                parts.append(line if role == _LINE else name)
+            if header.role != _NOTHING:
+                parts.append(line if header.role == _LINE else header.start)
         return b"\r".join(parts)
 
     def reason(self, signature: bytes) -> str:
@@ -69,16 +82,19 @@ class UncacheableMemo:
             self._reasons.clear()
         self._reasons[signature] = reason
 
-    def _find_role(self, name: bytes) -> int:
-        lower, role = name.lower(), _NOTHING
-        if is_tag_or_proxy_only_header(lower):
-            role = _NO_SIGNATURE
-        elif lower in LIFETIME_AND_SHARING_HEADERS or lower in EVENT_STREAM_HEADERS:
-            role = _LINE
-        elif lower in self._presence_headers:
-            role = _NAME
-        if len(self._roles) >= NAMES_CACHED_MAX:
-            self._roles.clear()
-        if len(name) <= NAME_CACHED_BYTES_MAX:
-            self._roles[name] = role
-        return role
+    def _find_header(self, name: bytes) -> _Header:
+        header = self._headers.get(name)
+        if header is None:
+            header = _Header(name, self._role_of(name.lower()))
+            if len(self._headers) >= NAMES_CACHED_MAX:
+                self._headers.clear()
+            if len(name) <= NAME_CACHED_BYTES_MAX:
+                self._headers[name] = header
+        return header
+
+    def _role_of(self, name: bytes) -> int:
+        if is_tag_or_proxy_only_header(name):
+            return _NO_SIGNATURE
+        if name in LIFETIME_AND_SHARING_HEADERS or name in EVENT_STREAM_HEADERS:
+            return _LINE
+        return _NAME if name in self._presence_headers else _NOTHING

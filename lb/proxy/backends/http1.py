@@ -315,10 +315,9 @@ class BackendConnection(BackendStream):
     ) -> None:
         fields = head.fields
         block = build_request_headers(head, host, exchange.client_info, via, exchange.upgrade)
-        data = b"".join((
-            head.method, b" ", head.target, b" HTTP/1.1\r\nX-Request-ID: ", exchange.request_id,
-            block,
-        ))  # fmt: skip
+        data = b"%b %b HTTP/1.1\r\nX-Request-ID: %b%b" % (
+            head.method, head.target, exchange.request_id, block
+        )  # fmt: skip
         complete, payload = True, _EMPTY
         if body is not None:
             self._chunked = fields.chunked

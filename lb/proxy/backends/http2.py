@@ -22,7 +22,7 @@ from lb.http.message import RequestHead, ResponseHead
 from lb.http.reply import Reply
 from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import build_request_headers, lines_after_host
-from lb.http1.framing import BytesLike, ChunkedDecoder
+from lb.http1.framing import BytesLike, ChunkedDecoder, as_bytes
 from lb.http2 import events as h2_events
 from lb.http2 import grpc
 from lb.http2 import settings as h2_settings
@@ -505,8 +505,7 @@ class Http2BackendStream(BackendStream):
         trailers = trailers_to_fields(body.trailers) if body.is_last_chunk and body.trailers else []
         try:
             if payload or (body.is_last_chunk and not trailers):
-                data = payload if isinstance(payload, bytes) else bytes(payload)
-                engine.send_data(self.id, data, end_stream=body.is_last_chunk and not trailers)
+                engine.send_data(self.id, as_bytes(payload), end_stream=body.is_last_chunk and not trailers)
             if trailers:
                 engine.send_trailers(self.id, trailers)
             if engine.queued_body_size(self.id) > QUEUED_MAX:

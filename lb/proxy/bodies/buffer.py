@@ -14,7 +14,7 @@ from time import monotonic
 from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead
 from lb.http.reply import Reply
-from lb.http1.framing import BodyReader, BytesLike
+from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http2 import grpc
 from lb.model import Buffer
 from lb.proxy.bodies.buffer_store import BodyBufferQueue, ByteCounts
@@ -91,7 +91,7 @@ class BufferedBody(RequestBody):
         self.complete = end_stream
         self.size += len(payload)
         if payload:
-            self._store.add(bytes(payload))
+            self._store.add(as_bytes(payload))
         if not end_stream and not self._store.can_accept:
             self._exchange.pause_request()
 
@@ -172,7 +172,7 @@ class ResponseBufferFilter(ResponseFilter):
         if not store.remaining and not self._client.write_paused:
             self.next_filter.send_data(payload)
             return
-        store.add(bytes(payload))
+        store.add(as_bytes(payload))
         if not store.can_accept:
             self._paused = True
             if not any(each.pause() for each in self._preceding_filters()):

@@ -29,7 +29,7 @@ from lb.http.conditional import NOT_MODIFIED, OK, PARTIAL_CONTENT
 from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http.reply import Reply
-from lb.http1.framing import BodyReader, BytesLike, ContentLengthReader
+from lb.http1.framing import BodyReader, BytesLike, ContentLengthReader, as_bytes
 from lb.http1.parser import copy_request_with_changes
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.cache.background_fetch import BackgroundSink
@@ -174,7 +174,7 @@ class CacheFill(ResponseFilter):
             if self._entry is None:
                 exchange.remove_filter(self)
             else:
-                self._buffer_body(bytes(payload))
+                self._buffer_body(as_bytes(payload))
             head = self._with_cache_status(head, may_have_proxy_lines=not signature)
             self.next_filter.send_head(head, body, payload, now)
         self._release_stale()
@@ -188,7 +188,7 @@ class CacheFill(ResponseFilter):
     def send_data(self, payload: BytesLike) -> None:
         if self._state is _REPLACED:
             return
-        data = bytes(payload)
+        data = as_bytes(payload)
         if self._entry is not None:
             self._buffer_body(data)
         if self._write_paused:
@@ -574,7 +574,8 @@ class CacheFill(ResponseFilter):
 
         The read that exceeded the share is not counted: an uncached response holds as much.
         """
-        self._set_pinned_bytes(min(self._granted, sum(map(len, self._read_ahead))))
+        unsent = sum(map(len, self._read_ahead)) if self._read_ahead else 0
+        self._set_pinned_bytes(min(self._granted, unsent))
         self._cache.shared.store.bytes -= self._buffered - self._pinned
         self._buffered = self._pinned
         self._pieces.clear()

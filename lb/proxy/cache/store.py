@@ -70,7 +70,7 @@ class CacheStore(EntryPins):
         self._copied_bytes = 0  # the size of the entries in `_order`
         self._unprotected: OrderedDict[CacheEntry, None] = OrderedDict()  # pinned beyond the share
         self._order: OrderedDict[CacheEntry, None] = OrderedDict()  # the copies in `slots`
-        self._empty: OrderedDict[CacheKey, CacheSlot] = OrderedDict()
+        self._empty: OrderedDict[CacheSlot, None] = OrderedDict()
         self._empty_bytes = 0
 
     # The shared memory.
@@ -262,19 +262,21 @@ class CacheStore(EntryPins):
         """Finish using a `CacheSlot`. If it has no entries or fetches, it becomes evictable."""
         if slot.entries or slot.fetches:
             self._remove_from_empty_slots(slot)
+        elif slot in self._empty:
+            self._empty.move_to_end(slot)
         elif self.slots.get(slot.key) is slot:
-            self._remove_from_empty_slots(slot)
-            self._empty[slot.key] = slot
+            self._empty[slot] = None
             self._empty_bytes += slot.size
             while len(self._empty) > EMPTY_SLOTS_MAX or self._empty_bytes > EMPTY_SLOTS_BYTES_MAX:
-                oldest = next(iter(self._empty.values()))
+                oldest = next(iter(self._empty))
                 self._remove_from_empty_slots(oldest)
                 if not oldest.entries and not oldest.fetches:
                     del self.slots[oldest.key]
 
     def _remove_from_empty_slots(self, slot: CacheSlot) -> None:
         """Remove a `CacheSlot` from the list of empty ones."""
-        if self._empty.pop(slot.key, None) is not None:
+        if slot in self._empty:
+            del self._empty[slot]
             self._empty_bytes -= slot.size
 
     def _add_copy(self, entry: CacheEntry) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from time import monotonic
 from typing import Final
 
@@ -211,7 +210,7 @@ class DescriptorShares:
 
     __slots__ = ("_counters", "_guarantee", "_listeners", "_total", "rejected_max")
 
-    def __init__(self, counters: Mapping[str, ConnectionCounters]) -> None:
+    def __init__(self, counters: dict[str, ConnectionCounters]) -> None:
         self._counters = counters
         self._total = self._listeners = self._guarantee = 0
         self.rejected_max = REJECTED_MAX  # The over-limit connections that one listener may keep open.

@@ -25,7 +25,7 @@ from lb.http.headers import Headers
 from lb.http.local_reply import REASONS, has_body, reply_body
 from lb.http.message import RequestHead, ResponseHead, head_from_pairs, header_values
 from lb.http.reply import Reply
-from lb.http1.framing import BodyReader, BytesLike
+from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http1.parser import copy_request_with_changes
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Attempt, Request, Response, Transform
@@ -359,7 +359,7 @@ class PluginHooks(HookFilter):
     def send_data(self, payload: BytesLike) -> None:
         """Pass response body data through the plugins' transforms, and forward it."""
         if self._deferred is not None:
-            data = bytes(payload)
+            data = as_bytes(payload)
             self._deferred.append(lambda: self.send_data(data))
             return
         if self._replacement is not None:
@@ -618,7 +618,7 @@ def _apply_response_changes(head: ResponseHead, res: ResponseState, *, has_body:
 
 # Typed as `Any` because a transform may return anything, and mypyc enforces declared types.
 def _transform_chunk(transforms: tuple[Any, ...], payload: BytesLike) -> bytes:
-    data = bytes(payload)
+    data = as_bytes(payload)
     for each in transforms:
         if not data:
             break
@@ -628,7 +628,7 @@ def _transform_chunk(transforms: tuple[Any, ...], payload: BytesLike) -> bytes:
 
 def _transform_last_chunk(transforms: tuple[Any, ...], payload: BytesLike) -> bytes:
     """Pass the final data of a body through each transform in turn, and flush each one."""
-    data = bytes(payload)
+    data = as_bytes(payload)
     for each in transforms:
         data = (_require_bytes(each.chunk(data)) if data else b"") + _require_bytes(each.end())
     return data
