@@ -3,9 +3,10 @@ Count the instructions per request in the worker's own code, independent of mach
 
 A GET with twelve headers and its 1 KiB response pass between the client and backend connections,
 including the access log and counters, without any socket I/O. In the `new` case, each request has
-its own connection. In HTTP/2, a hundred requests are in flight on one connection. Valgrind does the
-counting, which resolves changes of less than one percent. The kernel, the event loop and Python's
-startup are excluded; `worker_instructions.py` measures a complete worker.
+its own connection. In HTTP/2, a hundred requests are in flight on one connection. In the `tcp`
+case, a TCP listener relays one connection for each request. Valgrind does the counting, which
+resolves changes of less than one percent. The kernel, the event loop and Python's startup are
+excluded; `worker_instructions.py` measures a complete worker.
 
     make -f bench/Makefile instructions-python
 """
@@ -24,6 +25,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from time import monotonic
 from typing import Any, Final
 
@@ -33,14 +35,14 @@ from lb.http2.sender import PREFACE
 from lb.http2.translate import lines_to_fields
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
-from lb.model import AccessLog, Endpoint, Keepalive, Listener, Upstream, WorkerConfig
+from lb.model import TCP, AccessLog, Endpoint, Keepalive, Listener, Upstream, WorkerConfig
 from lb.proxy.backends.connection import DEFAULT_KEY
 from lb.proxy.server import ProxyServer
 from lb.telemetry.metrics import MetricsWriter, create_metrics_memory
 
 # The result is the difference between these two runs. Both fit on one connection.
 COUNTS: Final = (100, 900)
-KINDS: Final = ("kept", "new", "http2")
+KINDS: Final = ("kept", "new", "http2", "tcp")
 HEAD: Final = (
     b"GET /catalogue/chairs?page=%d HTTP/1.1\r\n"
     b"Host: shop.example.com\r\nConnection: keep-alive\r\n"
@@ -64,6 +66,7 @@ class Transport:
     def __init__(self, sock: socket.socket) -> None:
         self._info = {"socket": sock, "peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 2)}
         self.written = 0
+        self.protocol: Any = None
 
     def write(self, data: bytes) -> None:
         """Count the bytes written."""
@@ -84,7 +87,30 @@ class Transport:
         """Return 0: nothing is ever buffered."""
         return 0
 
-    writelines = set_write_buffer_limits = set_protocol = close = nothing
+    def set_protocol(self, protocol: object) -> None:
+        """Record the protocol that has taken over the connection."""
+        self.protocol = protocol
+
+    writelines = set_write_buffer_limits = pause_reading = write_eof = close = nothing
+
+
+class Loop(asyncio.SelectorEventLoop):
+    """An event loop whose outgoing connections all use the fake transport `backend`."""
+
+    def __init__(self, backend: Transport) -> None:
+        super().__init__()
+        self.backend = backend
+
+    async def create_connection(self, factory: Any, *_: Any) -> Any:  # type: ignore[override]
+        """Connect immediately."""
+        protocol = self.backend.protocol = factory()
+        protocol.connection_made(self.backend)
+        return self.backend, protocol
+
+    def run_once(self) -> None:
+        """Run the callbacks that are ready."""
+        self.call_soon(self.stop)
+        self.run_forever()
 
 
 def reads(requests: int, kind: str, *, vary: bool) -> Iterator[bytes]:
@@ -120,28 +146,52 @@ def fields_in(head: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def carry(raw: list[bytes], kind: str) -> None:
-    """Proxy one client connection's requests over one backend connection (HTTP/2: a hundred)."""
-    http2 = kind == "http2"
-    loop = asyncio.new_event_loop()
+    """Start a server, pass it the result of `reads`, and write its access log."""
+    clients, backends = map(Transport, socket.socketpair())
+    loop = Loop(backends)
     memory, tables = create_metrics_memory(), create_tables(64)
     server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTableMemory(tables).table)
+    listener = Listener("web", ("127.0.0.1:1",), upstream="app")
     plans = WorkerConfig(
         node="bench",
         via="lb-00000000",
-        listeners=(Listener("web", ("127.0.0.1:1",), upstream="app"),),
+        listeners=(replace(listener, protocol=TCP) if kind == "tcp" else listener,),
         routes=(),
         upstreams=(Upstream("app", keepalive=Keepalive(STREAMS, 3600.0)),),  # Valgrind is slow.
         access_log=AccessLog(output=os.devnull),
     )
     server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.
     server.config.install(plans, {"app": (Endpoint("a", "127.0.0.1:2"),)}, {})
-    asks, transports = map(Transport, socket.socketpair())
+    if kind == "tcp":
+        relay_connections(raw, server, loop, clients)
+    else:
+        proxy_requests(raw, kind, server, loop, clients)
+    assert server.worker.log is not None
+    server.worker.log.flush()
+
+
+def relay_connections(raw: list[bytes], server: ProxyServer, loop: Loop, clients: Transport) -> None:
+    """Relay one connection for each request, which the backend closes after its response."""
+    for data in raw:
+        connect(server, clients)
+        loop.run_once()
+        clients.protocol.data_received(data)
+        loop.backend.protocol.data_received(ANSWER)
+        loop.backend.protocol.eof_received()
+        clients.protocol.eof_received()
+    assert clients.written == len(raw) * len(ANSWER), "every request must get a response"
+    assert not server.clients, "every connection must end"
+
+
+def proxy_requests(raw: list[bytes], kind: str, server: ProxyServer, loop: Loop, clients: Transport) -> None:
+    """Proxy requests over one backend connection, or over a hundred for HTTP/2."""
+    http2 = kind == "http2"
     pool: Any = next(iter(server.config.upstreams["app"]._endpoints.values())).pool
     backends = [pool.create_protocol(DEFAULT_KEY) for _ in range(STREAMS if http2 else 1)]
     for backend in backends:
-        backend.connection_made(transports)
+        backend.connection_made(loop.backend)
         pool.release(backend, monotonic())
-    client = connect(server, asks)
+    client = connect(server, clients)
     if http2:
         client.data_received(raw.pop(0))
         (client,) = server.clients
@@ -151,11 +201,10 @@ def carry(raw: list[bytes], kind: str) -> None:
             backend.data_received(ANSWER)
         if kind == "new":
             client.connection_lost(None)
-            client = connect(server, asks)
+            client = connect(server, clients)
         if http2:
-            loop.call_soon(loop.stop)  # Writes happen at the end of a loop iteration.
-            loop.run_forever()
-    assert asks.written > len(raw) * len(backends) * 1024, "every request must get a response"
+            loop.run_once()  # Writes happen at the end of a loop iteration.
+    assert clients.written > len(raw) * len(backends) * 1024, "every request must get a response"
 
 
 def connect(server: ProxyServer, transport: Transport) -> Any:
