@@ -12,18 +12,24 @@ import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, Literal
-
-from cryptography import exceptions, x509
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from typing import TYPE_CHECKING, Final, Literal
 
 from lb.storage.atomic_file import write_atomically
 from lb.storage.data_dir import DIRECTORY_MODE
-from lb.storage.self_signed import DAYS_LEFT_MIN
+from lb.support.lazy_import import LazyModule
+
+if TYPE_CHECKING:
+    from cryptography import exceptions, x509
+    from cryptography.hazmat.primitives import serialization
+else:  # Only the library is deferred. Accord's own files may have been replaced by the time of a backup.
+    exceptions = LazyModule("cryptography.exceptions")
+    serialization = LazyModule("cryptography.hazmat.primitives.serialization")
+    x509 = LazyModule("cryptography.x509")
 
 ACCOUNT_SECRET: Final = "acme/account.secret"
 PATTERNS: Final = (ACCOUNT_SECRET, "acme/*.pem", "acme/hosts/*/*.pem", "self-signed/*.pem")
 PAGE_ENTRIES_MAX: Final = 1000
+SELF_SIGNED_DAYS_LEFT_MIN: Final = 30  # Renew early, because an instance may run for a long time.
 KEY_MARKER: Final = "-----BEGIN PRIVATE KEY-----"
 
 _CERTIFICATE_NAME: Final = re.compile(r"(acme|acme/hosts/[0-9a-f]{2}|self-signed)/[A-Za-z0-9_.:\[\]-]+\.pem")
@@ -75,7 +81,7 @@ def _decide(name: str, saved: str, current: str, now: datetime) -> Outcome:
         return "restored"
     if name.startswith("self-signed/"):
         # A new machine has just made its own, but clients trust the saved one until it is due for renewal.
-        is_better = theirs.not_valid_after_utc - now > timedelta(days=DAYS_LEFT_MIN)
+        is_better = theirs.not_valid_after_utc - now > timedelta(days=SELF_SIGNED_DAYS_LEFT_MIN)
     else:
         is_better = theirs.not_valid_before_utc > ours.not_valid_before_utc
     return "restored" if is_better else "kept"
@@ -86,7 +92,7 @@ def _parse(entry: str) -> x509.Certificate | None:
     chain, marker, key = entry.partition(KEY_MARKER)
     try:
         leaf = x509.load_pem_x509_certificates(chain.encode())[0]
-        private_key = load_pem_private_key((marker + key).encode(), None)
+        private_key = serialization.load_pem_private_key((marker + key).encode(), None)
         return leaf if leaf.public_key() == private_key.public_key() else None
     except (ValueError, TypeError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
         return None

@@ -20,9 +20,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from lb.errors import OperatorError, format_cli_error
 from lb.net.x509_builder import cert_to_pem, generate_key, key_to_pem, key_usage, new_cert_builder
 from lb.storage.atomic_file import write_atomically
+from lb.storage.certificate_backup import SELF_SIGNED_DAYS_LEFT_MIN
 
 VALIDITY_DAYS = 397  # Browsers reject longer lifetimes.
-DAYS_LEFT_MIN = 30  # Renew early, because an instance may run for a long time.
 WORLD_READABLE = 0o644
 LOOPBACK = ("127.0.0.1", "::1")
 
@@ -59,7 +59,7 @@ def _can_reuse_cert_and_key(cert: Path, key: Path) -> bool:
     except (OSError, ValueError, TypeError):
         return False
     remaining = certificate.not_valid_after_utc - datetime.now(UTC)
-    return key_matches and remaining > timedelta(days=DAYS_LEFT_MIN)
+    return key_matches and remaining > timedelta(days=SELF_SIGNED_DAYS_LEFT_MIN)
 
 
 def _to_subject_alt_name(name: str) -> x509.GeneralName:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import stat
+import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -84,3 +86,14 @@ def test_invalid_entries_write_nothing(tmp_path: Path) -> None:
 
     assert set(restore(tmp_path / "data", entries)) == {"invalid"}
     assert not list(tmp_path.iterdir())
+
+
+def test_backups_need_no_file_of_the_package_once_the_endpoints_are_loaded() -> None:
+    """Operators take a backup after they have installed a new version, and before `lb upgrade`."""
+    script = """
+import sys
+import lb.admin.endpoints.certificate_backup
+assert "cryptography" not in sys.modules
+assert "lb.storage.certificate_backup" in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)

@@ -26,6 +26,7 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.errors import error_reason
+from lb.storage.certificate_backup import read_entries, restore_entries
 from lb.support.wall_clock import wall_time
 
 BATCH_BYTES_MAX: Final = 8 << 20
@@ -42,8 +43,6 @@ class CertificateBackupHandlers:
     @Operation("GET", "/v1/certificates/backup", Permission.ADMIN, params="after_file")
     async def backup(self, request: web.Request) -> JsonResponse[api.CertificateFiles]:
         """Download stored certificates with their keys; only on the local admin socket."""
-        from lb.storage.certificate_backup import read_entries  # noqa: PLC0415  # It imports `cryptography`.
-
         data_dir, after = self._data_dir_for(request), request.query.get("after", "")
         try:
             return respond({"files": await run_in_thread(lambda: read_entries(data_dir, after))})
@@ -55,8 +54,6 @@ class CertificateBackupHandlers:
     )
     async def restore(self, request: web.Request) -> JsonResponse[api.RestoredCertificates]:
         """Store the certificates of a backup that this instance needs; only on the local admin socket."""
-        from lb.storage.certificate_backup import restore_entries  # noqa: PLC0415
-
         data_dir, dry_run = self._data_dir_for(request), query_flag(request, "dry_run")
         files = reject_unknown_fields(await read_json_body(request, BATCH_BYTES_MAX), "files").get("files")
         if not isinstance(files, dict) or not all(isinstance(each, str) for each in files.values()):
