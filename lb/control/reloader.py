@@ -520,8 +520,8 @@ def _log_file_sync_warnings(outcome: FileSyncResult) -> None:
     for each in outcome.differing_backends():
         log.warning(
             "upstream %s: %s differs from the registry (the cluster's backend list), "
-            "which takes precedence when a config file is first loaded; run `lb config "
-            "sync` to make the registry match the file",
+            "which takes precedence when a config file is first loaded; run "
+            "`lb reload --reapply` to make the registry match the file",
             each["upstream"],
             each["backend"],
         )
