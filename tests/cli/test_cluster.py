@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -337,6 +338,22 @@ def test_backup_is_written_completely_and_readable_only_by_its_owner(fake: FakeA
     nowhere = run(fake, "backup", "no/such/folder.json")
     assert nowhere.exit_code == 1
     assert "cannot write" in nowhere.stderr
+
+
+def test_backup_does_not_replace_a_pipe_or_the_link_to_standard_output(
+    fake: FakeAdmin, tmp_path: Path
+) -> None:
+    fake.says("GET /v1/cluster/backup", kept())
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "stdout").symlink_to("/proc/self/fd/1")
+
+    for name in ("pipe", "stdout"):
+        result = run(fake, "backup", name)
+        assert result.exit_code == 2
+        assert "`lb backup -`" in result.stderr
+
+    assert (tmp_path / "pipe").is_fifo()
+    assert (tmp_path / "stdout").is_symlink()
 
 
 def test_a_restore_says_what_changes_and_asks_first(fake: FakeAdmin, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -60,6 +61,11 @@ def backup(file: str) -> None:
     Examples:
       lb backup "registry-$(date +%F).json"
     """
+    if file != "-" and _is_special_file(file):
+        raise UsageError(
+            f"{file} is not a regular file, and the backup would replace it",
+            "to send the backup to a pipe or a device, use `lb backup -`",
+        )
     data: dict[str, Any] = dict(resolve_admin_client().get(api.Backup, "/v1/cluster/backup"))
     if certificates := _download_certificates():
         data["certificates"] = certificates
@@ -156,6 +162,13 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     if saved.get("locks"):
         messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
     finish_write({**data, "changes": changes}, *messages)
+
+
+def _is_special_file(path: str) -> bool:
+    """Whether `path` is a device, a pipe or a socket, or a link to an open file, such as /dev/stdout."""
+    if os.path.islink(path) and os.readlink(path).startswith("/proc/"):
+        return True
+    return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
 
 
 def _download_certificates() -> dict[str, str] | None:
