@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from lb.cli.toolkit import local_admin
+from lb.cli.cluster import cluster_backup
+from lb.cli.toolkit import admin_client, local_admin
 from lb.cli.toolkit.admin_address import AdminEndpoint, find_admin_endpoint
 from lb.storage.data_dir import lock_data_dir
 from lb.support.local_socket import DESCRIPTION_FILE, SOCKET_FILE, network_namespace, short_socket_path
@@ -150,3 +151,21 @@ def test_guessed_directory_of_another_user_is_not_used(offer: Offer) -> None:
     offer("lb-data", user=OTHER_USER)
     os.chown("lb-data", OTHER_USER, -1)
     assert not connects(None)
+
+
+@pytest.mark.parametrize(
+    ("address", "local"), [(ADDRESS, None), (ADDRESS, AdminEndpoint()), ("unix:/run/admin.sock", None)]
+)
+@pytest.mark.usefixtures("offer")
+def test_restore_sends_private_keys_to_no_other_address(
+    address: str,
+    local: AdminEndpoint | None,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    client = admin_client.AdminClient(address, local=local)
+    monkeypatch.setattr(cluster_backup, "resolve_admin_client", lambda: client)
+    monkeypatch.setattr(admin_client, "_connect", lambda *_: pytest.fail("the keys would be sent"))
+
+    assert cluster_backup._select_certificates({"acme/account.secret": "0" * 64}) == []
+    assert "certificates are not restored" in capsys.readouterr().err

@@ -5,12 +5,18 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.admin_client import ApiProblemError, resolve_admin_client, send_write_request
+from lb.cli.toolkit.admin_client import (
+    ApiProblemError,
+    NotLocalError,
+    resolve_admin_client,
+    send_write_request,
+)
 from lb.cli.toolkit.formats import now
 from lb.cli.toolkit.options import admin_options, note_option, output_option, yes_option
 from lb.cli.toolkit.output import confirm, echo, echo_err, print_json, print_result, wants_json
@@ -189,7 +195,7 @@ def _select_certificates(files: Mapping[str, str]) -> list[str]:
     """Return the names of the files that the instance needs, and warn about those that it cannot use."""
     try:
         outcomes = _upload_certificates(files, dry_run=True)
-    except ApiProblemError as error:
+    except (ApiProblemError, NotLocalError) as error:
         _warn_no_certificates("the backup's certificates are not restored", error)
         return []
     for outcome in ("expired", "invalid"):
@@ -201,7 +207,9 @@ def _select_certificates(files: Mapping[str, str]) -> list[str]:
 
 def _upload_certificates(files: Mapping[str, str], *, dry_run: bool) -> dict[str, str]:
     """Offer files to the instance, and return the outcome for each. Repeating this is harmless."""
-    client, items, outcomes = resolve_admin_client(), list(files.items()), dict[str, str]()
+    # The instance would refuse the keys on any other connection, but only after they have crossed it.
+    client = replace(resolve_admin_client(), local_only=True)
+    items, outcomes = list(files.items()), dict[str, str]()
     for start in range(0, len(items), CERTIFICATE_BATCH_MAX):
         outcomes |= client.write(
             api.RestoredCertificates,
@@ -214,12 +222,12 @@ def _upload_certificates(files: Mapping[str, str], *, dry_run: bool) -> dict[str
     return outcomes
 
 
-def _warn_no_certificates(consequence: str, error: ApiProblemError) -> None:
+def _warn_no_certificates(consequence: str, error: ApiProblemError | NotLocalError) -> None:
     """Warn if `error` means that the instance does not transfer certificates here. Otherwise raise it."""
-    if error.status == 404:
-        echo_err(f"warning: {consequence}, because the instance runs an older version of Accord")
-    elif error.status == 403:
+    if isinstance(error, NotLocalError) or error.status == 403:
         echo_err(f"warning: {consequence}, because {error.message}; {error.hint}")
+    elif error.status == 404:
+        echo_err(f"warning: {consequence}, because the instance runs an older version of Accord")
     else:
         raise error
 

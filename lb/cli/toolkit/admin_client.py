@@ -130,6 +130,10 @@ class ApiResponse(Generic[T]):
     data: T
 
 
+class NotLocalError(OperatorError):
+    """A request was not sent, because it may use only the local admin socket."""
+
+
 @dataclass(frozen=True, slots=True)
 class AdminClient:
     """
@@ -147,6 +151,7 @@ class AdminClient:
     base_path: str = ""  # Path prefix, if the API is behind a proxy.
     deadline: float = inf  # By `time.monotonic`. It ends retries, and shortens timeouts.
     local: AdminEndpoint | None = None
+    local_only: bool = False  # Raise NotLocalError instead of connecting to anything but that socket.
 
     def get(self, returns: type[T], path: str, **query: object) -> T:
         """Send a GET request, and return the response body. See `request`."""
@@ -355,6 +360,12 @@ class AdminClient:
         return make_tls_context(self.pinned_cert, ca)
 
     def _connect_to_address(self, timeout_s: float) -> socket.socket:
+        if self.local_only and not (self.address.startswith("unix:") and is_local_admin_socket(self.address)):
+            raise NotLocalError(
+                "private keys are transferred only through the local admin socket",
+                "run `lb` on the instance's machine as root or as Accord's user, with -c for its config file"
+                " and without --admin and LB_ADMIN",
+            )
         context = self._tls_context() if self.secure else None
         try:
             return _connect(self.address, timeout_s, context)
