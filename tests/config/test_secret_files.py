@@ -126,6 +126,15 @@ def test_error_is_at_the_file_key(workdir: ConfigDir, entry: str, content: str |
     assert "marker" not in repr(problem)
 
 
+@pytest.mark.parametrize(
+    "entry", ['use = "headers", request.set_file = "key"', 'use = "basic_auth", users_file = "key"']
+)
+def test_error_does_not_quote_a_secret_that_was_taken_for_a_name(workdir: ConfigDir, entry: str) -> None:
+    [problem] = workdir.errors(with_plugin(workdir, entry, "Authorization Bearer marker:rest"))
+
+    assert "marker" not in repr(problem)
+
+
 def test_new_content_is_a_config_change(workdir: ConfigDir) -> None:
     cache, versions = LoadCache(), []
     path = workdir.write(with_plugin(workdir, STICKY, None))

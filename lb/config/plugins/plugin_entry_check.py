@@ -61,11 +61,13 @@ class EntryCheck:
     warnings: list[str] = field(default_factory=list)
     secret_files: dict[str, str] = field(default_factory=dict)  # The content of each file, by its name.
     _settings: dict[str, Any] = field(default_factory=dict)  # As written, but with the secrets from files.
+    _odd_names: list[str] = field(default_factory=list)  # See `PluginSecrets`.
 
     def run(self, rollout: RolloutLimits | None) -> PluginEntry | list[ConfigErrorAtKey]:
         """Return the entry with complete settings, or its errors. Raises PluginError for a faulty plugin."""
         secrets = PluginSecrets(self.directory, rollout.protected if rollout else None)
         self._settings = with_secrets_from_files(self.cls, self.use.settings, secrets)
+        self._odd_names = secrets.odd_names
         if unread := secrets.reader.findings:
             return [replace(each, path=(*self.key_path, *each.path)) for each in unread]
         outcome = self._attempt(self._settings, rollout)
@@ -193,6 +195,8 @@ class EntryCheck:
     def _redact(self, message: str) -> str:
         """Redact secrets from a plugin's message, which may quote an invalid value."""
         message = redact_password(message)
+        for name in self._odd_names:
+            message = redact_text(message, name)
         for path in secret_setting_paths(self.cls):
             for text in strings_at(self._settings, path.split(".")):
                 message = redact_text(message, text)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import types
 import typing
 from collections.abc import Mapping
@@ -29,6 +30,7 @@ FILE_DESCRIPTIONS: Final[dict[type, str]] = {
     list: "File that contains the values of `{}`, one per line, as an alternative to that key.",
     dict: "File with further entries of `{}`, one `NAME: VALUE` per line.",
 }
+_PLAIN_NAME: Final = re.compile(r"[\w.@-]+")
 
 
 def settings_with_file_form(config: type) -> dict[str, type]:
@@ -67,12 +69,15 @@ class PluginSecrets:
         directory: Relative file names are resolved against it.
         protected: The files that a rollout must not read.
         files: The absolute name of each file, by the key path of the setting that it fills.
+        odd_names: The names in files that errors must not quote. If a line lacks the colon after its name,
+            then what looks like a name includes part of the secret.
     """
 
     directory: str
     protected: ProtectedFiles | None = None
     reader: SecretFileReader = field(default_factory=lambda: SecretFileReader(FILE_BYTES_MAX))
     files: dict[Path, str] = field(default_factory=dict)
+    odd_names: list[str] = field(default_factory=list)
     _from_file: set[Path] = field(default_factory=set)
 
     def fill(self, type_: Any, value: Any, path: Path = ()) -> Any:
@@ -131,6 +136,8 @@ class PluginSecrets:
             if key and colon and key not in entries:
                 entries[key] = value
                 self._from_file.add((*setting, key))
+                if not _PLAIN_NAME.fullmatch(key):
+                    self.odd_names.append(key)
                 continue
             # The error must not quote the line, which may be a bare secret.
             problem = "repeats a name" if key in entries else "is not of the form NAME: VALUE"
