@@ -16,7 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import TypeAdapter
 
-import lb.control.controller  # noqa: F401  # Declares all calls.
+import lb.certificates.hosts.host_copies  # The controller declares these calls only if it uses ACME.
+import lb.control.controller  # noqa: F401  # Declares all other calls.
 from cluster.test_member import BY, alone
 from cluster.transport.harness import (
     CLUSTER_ID,
