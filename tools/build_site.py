@@ -30,7 +30,7 @@ SITE = ROOT / "out/site"
 LINK = re.compile(r"(?<=\]\()[^)#\s:]+(?=[)#])")
 NAV_LINK = re.compile(r"^- \[(.+?)\]\((.+?)\)", re.MULTILINE)
 KEYWORDS = ROOT / "tools/search_keywords.toml"
-MIGRATION_GUIDE = DOCS / "how-to/migrating.md"
+MIGRATION_GUIDE = DOCS / "guides/migrating.md"
 SETTINGS = """
 [project.theme]
 font = false  # The site must work without network access.
@@ -101,7 +101,7 @@ def migration_keywords() -> Iterator[tuple[str, str]]:
 
 
 def keywords() -> dict[str, str]:
-    """Return the section for each keyword, such as "how-to/tls.md#acme-settings"."""
+    """Return the section for each keyword, such as "guides/tls.md#acme-settings"."""
     found: dict[str, str] = {}
     for page, sections in tomllib.loads(KEYWORDS.read_text()).items():
         found |= {term: f"{page}#{anchor}" for anchor, terms in sections.items() for term in terms}

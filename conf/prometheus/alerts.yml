@@ -1,5 +1,5 @@
 # Prometheus alerting rules for Accord. Scrape each instance with the job name "lb", and list this
-# file in rule_files. The `do` annotation suggests what to do. See docs/how-to/monitoring.md.
+# file in rule_files. The `do` annotation suggests what to do. See docs/guides/monitoring.md.
 groups:
   - name: accord
     rules:

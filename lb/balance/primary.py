@@ -3,7 +3,7 @@ Chooses the primary of an upstream that sends all connections to one backend.
 
 `choose_primary` is the rule. `Arbiter` applies it on the cluster's leader, and `LocalChoice` determines
 what one instance does with the result. Endpoints are identified by their address, and "" means none.
-Times are monotonic seconds. See docs/explanation/database-failover.md.
+Times are monotonic seconds. See docs/guides/databases.md.
 """
 
 from __future__ import annotations

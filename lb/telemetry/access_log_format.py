@@ -606,7 +606,7 @@ FIELD_DESCRIPTIONS: Final = {
     "outcome": "How the request ended; see [Outcomes](#outcomes).",
     "plugin": "Name of the plugin that produced the response, if any.",
     "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
-    "site": "Name of the [site](../how-to/sites.md) that the route belongs to, if any.",
+    "site": "Name of the [site](../guides/sites.md) that the route belongs to, if any.",
     "user": (
         "User name that an authentication plugin has verified, if any. For `jwt` and `oidc`, this is the"
         " claim `sub`. For `forward_auth`, it is the first of `backend_headers` whose name ends with `user`"

@@ -117,7 +117,7 @@ def test_rollout_commands_work(admin_api: AdminHarness, tmp_path: Path) -> None:
 def test_documented_commands_work_as_described(admin_api: AdminHarness, tmp_path: Path) -> None:
     """They run in the documented order. `reload` is tested elsewhere."""
     (tmp_path / "new.toml").write_text(CONFIG)
-    page = (Path(__file__).parents[2] / "docs/how-to/config-rollouts.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guides/clustering.md").read_text()
     lines = re.findall(r"^lb rollout ([^#\n]*)", page, re.MULTILINE)
     ends = []
     for words in (line.replace("new.toml", f"{tmp_path}/new.toml").split() for line in lines):

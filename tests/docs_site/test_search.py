@@ -49,7 +49,7 @@ def tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tab]:
 
 
 def search(tab: Tab, term: str) -> list[str]:
-    """Return the pages of the first results, best first, such as "how-to/tls"."""
+    """Return the pages of the first results, best first, such as "guides/tls"."""
     box, options = tab.get_by_role("combobox"), tab.get_by_role("option")
     tab.wait_for_function("queries.length === 0", timeout=WAIT_TIMEOUT_MS)
     box.fill("")

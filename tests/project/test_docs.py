@@ -147,7 +147,7 @@ def test_the_readme_is_short_and_says_how_to_start() -> None:
 
 
 def test_the_contributing_guide_is_short() -> None:
-    """Details belong in docs/development.md."""
+    """Details belong in docs/internals/development.md."""
     assert len((ROOT / "CONTRIBUTING.md").read_text().split()) <= CONTRIBUTING_WORDS_MAX
 
 
@@ -178,9 +178,7 @@ def test_decision_numbers_are_unique() -> None:
 
 
 def test_every_fault_has_tests_that_exist() -> None:
-    faults = {
-        int(number) for number in FAULT.findall((ROOT / "docs/explanation/failure-modes.md").read_text())
-    }
+    faults = {int(number) for number in FAULT.findall((ROOT / "docs/guides/clustering.md").read_text())}
     lines = (ROOT / "tests/faults.txt").read_text().splitlines()[1:]
     tests = [line.split(" ", 1) for line in lines]
 

@@ -31,7 +31,7 @@ OTHER_SPELLINGS = {
 }
 # Code blocks, inline code and link targets quote other software.
 NOT_PROSE = re.compile(r"```.*?```|`[^`\n]*`|\]\([^)]*\)|<[^>\n]*>", re.DOTALL)
-GLOSSARY = ROOT / "docs/reference/glossary.md"  # It lists other names on purpose.
+GLOSSARY = ROOT / "docs/start/concepts.md"  # It lists other names on purpose.
 
 
 def find(rules: dict[str, str], texts: dict[Path, str]) -> list[str]:

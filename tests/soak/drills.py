@@ -125,7 +125,7 @@ class Drills:
         victim.launch()
 
     def _rejoin(self, victim: Instance) -> None:
-        """Rejoin as described in docs/how-to/backup-and-restore.md."""
+        """Rejoin as described in docs/guides/backup-and-recovery.md."""
         shutil.rmtree(victim.data_dir / LOG)
         self._start_empty(victim)
 

@@ -108,7 +108,7 @@ def test_alerts_fire_on_failure_and_not_when_healthy(tmp_path: Path) -> None:
 
 @needs_promtool
 def test_documented_configuration_is_valid(tmp_path: Path) -> None:
-    page = (CONF.parent / "docs/how-to/monitoring.md").read_text()
+    page = (CONF.parent / "docs/guides/monitoring.md").read_text()
     [text] = re.findall(r"^```yaml\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     path = tmp_path / "prometheus.yml"
     path.write_text(text.replace("/etc/prometheus/accord-alerts.yml", str(ALERTS)))

@@ -61,7 +61,7 @@ TEXT: Final = """\
 This page describes the access log's formats, its fields, and the values of `outcome` and `cache`.
 Accord writes one line per request, when the request ends.
 `access_log.output` sets the destination: a file path, `"stdout"`, `"off"`, syslog or journald.
-See [Send logs to syslog or journald](../how-to/monitoring.md#send-logs-to-syslog-or-journald).
+See [Send logs to syslog or journald](../guides/monitoring.md#send-logs-to-syslog-or-journald).
 
 ## Formats
 
@@ -175,7 +175,7 @@ In a template, attempts are written as `backend:duration_ms:outcome` and separat
 
 ## TCP connections
 
-Accord writes one line for each [TCP connection](../how-to/tcp.md), when the connection ends.
+Accord writes one line for each [TCP connection](../guides/tcp.md), when the connection ends.
 `host` is the TLS server name (SNI) if Accord read one, and `path` and `query` are empty.
 `bytes_in` counts the bytes received from the client, and `bytes_out` counts those received from the backend.
 `status` is 200 if Accord connected to a backend, whatever happened afterwards.
@@ -186,13 +186,13 @@ Otherwise, `status` is the equivalent HTTP error code, such as 403 or 503.
 The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
 In the table, the code in parentheses is the status that the client receives.
 If the response has started before the error, Accord aborts the response and logs the status already sent.
-For causes and fixes, see [Troubleshooting](../how-to/troubleshooting.md).
+For causes and fixes, see [Troubleshooting](../guides/troubleshooting.md).
 
 {outcomes}
 
 ## Cache results
 
-On routes with [caching](../how-to/caching.md), the `cache` field has one of these values.
+On routes with [caching](../guides/caching.md), the `cache` field has one of these values.
 
 {cache_results}
 """

@@ -30,7 +30,7 @@ INTRODUCTION: Final = """\
 <!-- Generated from lb/telemetry/metric_names.py by `make docs`. Do not edit. -->
 
 This page lists every metric that Accord exports, with its type and labels.
-For scraping, alerts and the Grafana dashboard, see [Monitoring](../how-to/monitoring.md).
+For scraping, alerts and the Grafana dashboard, see [Monitoring](../guides/monitoring.md).
 
 Each instance serves its own metrics at `GET /metrics` on `admin.address`.
 If `admin.probe_address` is set, they are also served there, without authentication.

@@ -19,7 +19,7 @@ INTRODUCTION = """\
 # Plugin API reference
 
 This page lists the Python classes and functions that plugins and their tests can use.
-For an introduction, see [Writing plugins](../how-to/writing-plugins.md).
+For an introduction, see [Writing plugins](../guides/writing-plugins.md).
 `make docs` generates this page from the source code.
 """
 

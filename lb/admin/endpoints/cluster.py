@@ -164,7 +164,7 @@ class ClusterHandlers:
 
     @Operation("POST", "/v1/store/migrate", Permission.ADMIN, body="MigrateRequest", params="note")
     async def migrate_store(self, request: web.Request) -> JsonResponse[api.Migration]:
-        """Migrate the registry to another store; see docs/how-to/external-stores.md."""
+        """Migrate the registry to another store; see docs/guides/external-stores.md."""
         body = reject_unknown_fields(await read_json_body(request), "to", "password")
         to, password = body.get("to"), body.get("password", "")
         if not isinstance(to, str):

@@ -271,7 +271,7 @@ class EtcdJournal:
             return StoreFull(
                 f"etcd is full: {message}",
                 "compact and defragment etcd, raise its quota, then run `etcdctl alarm disarm`; "
-                "see docs/how-to/external-stores.md for the commands",
+                "see docs/guides/external-stores.md for the commands",
             )
         if code in TRANSIENT_CODES or code == EXHAUSTED:
             return StoreUnavailable(f"{at}: {message}", maybe_applied=code in TRANSIENT_CODES)
@@ -281,7 +281,7 @@ class EtcdJournal:
                 "check cluster.store and cluster.store_password, and that the user may write "
                 f"{self._prefix}*",
             )
-        return StoreError(f"{at}: {message}", "see docs/how-to/external-stores.md")
+        return StoreError(f"{at}: {message}", "see docs/guides/external-stores.md")
 
     async def _send_request(self, path: str, body: JsonDict) -> tuple[int, JsonDict]:
         timeout = aiohttp.ClientTimeout(total=CALL_TIMEOUT_S)

@@ -21,7 +21,7 @@ It is generated from the config schema by `make docs`.
 A key with a dot in its name belongs to a nested table.
 For example, you can write `limits.header_count = 50` or `limits = { header_count = 50 }`.
 If a site's route sets none of `backends`, `upstream`, `files` and `respond`, \
-it [inherits](../how-to/sites.md) these keys from the site, together with their options, such as `cache`.
+it [inherits](../guides/sites.md) these keys from the site, together with their options, such as `cache`.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
 String values can contain [environment variables](environment-variables.md).

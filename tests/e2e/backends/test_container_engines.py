@@ -233,7 +233,7 @@ def test_compose_recipe_replaces_a_container_without_a_failed_request(host: Cont
     compose = ROOT / "out/compose/bin/docker-compose"
     if host.engine != "docker" or not compose.exists():
         pytest.skip("the recipe needs Docker and Compose; run `packaging/install_packages.sh integration`")
-    page = (ROOT / "docs/how-to/container-discovery.md").read_text()
+    page = (ROOT / "docs/guides/containers.md").read_text()
     [recipe] = re.findall(r"^```bash\n(old=.*?)^```", page, re.MULTILINE | re.DOTALL)
     host.put("/shop/compose.yaml", COMPOSE_FILE.replace("VERSION", "old"))
     host.run(f"cd /shop; {compose} up --detach --wait")

@@ -1,4 +1,4 @@
-"""Follows `docs/how-to/publish-containers.md` with real Docker and Compose, on a test machine."""
+"""Follows `docs/guides/containers.md` with real Docker and Compose, on a test machine."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ RESPONDS_WITHIN_S = 2.0
 
 
 def blocks(language: str) -> list[str]:
-    page = (ROOT / "docs/how-to/publish-containers.md").read_text()
+    page = (ROOT / "docs/guides/containers.md").read_text()
     found = re.findall(rf"^```{language}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     return [each.replace("docker compose", str(COMPOSE)) for each in found]
 

@@ -1,4 +1,4 @@
-"""Run the configs and commands of docs/tutorials/cluster.md, with free ports substituted."""
+"""Run the configs and commands of docs/start/cluster.md, with free ports substituted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, free_ports, started, until
 from harness.tested_build import IMPORT_PATH
 
-PAGE = ROOT / "docs/tutorials/cluster.md"
+PAGE = ROOT / "docs/start/cluster.md"
 PORT = re.compile(r"\b(?:808|900|991|992)\d\b")
 CONFIG = re.compile(r'^```toml title="(.*?)"\n(.*?)^```', re.MULTILINE | re.DOTALL)
 COMMANDS = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)

@@ -1,4 +1,4 @@
-"""Follows `docs/tutorials/deploy.md` with real Docker, on a test machine."""
+"""Follows `docs/start/release.md` with real Docker, on a test machine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from harness.daemons.systemd_machine import machine
 
 pytestmark = pytest.mark.long("needs a container engine")
 
-PAGE = (ROOT / "docs/tutorials/deploy.md").read_text()
+PAGE = (ROOT / "docs/start/release.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 FILES = {"dockerfile": "Dockerfile", "toml": "lb.toml"}
 SEPARATOR = "=== next block ==="

@@ -15,22 +15,20 @@ from harness.daemons.cluster import Cluster, Instance
 from harness.daemons.daemon import ROOT, TOKEN, WAIT_TIMEOUT_S
 from harness.tested_build import IMPORT_PATH
 
-PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/backup-and-restore", "how-to/clustering")
+PAGES = ("guides/locks", "guides/clustering", "guides/backup-and-recovery", "guides/clustering")
 # Other tests run the commands on these pages, which cannot share one setup.
 ELSEWHERE = {
     "README.md": "tests/docs_site/test_recording.py",  # test_demo.py runs those for the demo.
-    "docs/how-to/caching.md": "tests/e2e/cluster/test_cluster_purges.py",
-    "docs/how-to/service-discovery.md": "tests/e2e/cluster/test_cluster_leases.py",
-    "docs/tutorials/https.md": "tests/e2e/guides/test_traffic_tutorials.py",
-    "docs/tutorials/load-balancing.md": "tests/e2e/guides/test_traffic_tutorials.py",
-    "docs/tutorials/cluster.md": "tests/e2e/guides/test_cluster_tutorial.py",
-    "docs/tutorials/deploy.md": "tests/e2e/guides/test_deploy_tutorial.py",
-    "docs/tutorials/three-machines.md": "tests/e2e/guides/test_three_machines_tutorial.py",
-    "docs/how-to/writing-plugins.md": "tests/e2e/http/test_plugins.py",
-    "docs/how-to/external-stores.md": "tests/e2e/cluster/test_cluster_stores.py",
-    "docs/how-to/customer-domains.md": "tests/e2e/tls/test_host_certificates.py",
-    "docs/how-to/troubleshooting.md": "tests/e2e/monitoring/test_slow_requests.py",
-    "docs/how-to/tls.md": "tests/e2e/tls/test_acme.py",
+    "docs/guides/caching.md": "tests/e2e/cluster/test_cluster_purges.py",
+    "docs/guides/service-discovery.md": "tests/e2e/cluster/test_cluster_leases.py",
+    "docs/start/first-site.md": "tests/e2e/guides/test_traffic_tutorials.py",
+    "docs/start/cluster.md": "tests/e2e/guides/test_cluster_tutorial.py",
+    "docs/start/release.md": "tests/e2e/guides/test_deploy_tutorial.py",
+    "docs/guides/writing-plugins.md": "tests/e2e/http/test_plugins.py",
+    "docs/guides/external-stores.md": "tests/e2e/cluster/test_cluster_stores.py",
+    "docs/guides/customer-domains.md": "tests/e2e/tls/test_host_certificates.py",
+    "docs/guides/troubleshooting.md": "tests/e2e/monitoring/test_slow_requests.py",
+    "docs/guides/tls.md": "tests/e2e/tls/test_acme.py",
 }
 COMMANDS = re.compile(r"^```(?:sh|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SITE = """

@@ -17,7 +17,7 @@ from e2e.conftest import Make
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Backend, HttpResponse, ask, free_ports, until
 from harness.needs import program
 
-PAGE = (ROOT / "docs/how-to/migrating.md").read_text()
+PAGE = (ROOT / "docs/guides/migrating.md").read_text()
 HOST = {"Host": "shop.example.com"}
 SERVERS = {"10.0.0.11": "p1", "10.0.0.12": "p2", "10.0.0.21": "a1", "10.0.0.22": "a2"}
 

@@ -1,5 +1,5 @@
 """
-Follow docs/tutorials/three-machines.md on three test machines, with the real Debian package.
+Follow docs/start/cluster.md on three test machines, with the real Debian package.
 
 The page's commands and config are used as written, except for what would need the internet:
 Pebble replaces Let's Encrypt, the domain is a test zone in BIND, and the image `nginx` is built locally.
@@ -23,7 +23,7 @@ from harness.daemons.container_hosts import missing_requirement, start_engine
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, until
 from harness.daemons.systemd_machine import Machine, build_debian_package, connected_machine
 
-PAGE = ROOT / "docs/tutorials/three-machines.md"
+PAGE = ROOT / "docs/start/cluster.md"
 BLOCK = re.compile(r'^```(?:sh|toml title="(.*?)")\n(.*?)^```', re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^.*<<END\n(?s:.*?)^END$|^(?:.*\\\n)*.+", re.MULTILINE)
 ADDRESSES = {"a": "10.0.0.1", "b": "10.0.0.2", "c": "10.0.0.3"}

@@ -17,7 +17,7 @@ from harness.daemons.daemon import ROOT, Backend, Daemon, under_load, until
 from harness.daemons.programs import lb
 from harness.tested_build import IMPORT_PATH
 
-PAGE = ROOT / "docs" / "how-to" / "writing-plugins.md"
+PAGE = ROOT / "docs" / "guides" / "writing-plugins.md"
 FILE = re.compile(r'^```(\w+) title="(\S+)"\n(.*?)^```', re.MULTILINE | re.DOTALL)
 RELOADS = 3
 

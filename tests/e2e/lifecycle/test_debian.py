@@ -59,7 +59,7 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
     (tmp_path / "machine").mkdir()
     package = build_debian_package(tmp_path)
     files = subprocess.run(["dpkg-deb", "-c", package], capture_output=True, text=True, check=True)
-    assert "/usr/share/doc/accord-lb/docs/how-to/troubleshooting.md\n" in files.stdout
+    assert "/usr/share/doc/accord-lb/docs/guides/troubleshooting.md\n" in files.stdout
     with machine(tmp_path / "machine") as debian:
         debian.run(f"cp {package} /lb.deb")  # The machine must not rely on the underlying disk.
         output = debian.run("dpkg -i /lb.deb; lb version; lb check -c /etc/lb/lb.toml")

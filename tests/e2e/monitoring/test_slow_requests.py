@@ -27,7 +27,7 @@ from lb.proxy.request_reports import FIELD_BYTES_MAX
 
 DELAY_S = 0.4
 EVENT_STREAM = b"Content-Type: text/event-stream\r\n"
-GUIDE = Path(__file__).parents[3] / "docs/how-to/troubleshooting.md"
+GUIDE = Path(__file__).parents[3] / "docs/guides/troubleshooting.md"
 PLUGIN = f"""
 import asyncio
 

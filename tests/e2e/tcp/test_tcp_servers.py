@@ -37,7 +37,7 @@ from harness.needs import program
 
 pytestmark = pytest.mark.long("needs database, SSH and message servers")
 
-GUIDE = (ROOT / "docs/how-to/drain-postgresql-replica.md").read_text()
+GUIDE = (ROOT / "docs/guides/databases.md").read_text()
 NAME = "SHOW cluster_name"
 SLEEPING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
 

@@ -16,7 +16,7 @@ from harness.needs import find_program, program
 from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 from lb.model import ListenerTimeouts
 
-# The Debian 12 versions, with which docs/reference/http-conformance.md was checked.
+# The Debian 12 versions, with which docs/reference/http-behaviour.md was checked.
 VERSIONS: Final = {"nginx": "1.22", "HAProxy": "2.6"}
 WAIT_S: Final = 0.5  # read timeout of all three proxies
 BACKEND_WAIT_S: Final = 2  # longer, so that the client times out before the backend

@@ -1,7 +1,7 @@
 """
 Send the same bytes through Accord, nginx and HAProxy, and compare the results.
 
-These tests check that the table in docs/reference/http-conformance.md is correct and complete.
+These tests check that the table in docs/reference/http-behaviour.md is correct and complete.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 from harness.wire.inputs import INPUTS
 from harness.wire.reference_proxies import VERSIONS, Talk, all_three, version
 
-PAGE: Final = Path(__file__).parents[3] / "docs/reference/http-conformance.md"
+PAGE: Final = Path(__file__).parents[3] / "docs/reference/http-behaviour.md"
 COLUMNS: Final = ("Accord", "nginx", "HAProxy")
 SHOWN_MAX: Final = 40
 NO_REASON: Final = "\N{EN DASH}"

@@ -3,7 +3,7 @@ Check whether any spelling of a path can bypass a route that denies `/admin`.
 
 Accord and nginx apply the same rule in front of aiohttp, Python's file server and
 Flask. Each backend reports whether it treated the path as being under /admin. The
-results are in docs/reference/http-conformance.md.
+results are in docs/reference/http-behaviour.md.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from harness.wire.proxy import DEADLINE_S, Origin, Proxy, response, response_scr
 from harness.wire.reference_proxies import VERSIONS, nginx, running, talking, version
 from lb.model import Endpoint, Listener, Respond, Route
 
-PAGE: Final = Path(__file__).parents[3] / "docs/reference/http-conformance.md"
+PAGE: Final = Path(__file__).parents[3] / "docs/reference/http-behaviour.md"
 ROUTE: Final = Route("admin", path="/admin", respond=Respond(403, body="nobody's"))
 LISTENER: Final = Listener("web", ("127.0.0.1:0",), upstream="app")
 LOCATIONS: Final = "location = /admin { return 403; } location ^~ /admin/ { return 403; }"

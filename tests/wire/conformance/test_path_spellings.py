@@ -1,5 +1,5 @@
 """
-Test every path check against the spellings in docs/reference/http-conformance.md.
+Test every path check against the spellings in docs/reference/http-behaviour.md.
 
 Some server reads each spelling as /admin/x. None may bypass a route, a plugin or an authorization
 service, over HTTP/1.1 or HTTP/2.
@@ -39,7 +39,7 @@ HONEST: Final = (
 
 def table() -> dict[str, str]:
     """Return {spelling: expected status} from the documentation."""
-    text = (ROOT / "docs/reference/http-conformance.md").read_text().partition("## Paths")[2]
+    text = (ROOT / "docs/reference/http-behaviour.md").read_text().partition("## Paths")[2]
     rows = re.findall(r"(?m)^\| `(/\S+)` \| [^|]+ \| (\d+) \|$", text)
     assert len(rows) > 20
     return dict(rows)
