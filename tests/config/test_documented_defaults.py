@@ -30,7 +30,7 @@ from lb.plugin.loader import load_plugin_class
 DOCS = Path(__file__).parents[2] / "docs"
 PLUGINS = discover_plugins([], [])
 # A row of a table whose second column is the default: its keys, and that default.
-ROW = re.compile(r"^\| (?:Listener |Route )?(`[^|]*) \| ([^|]*) \|", re.MULTILINE)
+ROW = re.compile(r"^\| (`[^|]*) \| ([^|]*) \|", re.MULTILINE)
 # The first concrete value after the word "default" in a sentence, or just before "by default".
 STATED = re.compile(r'[Dd]efaults?\b(?!")(?:[^."]|\.\w)*?("[^"]*"|\b\d+\b)|("[^"]*") by default')
 
@@ -116,15 +116,14 @@ def test_defaults_in_the_help_of_deploy() -> None:
 @pytest.mark.parametrize(
     ("page", "header", "table"),
     [
-        ("health-checks", "`health` key", "upstream.health"),
-        ("limits-and-buffering", "Setting", "listener"),
-        ("timeouts-and-retries", "Listener setting", "listener"),
-        ("timeouts-and-retries", "Upstream setting", "upstream"),
-        ("timeouts-and-retries", "Setting", "upstream"),
+        ("backends", "`health` key", "upstream.health"),
+        ("backends", "`drain` key", "upstream.drain"),
+        ("timeouts-and-limits", "Listener setting", "listener"),
+        ("timeouts-and-limits", "Upstream setting", "upstream"),
     ],
 )
 def test_tables_in_guides(page: str, header: str, table: str) -> None:
-    text = (DOCS / f"how-to/{page}.md").read_text()
+    text = (DOCS / f"guides/{page}.md").read_text()
     tables = "".join(re.findall(rf"^\| {header} \| Default \|.*\n((?:\|.*\n)+)", text, re.MULTILINE))
     rows = [(key, cell) for key, cell in ROW.findall(tables) if cell[0] in "`0123456789"]
 

@@ -235,6 +235,7 @@ def test_compose_recipe_replaces_a_container_without_a_failed_request(host: Cont
         pytest.skip("the recipe needs Docker and Compose; run `packaging/install_packages.sh integration`")
     page = (ROOT / "docs/guides/containers.md").read_text()
     [recipe] = re.findall(r"^```bash\n(old=.*?)^```", page, re.MULTILINE | re.DOTALL)
+    recipe = recipe.replace(" apps ", " shop ")  # The name of the upstream.
     host.put("/shop/compose.yaml", COMPOSE_FILE.replace("VERSION", "old"))
     host.run(f"cd /shop; {compose} up --detach --wait")
     host.wait_for_response("old 200")

@@ -29,7 +29,9 @@ RESPONDS_WITHIN_S = 2.0
 
 
 def blocks(language: str) -> list[str]:
+    """Return the code blocks of the sections on publishing and replacing containers."""
     page = (ROOT / "docs/guides/containers.md").read_text()
+    page = page[page.index("## Publish containers") : page.index("## Run Accord in a container")]
     found = re.findall(rf"^```{language}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     return [each.replace("docker compose", str(COMPOSE)) for each in found]
 
@@ -67,8 +69,8 @@ def traffic(host: Machine) -> Iterator[set[str]]:
 
 
 def test_guide_works_from_start_to_end(host: Machine) -> None:
-    site, waiting_site, _ = blocks("toml")
-    enable, start, inspect, replace, stop, remove = blocks("bash")
+    site, waiting_site = blocks("toml")
+    enable, start, inspect, remove, replace = blocks("bash")
 
     def log() -> str:
         return host.run("journalctl --unit lb-docker --output cat")
@@ -99,7 +101,7 @@ def test_guide_works_from_start_to_end(host: Machine) -> None:
     host.put("/etc/lb/lb.toml", NODE + FIRST_SITE + site)
     host.run("lb reload")
 
-    assert "503" in host.run(f"cd /blog\n{stop}")
+    assert "503" in host.run(f"cd /blog; {COMPOSE} down; lb host show blog.apps.example.com")
     assert host.run(BLOG).strip().endswith(" 503")
     host.run(remove)
     assert host.run(BLOG).strip().endswith(" 404")
