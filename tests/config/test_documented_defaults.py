@@ -107,7 +107,7 @@ def test_defaults_in_the_help_of_deploy() -> None:
     def stated(option: str) -> str:
         return str(helps[option]).partition("Defaults to ")[2].removesuffix(".")
 
-    assert (*map(int, stated("steps").split(",")), 100) == settings.steps
+    assert (*map(int, stated("steps").replace("%", "").split(",")), 100) == settings.steps
     assert Duration().parse(stated("step_time")) == settings.step_time_s
     assert Duration().parse(stated("health_timeout")) == settings.health_timeout_s
     assert f"{settings.split_by} (default)" in helps["by"]
