@@ -93,11 +93,11 @@ def test_defaults_in_descriptions() -> None:
             found[key] = (stated[1] or stated[2]).strip('"')
 
     assert found == {
-        "cluster.election": DEFAULT_ELECTION,
         "upstream.primary": PRIMARY_DEFAULTS["health"]["interval"],
         "upstream.limits.queue": str(WAITING_DEFAULTS["queue"]),
         "upstream.limits.queue_timeout": WAITING_DEFAULTS["queue_timeout"],
     }
+    assert f'A new cluster uses "{DEFAULT_ELECTION}"' in str(field_of("cluster.election").description)
 
 
 def test_defaults_in_the_help_of_deploy() -> None:
