@@ -82,9 +82,8 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     for name, text in files.items():
         write_plugin(made, Path(name).stem, text)
     more = (
-        '[route.shout]\npath = "/loud"\nupstream = "app"\nplugins = ["shout", "patience"]\n'
-        '[route.first]\npath = "/first"\nupstream = "checked"\n'
-        '[upstream.checked]\nbalance = "first"\n'
+        '[site.shop.route.shout]\npath = "/loud"\nplugins = ["shout", "patience"]\n'
+        '[site.shop.route.first]\npath = "/first"\nbalance = "first"\n'
         'health = { type = "greeting", interval = "100ms", timeout = "200ms" }\n'
         f'panic_threshold = "0%"\nbackends = ["{backends[1].address}", "{backends[0].address}"]\n'
     )

@@ -16,7 +16,7 @@ from harness.needs import find_program, program
 from harness.wire.proxy import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 from lb.model import ListenerTimeouts
 
-# The Debian 12 versions, with which docs/reference/http-behaviour.md was checked.
+# The Debian 12 versions, with which tests/wire/conformance/differential_results.md was recorded.
 VERSIONS: Final = {"nginx": "1.22", "HAProxy": "2.6"}
 WAIT_S: Final = 0.5  # read timeout of all three proxies
 BACKEND_WAIT_S: Final = 2  # longer, so that the client times out before the backend
@@ -57,7 +57,7 @@ def running(command: list[str], port: int, workdir: Path) -> Iterator[None]:
 
 
 @contextmanager
-def nginx(workdir: Path, backend: str, locations: str | None = None) -> Iterator[int]:
+def nginx(workdir: Path, backend: str) -> Iterator[int]:
     """Run nginx with HTTP/1.1 to the backend and short timeouts, and yield its port."""
     path = program("nginx")
     [port] = free_ports(1)
@@ -83,7 +83,6 @@ http {{
   server {{
     listen 127.0.0.1:{port};
     location / {{ proxy_pass http://{backend}; }}
-    {locations or ""}
   }}
 }}
 """)

@@ -1,7 +1,7 @@
 """
 Send the same bytes through Accord, nginx and HAProxy, and compare the results.
 
-These tests check that the table in docs/reference/http-behaviour.md is correct and complete.
+These tests check that the tables in differential_results.md are correct and complete.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 from harness.wire.inputs import INPUTS
 from harness.wire.reference_proxies import VERSIONS, Talk, all_three, version
 
-PAGE: Final = Path(__file__).parents[3] / "docs/reference/http-behaviour.md"
+PAGE: Final = Path(__file__).with_name("differential_results.md")
 COLUMNS: Final = ("Accord", "nginx", "HAProxy")
 SHOWN_MAX: Final = 40
 NO_REASON: Final = "\N{EN DASH}"
@@ -53,7 +53,7 @@ def format_request(request: bytes) -> str:
 
 
 def rows_of_page() -> dict[str, dict[str, str]]:
-    """Return the documented table as {input: {column: cell}}."""
+    """Return the expected results as {input: {column: cell}}."""
     rows: dict[str, dict[str, str]] = {}
     for line in PAGE.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split(" | ")]
@@ -81,7 +81,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, dic
 
 @pytest.mark.parametrize("name", COLUMNS)
 @pytest.mark.needs("nginx", "haproxy")
-def test_documented_table_matches_observed_behaviour(name: str, measured: dict[str, dict[str, str]]) -> None:
+def test_expected_results_match_observed_behaviour(name: str, measured: dict[str, dict[str, str]]) -> None:
     if name not in measured:
         pytest.skip(f"{name} {VERSIONS[name]} is not installed, but {version(name)}")
     rows = rows_of_page()

@@ -1,9 +1,8 @@
 """
 Check whether any spelling of a path can bypass a route that denies `/admin`.
 
-Accord and nginx apply the same rule in front of aiohttp, Python's file server and
-Flask. Each backend reports whether it treated the path as being under /admin. The
-results are in docs/reference/http-behaviour.md.
+Accord applies the rule in front of aiohttp, Python's file server and Flask.
+Each backend reports whether it treated the path as being under /admin.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import re
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Final
@@ -24,13 +23,11 @@ from aiohttp import web
 from harness.daemons.daemon import free_ports
 from harness.needs import program
 from harness.wire.proxy import DEADLINE_S, Origin, Proxy, response, response_script
-from harness.wire.reference_proxies import VERSIONS, nginx, running, talking, version
+from harness.wire.reference_proxies import running
 from lb.model import Endpoint, Listener, Respond, Route
 
-PAGE: Final = Path(__file__).parents[3] / "docs/reference/http-behaviour.md"
 ROUTE: Final = Route("admin", path="/admin", respond=Respond(403, body="nobody's"))
 LISTENER: Final = Listener("web", ("127.0.0.1:0",), upstream="app")
-LOCATIONS: Final = "location = /admin { return 403; } location ^~ /admin/ { return 403; }"
 
 PATHS: Final = (
     "/admin", "/admin/", "/admin/x", "/admin?x", "/administrator", "/ADMIN/x", "/other",
@@ -58,6 +55,13 @@ app.add_url_rule("/<path:tail>", "e", lambda tail: "other")
 # Rejected because some backends decode them; see
 # docs/decisions/0013-ambiguous-paths-are-rejected.md.
 SLASHES: Final = ("/admin%2Fx", "/admin%2fx", "/%2Fadmin/x")
+AMBIGUOUS: Final = (
+    "/admin%2Fx", "/admin%2fx", "/%2Fadmin/x", "/a%2F..%2Fadmin/x", "/a/..%2Fadmin/x",
+    "/a/..%5Cadmin/x", "/a\\..\\admin/x", "/a/..;/admin/x", "/%2561dmin/x", "/admin\\x", "/\\admin/x",
+    "/admin%5Cx", "/admin%3Bx", "/admin%20/x", "/admin./x", "/admin%09/x", "/admin%C0%AFx",
+    "/admin%3Fx", "/admin%23x", "/admin#x", "/a//../admin/x",
+)  # fmt: skip
+WITH_PARAMETERS: Final = ("/admin;a=b/x", "/admin;/x", "/;/admin/x")
 # A backend that does not resolve dot segments would serve these from /admin.
 NORMALISED: Final = {"/admin/../other": "/other", "/admin/..": "/"}
 
@@ -201,34 +205,14 @@ def test_accepted_paths_are_forwarded_unchanged_unless_they_pass_through_the_rou
                 assert len(origin.requests) == before
 
 
-def rows_of_page() -> dict[str, tuple[str, str, str]]:
-    """Return the documented table as {path: (Accord's result, nginx's result, reason)}."""
-    found = {}
-    section = PAGE.read_text().partition("## Paths")[2]
-    for line in section.splitlines():
-        cells = [cell.strip() for cell in line.strip("|").split(" | ")]
-        if line.startswith("| `/") and len(cells) == 4:
-            found[cells[0].strip("`")] = (cells[1], cells[2], cells[3])
-    return found
+def test_ambiguous_paths_are_rejected_and_parameters_are_ignored() -> None:
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin], listener=LISTENER, routes=[ROUTE]) as proxy,
+    ):
+        seen = {path: said(proxy.talk(asked(path))) for path in AMBIGUOUS + WITH_PARAMETERS}
 
-
-@pytest.mark.needs("nginx")
-def test_documented_path_table_matches_observed_behaviour(tmp_path: Path) -> None:
-    """The table lists every path that Accord and nginx treat differently."""
-    if version("nginx") != VERSIONS["nginx"]:
-        pytest.skip(f"nginx {VERSIONS['nginx']} is not installed, but {version('nginx')}")
-    with ExitStack() as stack:
-        origin = stack.enter_context(Origin(response_script(response(b"passed on"))))
-        proxy = stack.enter_context(Proxy([origin], listener=LISTENER, routes=[ROUTE]))
-        theirs = talking(stack.enter_context(nginx(tmp_path, origin.address, LOCATIONS)), origin)
-        seen = {}
-        for path in PATHS:
-            pair = (said(proxy.talk(asked(path))), said(theirs(asked(path))[0]))
-            if pair[0] != pair[1]:
-                seen[path] = pair
-    page = {path: (ours, nginxs) for path, (ours, nginxs, _) in rows_of_page().items()}
-    assert page == seen
-    assert all(why for _, _, why in rows_of_page().values())
+    assert seen == dict.fromkeys(AMBIGUOUS, "400") | dict.fromkeys(WITH_PARAMETERS, "403 by the rule")
 
 
 def said(reply: bytes) -> str:

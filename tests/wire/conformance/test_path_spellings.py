@@ -1,5 +1,5 @@
 """
-Test every path check against the spellings in docs/reference/http-behaviour.md.
+Test every path check against other spellings of a protected path.
 
 Some server reads each spelling as /admin/x. None may bypass a route, a plugin or an authorization
 service, over HTTP/1.1 or HTTP/2.
@@ -7,7 +7,6 @@ service, over HTTP/1.1 or HTTP/2.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
@@ -35,17 +34,17 @@ HONEST: Final = (
     "/shop;jsessionid=1A2B", "/a%20b%25c", "/100%2525", "/C:%5Cnotes", "/v1.0/x", "/a./b", "/...",
     "/Admin/x", "/admin.json", "/administrators;x",
 )  # fmt: skip
-
-
-def table() -> dict[str, str]:
-    """Return {spelling: expected status} from the documentation."""
-    text = (ROOT / "docs/reference/http-behaviour.md").read_text().partition("## Paths")[2]
-    rows = re.findall(r"(?m)^\| `(/\S+)` \| [^|]+ \| (\d+) \|$", text)
-    assert len(rows) > 20
-    return dict(rows)
-
-
-SPELLINGS: Final = table()
+# Spellings that match the route for /admin, and spellings that are rejected as ambiguous.
+MATCHING: Final = (
+    "/%61dmin/x", "//admin//x", "/./admin/./x", "/a/../admin/x", "/a/%2e%2E/admin/x", "/admin;v=1/x",
+    "/;v=1/admin/x", "/a;v=1/../admin/x",
+)  # fmt: skip
+AMBIGUOUS: Final = (
+    "/admin%3Bv=1/x", "/a/..;/admin/x", "/admin%2Fx", "/%2fadmin/x", "/a%2F..%2Fadmin/x",
+    "/admin%2Fa/../x", "/admin\\x", "/admin%5Cx", "/a\\..\\admin/x", "/%2561dmin/x", "/admin%252Fx",
+    "/a/%252e%252e/admin/x", "/admin./x", "/admin%20/x", "/admin%0A/x", "/admin%C0%AFx",
+)  # fmt: skip
+SPELLINGS: Final = dict.fromkeys(MATCHING, "403") | dict.fromkeys(AMBIGUOUS, "400")
 
 
 def test_no_spelling_bypasses_a_route() -> None:
