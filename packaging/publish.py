@@ -86,11 +86,10 @@ def merge_images(archives: list[Path], directory: Path) -> None:
 
 def publish_files(work: Path) -> None:
     """Create the GitHub release for this version's tag, with all files and the changelog section."""
-    final = re.sub(r"rc\d+$", "", version())
     sections = dict(re.findall(r"^## (.+)\n((?:(?!## ).*\n)*)", (ROOT / "CHANGELOG.md").read_text(), re.M))
-    (work / "notes.md").write_text(sections.get(version()) or sections[final])
+    (work / "notes.md").write_text(sections[version()])
     options = ["--verify-tag", "--title", f"Accord {version()}", "--notes-file", str(work / "notes.md")]
-    if final != version():
+    if "rc" in version():
         options.append("--prerelease")
     run("gh", "release", "create", f"v{version()}", *options, *sorted(OUT.iterdir()))
 

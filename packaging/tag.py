@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 
@@ -16,9 +15,11 @@ def missing_steps() -> list[str]:
         steps.append("the working tree has uncommitted changes: commit them first")
     if git("tag", "--list", f"v{version()}"):
         steps.append(f"tag v{version()} already exists: increase the version in lb/__init__.py")
-    final = re.sub(r"rc\d+$", "", version())  # An rc uses its final version's changelog section.
-    if f"\n## {final}\n" not in (ROOT / "CHANGELOG.md").read_text():
-        steps.append(f"CHANGELOG.md has no section {final}: add one")
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    if f"\n## {version()} (not yet released)\n" in changelog:
+        steps.append(f'remove "(not yet released)" from the heading of {version()} in CHANGELOG.md')
+    elif f"\n## {version()}\n" not in changelog:
+        steps.append(f"CHANGELOG.md has no section {version()}: add one")
     if not (ROOT / f"tests/versions/{version()}.tar.xz").exists():
         steps.append("this version has no upgrade test data: run PYTHONPATH=tests python -m versions.record")
     if fragments := [each.name for each in (ROOT / "changelog.d").glob("*.*.md")]:

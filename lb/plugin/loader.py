@@ -125,7 +125,7 @@ def validate_plugin_class(cls: type[Plugin[Any]], file: str) -> None:
     if cls.api != API:
         raise PluginError(
             f"{cls.__name__} requires plugin API {cls.api}, but Accord provides API {API}",
-            "see docs/guides/writing-plugins.md for what changed",
+            "see CHANGELOG.md for what changed",
             file,
         )
     if cls.Config is not None and not dataclasses.is_dataclass(cls.Config):

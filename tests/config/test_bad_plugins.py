@@ -89,8 +89,7 @@ BAD = {
     ),
     "another API": (
         method("api = 99"),
-        "p/a.py: error: A requires plugin API 99, but Accord provides API 1;"
-        " see docs/guides/writing-plugins.md",
+        "p/a.py: error: A requires plugin API 99, but Accord provides API 1; see CHANGELOG.md",
     ),
     "an async end": (
         method("async def on_finish(self, req, end):\n    pass"),

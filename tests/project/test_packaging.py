@@ -228,9 +228,10 @@ def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
     assert "uncommitted changes" in tag()
     git("add", "--all")
     git("commit", "--quiet", "--message", "one")
-    assert "no section 9.8.0" in tag()
-    with (tmp_path / "CHANGELOG.md").open("a") as page:
-        page.write("\n## 9.8.0\n\nNews.\n")
+    assert "no section 9.8.0rc1" in tag()
+    (tmp_path / "CHANGELOG.md").write_text("# Changelog\n\n## 9.8.0rc1 (not yet released)\n\nNews.\n")
+    assert 'remove "(not yet released)"' in tag()
+    (tmp_path / "CHANGELOG.md").write_text("# Changelog\n\n## 9.8.0rc1\n\nNews.\n")
     (tmp_path / "tests/versions").mkdir(parents=True)
     (tmp_path / "tests/versions/9.8.0rc1.tar.xz").touch()
     git("add", "--all")

@@ -82,7 +82,7 @@ def checkout(tmp_path: Path) -> Path:
     shutil.copy(ROOT / "Makefile", tmp_path)
     for name, text in {
         "lb/__init__.py": f'__version__ = "{VERSION}"\n',
-        "CHANGELOG.md": "# Changelog\n\n## 9.8.0\n\n### Fixes\n\nNew notes.\n\n## 9.7.0\n\nOld notes.\n",
+        "CHANGELOG.md": f"# Changelog\n\n## {VERSION}\n\n### Fixes\n\nNew notes.\n\n## 9.7.0\n\nOld notes.\n",
         f"out/release/accord_lb-{VERSION}.tar.gz": "source",
         "out/release/accord.whl": "wheel",
     }.items():
