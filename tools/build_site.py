@@ -2,7 +2,8 @@
 
 The pages are written to be read in the repository, so they link to files outside docs/. This
 script copies docs/ and those files into one directory, and then runs Zensical in strict mode.
-The navigation is the list of links in docs/README.md.
+The navigation is the list of links in docs/README.md. Contributors' pages are built, so that links to
+them work, but they are in neither the navigation nor the search.
 
 Zensical's search ranks a match in a title above all others, and has no synonyms. The script
 therefore adds an entry to the search index for each keyword, with the keyword as its title.
@@ -29,6 +30,7 @@ PAGES = WORK / "docs"
 SITE = ROOT / "out/site"
 LINK = re.compile(r"(?<=\]\()[^)#\s:]+(?=[)#])")
 NAV_LINK = re.compile(r"^- \[(.+?)\]\((.+?)\)", re.MULTILINE)
+CONTRIBUTOR_PAGES = (DOCS / "architecture.md", DOCS / "internals", DOCS / "decisions")
 KEYWORDS = ROOT / "tools/search_keywords.toml"
 MIGRATION_GUIDE = DOCS / "guides/migrating.md"
 SETTINGS = """
@@ -38,6 +40,11 @@ features = [
   "content.code.copy", "navigation.footer", "navigation.sections", "navigation.tabs", "search.highlight",
 ]
 """
+
+
+def is_for_contributors(page: Path) -> bool:
+    """Whether a page in docs/ describes how Accord works inside, rather than how to use it."""
+    return any(page.is_relative_to(each) for each in CONTRIBUTOR_PAGES)
 
 
 def staged_path(source: Path) -> Path:
@@ -67,8 +74,8 @@ def stage(source: Path) -> Path:
             return os.path.relpath(stage(linked), target.parent) if linked.exists() else link[0]
 
         text = LINK.sub(relink, source.read_text())
-        if not source.is_relative_to(DOCS) or source.parent.name == "decisions":
-            # These pages are for contributors, and would crowd out the guides in search results.
+        if not source.is_relative_to(DOCS) or is_for_contributors(source):
+            # These pages would crowd out the guides in search results.
             text = "---\nsearch:\n  exclude: true\n---\n" + text
         target.write_text(text)
     return target
@@ -79,10 +86,12 @@ def navigation(text: str, level: int = 2) -> list[str]:
     tables = []
     for section in re.split(rf"^{'#' * level} ", text, flags=re.MULTILINE)[1:]:
         heading, _, body = section.partition("\n")
-        links = NAV_LINK.findall(body.partition("\n#")[0])
+        listed = NAV_LINK.findall(body.partition("\n#")[0])
+        links = [(title, path) for title, path in listed if not is_for_contributors(DOCS / path)]
         entries = [f"{{ {json.dumps(title)} = {json.dumps(path)} }}" for title, path in links]
         entries += navigation(body, level + 1)
-        tables.append(f"{{ {json.dumps(heading)} = [{', '.join(entries)}] }}")
+        if entries:
+            tables.append(f"{{ {json.dumps(heading)} = [{', '.join(entries)}] }}")
     return tables
 
 

@@ -72,9 +72,9 @@ def test_first_hit_is_the_right_page(tab: Tab, group: str, right_min: int) -> No
     assert len(first_hits) - len(wrong) >= right_min
 
 
-@pytest.mark.parametrize("term", ["Health status is not replicated", "GOAWAY", "consensus"])
-def test_decision_records_do_not_displace_the_guides(tab: Tab, term: str) -> None:
+@pytest.mark.parametrize("term", ["Health status is not replicated", "Paxos", "architecture"])
+def test_contributors_pages_are_not_in_the_search(tab: Tab, term: str) -> None:
     pages = search(tab, term)
 
     assert pages
-    assert [page for page in pages if page.startswith("decisions/")] == []
+    assert [page for page in pages if page.startswith(("architecture", "internals/", "decisions"))] == []
