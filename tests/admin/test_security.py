@@ -158,8 +158,19 @@ def lease(admin_api: AdminHarness, key: str = "127.0.0.1:9100") -> None:
 def test_documented_role_tables_are_up_to_date(page: str) -> None:
     text = (role_tables.ROOT / page).read_text()
 
-    assert len(role_tables.TABLE.findall(text)) >= 2
+    assert role_tables.TABLE.search(text)
     assert role_tables.regenerate(text) == text, "`make docs` writes it"
+
+
+def test_api_reference_names_the_least_role_of_an_operation() -> None:
+    table = role_tables.operations()
+
+    assert "| `POST /v1/session` | none |" in table
+    assert "| `GET /livez` | any |" in table
+    assert "| `GET /v1/deploys/{upstream}` | `read`, `deploy` |" in table
+    assert "| `PUT /v1/sites/{name}/hosts/{host}` | `register` |" in table
+    assert "| `PATCH /v1/splits` | `write` |" in table
+    assert "| `POST /v1/stop` | `admin` |" in table
 
 
 def test_every_operation_is_in_the_permission_table() -> None:

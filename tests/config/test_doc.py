@@ -179,6 +179,18 @@ def _unescaped(tree: Any) -> Any:
             return tree
 
 
+def test_key_reference_names_every_key() -> None:
+    """A key that is described under another table is named too, itself or by its nested table."""
+    parts = [part.partition("\n") for part in render_page().split("\n## ")]
+    sections = {title.strip("`[]").replace(".NAME", ""): text for title, _, text in parts}
+
+    for key in (each for each in list_keys() if each not in sections):
+        table = max((each for each in sections if key.startswith(f"{each}.")), key=len)
+        name = key.removeprefix(f"{table}.")
+        text = sections[table] + (sections["upstream"] if table.startswith("site") else "")
+        assert f"`{name}`" in text or f" `{name.partition('.')[0]}`," in text, key
+
+
 def test_key_reference_lists_no_removed_key() -> None:
     """New keys appear on the page after `make docs`."""
     root = Path(__file__).resolve().parents[2]

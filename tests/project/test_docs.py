@@ -91,6 +91,8 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (directory / "redis.password").write_text("password")
     (directory / "rabbitmq.headers").write_text("Authorization: Basic YTpi")
     (directory / "staging.htpasswd").touch()
+    for name in ("cookie", "oidc"):
+        (directory / f"{name}.secret").write_text(name * 8)
     (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
     return directory
 

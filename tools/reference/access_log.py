@@ -58,10 +58,9 @@ TEXT: Final = """\
 
 <!-- Generated from lb/telemetry by `make docs`. Do not edit. -->
 
-This page describes the access log's formats, its fields, and the values of `outcome` and `cache`.
 Accord writes one line per request, when the request ends.
 `access_log.output` sets the destination: a file path, `"stdout"`, `"off"`, syslog or journald.
-See [Send logs to syslog or journald](../guides/monitoring.md#send-logs-to-syslog-or-journald).
+For syslog and log rotation, see [Monitoring](../guides/monitoring.md).
 
 ## Formats
 
@@ -85,19 +84,11 @@ If the list contains `"default"`, each line starts with the default fields shown
 fields = {selected}
 ```
 
-```json
-{selected_line}
-```
-
 A header that is absent is written as `null`.
 
 ### Combined
 
 `"combined"` is the Combined Log Format of nginx and Apache.
-
-```text
-{combined_line}
-```
 
 It is equivalent to this template:
 
@@ -127,7 +118,6 @@ Values can contain spaces, so put quotes around fields such as `user_agent`.
 To rename or nest fields, write a template that is a JSON object.
 A field outside quotes keeps its JSON type: `status` is a number, and `ts` is a string.
 A field inside quotes becomes part of that string.
-The lines are always valid JSON.
 
 ```toml
 [access_log]
@@ -198,12 +188,12 @@ On routes with [caching](../guides/caching.md), the `cache` field has one of the
 """
 
 
-def example(log_format: str = "json", fields: tuple[str, ...] = ()) -> str:
+def example(log_format: str = "json") -> str:
     """Return the example request as a log line."""
     record = Record()
     for name, value in EXAMPLE.items():
         setattr(record, name, value)
-    formatter = make_log_formatter(model.AccessLog(format=log_format, fields=fields), "lb-1", 0)
+    formatter = make_log_formatter(model.AccessLog(format=log_format), "lb-1", 0)
     return formatter.lines([record])[0].decode().rstrip()
 
 
@@ -220,10 +210,8 @@ def page() -> str:
         default=AccessLog().format,
         json_line=example(),
         selected=json.dumps(SELECTED),
-        selected_line=example(fields=SELECTED),
         json_template=JSON_TEMPLATE,
         json_template_line=example(JSON_TEMPLATE),
-        combined_line=example(COMBINED),
         combined=COMBINED,
         template=TEMPLATE,
         template_line=example(TEMPLATE),

@@ -29,7 +29,6 @@ INTRODUCTION: Final = """\
 
 <!-- Generated from lb/telemetry/metric_names.py by `make docs`. Do not edit. -->
 
-This page lists every metric that Accord exports, with its type and labels.
 For scraping, alerts and the Grafana dashboard, see [Monitoring](../guides/monitoring.md).
 
 Each instance serves its own metrics at `GET /metrics` on `admin.address`.
@@ -37,14 +36,11 @@ If `admin.probe_address` is set, they are also served there, without authenticat
 The format is Prometheus text, or OpenMetrics if the `Accept` header requests it.
 
 - Values are summed over the instance's workers, unless the metric has a `worker` label.
-- Times are in seconds and sizes are in bytes.
 - A series may be absent until its first event has been counted.
 - The `method` label is one of {methods}, or `{other}`.
 - The `outcome` label takes the values listed in the [access log reference](access-log.md).
 - The `alarm` label is one of {alarms}.
 - Histogram buckets have these upper bounds, in seconds: {bounds} and `+Inf`.
-
-The [glossary](glossary.md) defines the terms in the descriptions.
 """
 
 
@@ -66,11 +62,7 @@ def page() -> str:
         title = next(title for title, prefixes in SECTIONS.items() if short.startswith(prefixes))
         labels = code_list(family.labels) or "-"
         rows[title].append(f"| `{name}` | {family.kind} | {labels} | {family.help} |\n")
-    process = [
-        f"| `{each.name}` | {each.kind} | - | {each.help} |\n"
-        for each in build_and_process_metrics("")
-        if each.name not in FAMILIES
-    ]
+    process = tuple(each.name for each in build_and_process_metrics("") if each.name not in FAMILIES)
     return "\n".join(
         [
             INTRODUCTION.format(
@@ -81,9 +73,8 @@ def page() -> str:
             ),
             *(f"## {title}\n\n{table(lines)}" for title, lines in rows.items()),
             "## Controller process\n",
-            "These standard metrics describe only the controller, which serves the admin API.",
+            f"These standard metrics describe only the process of the admin API: {code_list(process)}.",
             "For the processes that handle traffic, use the `lb_worker_*` metrics.\n",
-            table(process),
         ]
     )
 

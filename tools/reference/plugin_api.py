@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
-import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
@@ -18,9 +17,9 @@ PAGE = Path(__file__).parents[2] / "docs/reference/plugin-api.md"
 INTRODUCTION = """\
 # Plugin API reference
 
-This page lists the Python classes and functions that plugins and their tests can use.
+<!-- Generated from the docstrings by `make docs`. Do not edit. -->
+
 For an introduction, see [Writing plugins](../guides/writing-plugins.md).
-`make docs` generates this page from the source code.
 """
 
 
@@ -37,8 +36,10 @@ def page() -> str:
 def _exports(module: ModuleType) -> Iterator[str]:
     for name in module.__all__:
         value = getattr(module, name)
-        if inspect.isfunction(value):
-            yield from (f"### `{name}()`", *_function(name, value))
+        if value is lb.testing.call_async:
+            yield from (f"### `{name}()`", "The asynchronous form of `call()`, with the same arguments.")
+        elif inspect.isfunction(value):
+            yield from (f"### `{name}()`", f"`{_signature(name, value)}`", inspect.getdoc(value) or "")
         elif inspect.isclass(value):
             yield from (f"### `{name}`", inspect.getdoc(value) or "", *_members(value))
 
@@ -55,7 +56,7 @@ def _members(cls: type) -> Iterator[str]:
         if isinstance(member, property):
             attributes.append(f"- `{name}`: {' '.join(member.__doc__.split())}")
         elif inspect.isfunction(member):
-            methods += [f"#### `{cls.__name__}.{name}()`", *_function(name, member)]
+            methods.append(f"- `{_signature(name, member)}`: {' '.join(member.__doc__.split())}")
     fields = [
         f"`{ast.unparse(node.target)}: {ast.unparse(node.annotation)}`"
         for node in definition.body
@@ -63,9 +64,8 @@ def _members(cls: type) -> Iterator[str]:
     ]
     if fields and not attributes:
         yield f"Fields: {', '.join(fields)}."
-    if attributes:
-        yield "\n".join(attributes)
-    yield from methods
+    if attributes or methods:
+        yield "\n".join(attributes + methods)
 
 
 def _attributes(body: list[ast.stmt]) -> Iterator[str]:
@@ -80,14 +80,15 @@ def _attributes(body: list[ast.stmt]) -> Iterator[str]:
             yield f"- `{ast.unparse(target)}`: {' '.join(str(after.value.value).split())}"
 
 
-def _function(name: str, function: object) -> Iterator[str]:
-    assert callable(function)
-    # Annotations are strings, which `inspect` prints in quotes.
-    signature = re.sub(r"(: |-> )'([^']*)'", r"\1\2", str(inspect.signature(function)))
-    signature = signature.replace("(self, ", "(").replace("(self)", "()")
-    prefix = "async def" if inspect.iscoroutinefunction(function) else "def"
-    yield f"```python\n{prefix} {name}{signature}\n```"
-    yield inspect.getdoc(function) or ""
+def _signature(name: str, function: Callable[..., object]) -> str:
+    """Return a function's parameters with their defaults, and its return type unless that is None."""
+    signature = inspect.signature(function)
+    parameters = [
+        each.replace(annotation=each.empty) for each in signature.parameters.values() if each.name != "self"
+    ]
+    prefix = "async " if inspect.iscoroutinefunction(function) else ""
+    returns = "" if signature.return_annotation == "None" else f" -> {signature.return_annotation}"
+    return f"{prefix}{name}{inspect.Signature(parameters)}{returns}".replace("Ellipsis", "...")
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from lb.config.sections.admin import ROLES
 from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints
 
 ROOT: Final = Path(__file__).parents[2]
-PAGES: Final = ("docs/guides/admin-access.md", "SECURITY.md")
+PAGES: Final = ("docs/guides/admin-access.md", "docs/reference/admin-api.md", "SECURITY.md")
 TABLE: Final = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
 
 ADMIN: Final = "127.0.0.1:9900"
@@ -27,6 +27,21 @@ PLACES: Final = {
     "Cloud metadata service": "169.254.169.254:80",
     "A member's admin API": ADMIN,
 }
+# An operation belongs to the first section that has a prefix of its path, after `/v1`.
+SECTIONS: Final = {
+    "Upstreams, backends and deploys": ("/upstreams", "/agents", "/deploys"),
+    "Traffic splits, sites, clients and the cache": (
+        "/splits",
+        "/sites",
+        "/hosts",
+        "/clients",
+        "/cache",
+        "/{page}",
+    ),
+    "Config and process control": ("/config", "/rollouts", "/stop", "/upgrade"),
+    "Cluster, backups and locks": ("/cluster", "/confirmation", "/certificates", "/store", "/locks"),
+    "Status, diagnostics and sessions": ("/",),
+}
 MARKS: Final = {True: "yes", False: "-"}
 
 
@@ -36,18 +51,29 @@ def table(head: list[str], rows: list[list[str]]) -> str:
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
+def least_roles(permission: Permission) -> str:
+    """Return the roles that have a permission, without those that include another such role."""
+    allowed = [role for role in ROLES if permission in ROLE_PERMISSIONS[role]]
+    if len(allowed) == len(ROLES):
+        return "none" if permission is Permission.NOTHING else "any"
+    return ", ".join(
+        f"`{role}`"
+        for role in allowed
+        if not any(ROLE_PERMISSIONS[other] < ROLE_PERMISSIONS[role] for other in allowed)
+    )
+
+
 def operations() -> str:
-    """Return each operation with the roles that may use it."""
-    rows = [
-        [
-            f"`{row.method} {row.path}`",
-            *(MARKS[row.permission in ROLE_PERMISSIONS[role]] for role in ROLES),
-            row.summary,
-        ]
-        for row in server.all_operations()
-        if row.permission is not Permission.NOTHING
-    ]
-    return table(["Operation", *(f"`{role}`" for role in ROLES), "Description"], rows)
+    """Return the operations in sections, each operation with the role that it requires."""
+    rows: dict[str, list[list[str]]] = {title: [] for title in SECTIONS}
+    for row in server.all_operations():
+        if row.permission is Permission.NOTHING and row.method == "GET":
+            continue  # The dashboard's files.
+        path = row.path.removeprefix("/v1")
+        title = next(title for title, prefixes in SECTIONS.items() if path.startswith(prefixes))
+        rows[title].append([f"`{row.method} {row.path}`", least_roles(row.permission), row.summary])
+    head = ["Endpoint", "Role", "Description"]
+    return "".join(f"\n### {title}\n\n{table(head, each)}" for title, each in rows.items()) + "\n"
 
 
 def dials(role: str, endpoint: str) -> bool:

@@ -5,82 +5,82 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from lb.config.display.key_docs import HOST_NAME_DEFAULT, REQUIRED, SITE_DEFAULT, describe_key, list_keys
+from lb.config.display.key_docs import SITE_DEFAULT, describe_key, list_keys
 from lb.config.sections.sites_schema import UPSTREAM_OPTIONS
 
 PAGE_HEADER = """\
 # Configuration reference
 
-This page lists every key of the config file, `lb.toml`, with its type and default.
-It is generated from the config schema by `make docs`.
-
-- `lb config doc KEY` describes one key, with examples.
-- `lb init` writes a short config file to start from, and `lb check` validates a config file.
-- `lb config schema` prints a JSON Schema for editors. The schema includes the built-in plugins' settings.
-
-A key with a dot in its name belongs to a nested table.
-For example, you can write `limits.header_count = 50` or `limits = { header_count = 50 }`.
-If a site's route sets none of `backends`, `upstream`, `files` and `respond`, \
-it [inherits](../guides/sites.md) these keys from the site, together with their options, such as `cache`.
+This page lists every key of the config file, `lb.toml`; `lb config doc KEY` adds examples.
+The settings of the [built-in plugins](plugins.md) have their own page.
+A dotted key belongs to a nested table: `health.path = "/up"` equals `health = { path = "/up" }`.
+Durations (`"250ms"`, `"2s"`, `"5m"`, `"1h"`), sizes (`"512B"`, `"64KiB"`) and percentages need a unit.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
-String values can contain [environment variables](environment-variables.md).
-For the settings of each built-in plugin, see the [plugin reference](plugins.md).
+[Sites and routes](../guides/sites.md) explains which keys a route inherits from its site.
 
-If your editor rejects your own plugin's name in an included file, add `include = []` to that file.
-The JSON Schema then accepts plugins, balancers and health check types that are not built in.
+## Environment variables
+
+Any string can contain `${VAR}` or `${VAR:-default}`, even for a number: `workers = "${WORKERS}"`.
+The default applies if the variable is unset or empty.
+Without a default, an unset variable is an error.
+For a literal `${`, write `$${`.
+A changed variable needs a restart, so put secrets in files, with keys such as `secret_file`.
+`lb check` uses your shell's environment, and in a rollout each instance uses its own.
 """
-_TABLE = re.compile(r"  keys:$", re.MULTILINE)
+_FIRST_TABLES = ("site", "site.route", "upstream", "upstream_defaults", "listener", "route")
 _LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\{\w+\}|\$\w+|X-Forwarded-\*')
+# The examples of a type that the page header explains, and all but the first example of any other type.
+_EXAMPLES = re.compile(r'(duration|size|percentage), such as .*|(such as "[^"]*")(?:(?:,| or) "[^"]*")+')
 
 
 def render_page() -> str:
     """Return the page, in Markdown."""
-    return PAGE_HEADER + "".join(f"{line}\n" for line in _page_lines())
-
-
-def _page_lines() -> Iterator[str]:
-    top = ""
-    named: list[str] = []  # Nested tables such as [acme_dns.providers.NAME].
+    tables: dict[str, list[str]] = {table: [] for table in _FIRST_TABLES}
     for key in list_keys():
-        name = key.rpartition(".")[2]
-        if key in (f"site.{name}", f"site.route.{name}") and UPSTREAM_OPTIONS.get(name) == name:
-            continue  # It is listed under [upstream.NAME].
-        text = describe_key(key)
-        description = " ".join(re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M))
-        first, _, rest = key.partition(".")
-        is_table = _TABLE.search(text) is not None
-        if first != top:
-            top = first
-            yield from ("", f"## `{text.splitlines()[0]}`")
-            if is_table:
-                yield from ("", _to_markdown(description))
-            if first == "upstream_defaults":
-                continue  # Its keys are listed under [upstream.NAME].
-            yield ""
-            yield from ("| Key | Description | Type | Default |", "|---|---|---|---|")
-        if is_table and not rest:
-            continue
-        if text.startswith(f"[{key}.NAME]"):
-            named.append(key)
-        for table in (each for each in named if f"{key}.".startswith(f"{each}.")):
-            rest = f"{table.partition('.')[2]}.NAME{key.removeprefix(table)}"
-        kind = "table" if is_table else _to_markdown(_extract_field(text, "type"))
-        default = "" if is_table else _extract_field(text, "default")
-        cells = (f"`{rest or first}`", _to_markdown(description), kind, default)
-        yield f"| {' | '.join(each.replace('|', chr(92) + '|') for each in cells)} |"
+        table = next(filter(key.startswith, ("site.route", "acme_dns.providers")), key.partition(".")[0])
+        name = key.removeprefix(table).removeprefix(".")
+        is_upstream_key = table.startswith("site") and UPSTREAM_OPTIONS.get(name) == name
+        tables.setdefault(table, []).extend([name] if name and not is_upstream_key else [])
+    homes: dict[str, str] = {}
+    return "\n".join([PAGE_HEADER, *(line for each in tables.items() for line in _table_lines(*each, homes))])
+
+
+def _table_lines(table: str, names: list[str], homes: dict[str, str]) -> Iterator[str]:
+    """Yield one table's section. `homes` maps each row printed so far to the heading that it is under."""
+    title = describe_key(table).splitlines()[0].replace("site.route", "site.NAME.route")
+    description, kind, _ = _describe(table)
+    yield from (f"## `{title}`", "", description + (f" Type: {kind}." if kind != "table" else ""), "")
+    rows: list[str] = []
+    repeated: dict[str, list[str]] = {}
+    for name in names:
+        description, kind, default = _describe(f"{table}.{name}")
+        home = homes.setdefault(f"{name} {description} {kind}", title)
+        if home == title or not table.startswith((*_FIRST_TABLES, "acme_dns.")):
+            rows.append(f"| `{name}` | {description} | {kind} | {default} |")
+        elif f"`{name.partition('.')[0]}`" not in repeated.setdefault(home, []):
+            repeated[home].append(f"`{name}`" + (" (inherited)" if default == SITE_DEFAULT else ""))
+    for home, keys in repeated.items():
+        anchor = re.sub(r"\W", "", home).lower()
+        yield from (f"This table also accepts these keys of [`{home}`](#{anchor}): {', '.join(keys)}.", "")
+    if rows:
+        yield from ("| Key | Description | Type | Default |", "|---|---|---|---|", *rows, "")
+
+
+def _describe(key: str) -> tuple[str, str, str]:
+    """Return a key's description, type and default, in Markdown."""
+    text = describe_key(key)
+    description = " ".join(re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M))
+    fields = dict(re.findall(r"^  (type|default): (.*)$", text, re.M))
+    kind = _EXAMPLES.sub(r"\1\2", fields.get("type", "table")).replace("true or false", "boolean")
+    default = fields.get("default", "")
+    default = default if default.startswith(("none", "the ")) or not default else f"`{default}`"
+    return _to_markdown(description), _to_markdown(kind.replace("list; each item:", "list:")), default
 
 
 def _to_markdown(text: str) -> str:
     """Format quoted values and section names as code, so that Markdown leaves them alone."""
-    return _LITERAL.sub(lambda found: f"`{found[0].strip('`')}`", text)
-
-
-def _extract_field(text: str, label: str) -> str:
-    found = re.search(rf"^  {label}: (.*)$", text, re.MULTILINE)
-    value = found[1] if found else ""
-    is_code = label == "default" and value not in ("", "none", HOST_NAME_DEFAULT, REQUIRED, SITE_DEFAULT)
-    return f"`{value}`" if is_code else value
+    return _LITERAL.sub(lambda found: f"`{found[0].strip('`')}`", text).replace("|", r"\|")
 
 
 if __name__ == "__main__":
