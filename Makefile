@@ -11,7 +11,7 @@ TIMEOUT := 7200
 # Six processes even on two cores: tests often wait, and four left 25% idle. Each file runs in one process.
 PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
 QUICK_PARALLEL := --numprocesses 4 --dist loadfile --no-loadscope-reorder
-# Run pytest as $(1), with the parallel options $(2). If tests fail, rerun them once, serially (docs/decisions/0024).
+# Run pytest as $(1), with the parallel options $(2). If tests fail, rerun them once, serially.
 # Any status other than 1 fails the run immediately, such as the one that tests/harness/crashes.py gives a crash.
 run_tests = $(1) $(2) || { [ $$? = 1 ] && echo "Rerunning the failed tests serially:" >&2 \
   && $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }

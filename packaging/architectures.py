@@ -2,7 +2,7 @@
 The CPU architectures of a release, and how to build for one that this machine does not have.
 
 Every build step runs on the build machine's own Python. Only the C compiler and `strip` target the
-other architecture, and only the tests run under emulation (docs/decisions/0088).
+other architecture, and only the tests run under emulation.
 """
 
 from __future__ import annotations

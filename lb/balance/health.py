@@ -189,6 +189,7 @@ def eligible_endpoints(
         for endpoint, health in active
         if health in _UP or (health is Health.CHECKING and endpoint in previous)
     ]
+    # There is no panic mode then, because a starting backend often accepts connections before it can serve.
     if can_wait and not healthy:
         return [], False
     chosen = [endpoint for endpoint in healthy if endpoint not in ejected] if ejected else healthy

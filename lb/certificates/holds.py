@@ -4,6 +4,8 @@ Holds: periods in which an ACME request must not be sent, because it is known th
 A hold comes from a CA's rate limit, or from a challenge record that the CA's resolver may still have
 in its cache. Unlike a backoff, it is not ended by a reload or a restart, because neither changes the
 state of the CA. Members share their holds, since they have one account and the same records.
+
+Holds are not in the registry, because orders must also work without a quorum.
 """
 
 from __future__ import annotations

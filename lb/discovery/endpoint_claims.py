@@ -1,9 +1,12 @@
 """
-Decides which endpoints a scoped token must not use, because they belong to someone else (decision 124).
+Decides which endpoints a scoped token must not use, because they belong to someone else.
 
 A route protects its backend only if no other route leads there. An endpoint that the operator has chosen
 is therefore *reserved*, and a scoped token can use it only if the token may use every upstream that has
 it. An endpoint that a scoped token has chosen is a *claim*. A claim never displaces a reservation.
+
+Such an endpoint is withheld from the workers. Refusing the write would not be enough, because DNS and the
+config can change afterwards, and a restore would not be checked.
 """
 
 from __future__ import annotations

@@ -467,6 +467,7 @@ _REQUEST_RULES: Final[dict[bytes, _RequestRule]] = {
     b"via": _parse_via,
 }
 # Request headers that are parsed or dropped, and not simply forwarded.
+# An HTTP/2 request without any of them skips this parser, so a header with a new rule must be in this set.
 SPECIAL_REQUEST_HEADERS: Final = DROPPED_FROM_REQUEST | frozenset(_REQUEST_RULES)
 _RESPONSE_RULES: Final[dict[bytes, _ResponseRule]] = {
     b"connection": _parse_response_connection,

@@ -64,7 +64,8 @@ def encode_non_ascii(target: bytes) -> bytes:
     """
     Percent-encode the bytes above 0x7f in a target (RFC 3986 2.5).
 
-    Many clients, including curl, send them unencoded.
+    Many clients, including curl, send them unencoded. If they stayed so, routes, logs and plugins would
+    see two spellings of one path.
 
     Raises:
         ClientError: The authority of an absolute-form target contains such bytes.

@@ -4,6 +4,9 @@ Restricts the addresses of backends that are registered through the API, to prev
 The proxy can often reach more of the network than the API's caller can. The check applies to
 resolved addresses, so it is repeated for each DNS response. Backends in a config file come from the
 operator and are not restricted.
+
+Apart from loopback, this machine's own addresses are not restricted here. The API accepts a backend with
+a forbidden address, because an error would tell the caller what a name resolves to.
 """
 
 from __future__ import annotations

@@ -14,7 +14,6 @@ so a crowded table causes extra cache misses but never hides an invalidation.
 An upgrade passes the memory to the new supervisor, because the workers of both versions serve requests
 for a while. A change of the format therefore needs a new `handover.PROTOCOL`. Only the owner's workers
 may use their cache, because a controller confirms a purge without waiting for any other workers.
-See docs/decisions/0093-invalidation-fails-closed.md.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """
-The policy for a relayed connection whose backend has stopped sending (decision 92).
+The policy for a relayed connection whose backend has stopped sending.
 
 A FIN does not show whether the backend has closed its socket, or still reads an upload. Only sending
 data shows that, because a closed socket answers with a reset. A client that neither sends nor reads

@@ -1,5 +1,5 @@
 """
-The policy that selects which connection a full listener closes for a new client (decision 92).
+The policy that selects which connection a full listener closes for a new client.
 
 The policy is the same for every protocol, and covers every state of a connection:
 
@@ -7,6 +7,9 @@ The policy is the same for every protocol, and covers every state of a connectio
    connections follow, if their network holds many of them.
 2. A client that would still be refused takes a slot from the network that holds the most, if its own
    network holds far fewer. Only this step can end a request, or a relayed connection that is in use.
+
+A fixed quota per address would be too small for the users behind a NAT. A minimum transfer rate would not
+tell an attacker from a long poll or an idle database session.
 
 This module does no I/O and reads no clock. Times are monotonic, in seconds.
 """

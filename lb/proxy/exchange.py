@@ -978,6 +978,7 @@ class Exchange(FilterExchange):
             return  # Many backends would cancel the request. The client connection calls this again.
         if self._backend is not None and not self.client_half_closed:
             self._count_if_abandoned(monotonic())
+            # The client may still be waiting, so the backend decides whether to respond or to abort.
             self.client_half_closed = True
             self._backend.half_close()
 

@@ -9,7 +9,8 @@ The first of the interfaces through which other components drive an in-flight re
 - `FilterExchange`, in `bodies/filters.py`: response filters, the cache and static files.
 
 Each interface extends the previous one, because mypyc compiles the cheapest calls for a single
-inheritance chain (decision 62). Every `now` argument is monotonic time in seconds.
+inheritance chain. Each further class that implemented them would slow down the compiled type checks.
+Every `now` argument is monotonic time in seconds.
 """
 
 from __future__ import annotations

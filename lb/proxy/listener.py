@@ -90,7 +90,7 @@ class Listeners:
         Start event loop servers that accept on `sock`.
 
         A uvloop server accepts one connection per loop iteration, and an iteration per connection
-        is expensive, so each queue has several servers (docs/decisions/0035).
+        is expensive, so each queue has several servers.
         """
         shedder = self._shedders[sock]
 

@@ -1,5 +1,5 @@
 """
-Recognises backend connections that lead back into this instance (decision 91).
+Recognises backend connections that lead back into this instance.
 
 A request carries headers that reveal a loop, and that tell the admin API not to trust it. A relayed
 connection carries nothing of the kind, so the worker must check where it leads.

@@ -3,6 +3,9 @@ Cluster membership: single-server changes and the active configuration.
 
 A change takes effect as soon as its entry is appended, whether or not it is committed. Truncating
 the entry undoes the change, so the active configuration always follows the log.
+
+If a change took effect only when it was applied, a member that applies slowly would count votes with an
+outdated configuration, and two leaders could be elected.
 """
 
 from __future__ import annotations

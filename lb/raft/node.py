@@ -9,8 +9,8 @@ the role. Persistent state is in `state`, leader logic in `leader` and follower 
 Every message is either handled or ignored with a counted reason. Calls end with `check_invariants`:
 a member that violates an invariant stops and does not try to repair itself.
 
-Lease-based reads (which depend on clocks) and joint consensus are not implemented; see
-docs/decisions.
+Lease-based reads are not implemented, because they depend on clocks. Joint consensus is not implemented
+either: a cluster of three or five voters can change one member at a time, which needs only one quorum.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """
-Periodically frees the memory that a long-running process no longer needs (docs/decisions/0109).
+Periodically frees the memory that a long-running process no longer needs.
 
 Two kinds of memory are not freed by reference counting. Reference cycles wait for the garbage collector,
 which rarely runs in a process that allocates little. Caches that are large enough for thousands of

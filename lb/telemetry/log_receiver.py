@@ -7,6 +7,8 @@ are pure. `ReceiverSocket` blocks, so only the thread of `line_writer` uses it.
 A server on the network gets RFC 5424 messages, one per datagram (RFC 5426) or one per line
 (RFC 6587, section 3.4.2). A local socket gets the shorter format of syslog(3), because neither
 rsyslog nor journald parses RFC 5424 there by default.
+
+Python's `SysLogHandler` is not used, because it sends no RFC 5424 header and does not reconnect over TCP.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@ Estimates which paths take the most time, from a sample of fixed size.
 
 A table with a row per path would cost every request a lookup, and clients could fill it with
 invented paths. Instead, requests are sampled in proportion to their duration, and are grouped by
-path only when an operator asks (decision 119).
+path only when an operator asks.
 """
 
 from __future__ import annotations

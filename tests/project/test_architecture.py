@@ -648,7 +648,7 @@ def attributes_of(node: ast.ClassDef) -> set[str]:
 @pytest.mark.parametrize(
     ("module", "name", "methods_max", "attributes_max"),
     [
-        # New behaviour belongs in a filter or a pure function (decision 50).
+        # New behaviour belongs in a filter or a pure function.
         ("lb.proxy.exchange", "Exchange", 113, 66),
         # `Http3Connection` inherits all of it, so each addition changes HTTP/3 too.
         ("lb.proxy.clients.http2", "Http2Connection", 66, 48),

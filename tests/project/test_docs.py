@@ -34,6 +34,14 @@ TARGET = re.compile(r"(?:`|^)make (?:-f (\S+) )?([a-z][a-z0-9 -]*)(?=[`#A-Z\n])"
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SITE = '[listener.other]\naddress = ":80"\n[route.other]\npath = "=/other"\nrespond = { status = 404 }\n'
 FAULT = re.compile(r"^\| (\d+) \|", re.MULTILINE)
+LINK_TARGET = re.compile(r"(?<=\])\([^)\s]*\)")
+# A mention may continue on the next line of a comment, and may list several numbers.
+DECISION_MENTION = re.compile(
+    r"\b(?:decisions?(?:\s+records?)?|ADRs?)(?!\[|\n\n)(?:[\s#/_-]|no\.|number)*"
+    r"(\[?\d+\b\]?(?:(?:,|,?[\s#]+(?:and|or|to))[\s#]+\[?\d+\b\]?)*)",
+    re.IGNORECASE,
+)
+DECISION_FILE = re.compile(r"\b(0\d{3})-[a-z0-9-]+\.md")
 FRAGMENT = re.compile(r"[a-z0-9-]+\.(security|breaking|feature|fix|speed)\.md")
 
 
@@ -177,6 +185,49 @@ def test_decision_numbers_are_unique() -> None:
     numbers = [path.name[:4] for path in (ROOT / "docs/decisions").glob("[0-9]*.md")]
 
     assert sorted(numbers) == sorted(set(numbers))
+
+
+def mentioned_decisions(text: str) -> set[int]:
+    """Return the numbers of the decision records that a text mentions."""
+    text = LINK_TARGET.sub("", text) + "\n" + " ".join(LINK_TARGET.findall(text))
+    mentions = [*DECISION_MENTION.findall(text), *DECISION_FILE.findall(text)]
+    return {int(number) for each in mentions for number in re.findall(r"\d+", each)}
+
+
+@pytest.mark.parametrize(
+    ("text", "numbers"),
+    [
+        ("(decision 5).", {5}),
+        ("See docs/decisions/0121.", {121}),
+        ("# see Decision\n    # 13", {13}),
+        ("Decisions [1](a.md), [2](b.md) and 3", {1, 2, 3}),
+        ("decisions 1 to 6, ADR-0015, decision record no. 19, decision #25", {1, 6, 15, 19, 25}),
+        ("[a shorthand](0103-sites-expand-into-routes.md#decision)", {103}),
+        ("## Decision\n\n1. A step", set()),
+        ("decisions[0] = decision\nx = 2", set()),
+    ],
+)
+def test_decisions_are_recognised_in_any_spelling(text: str, numbers: set[int]) -> None:
+    assert mentioned_decisions(text) == numbers
+
+
+@pytest.mark.needs("git")
+def test_every_mentioned_decision_exists() -> None:
+    records = {path.name for path in (ROOT / "docs/decisions").glob("[0-9]*.md")}
+    numbers = {int(name[:4]) for name in records}
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=False)
+    if not listed.stdout:
+        pytest.skip("needs a Git checkout")
+    lost = {}
+    for name in listed.stdout.split("\0"):
+        data = (ROOT / name).read_bytes() if (ROOT / name).is_file() else b""
+        if b"\0" not in data and re.search(rb"ecision|ECISION|ADR|\.md", data):
+            text = data.decode(errors="replace")
+            renamed = {each[0] for each in DECISION_FILE.finditer(text)} - records
+            if missing := (mentioned_decisions(text) - numbers) | renamed:
+                lost[name] = missing
+
+    assert lost == {}
 
 
 def test_every_fault_has_tests_that_exist() -> None:

@@ -23,7 +23,7 @@ def test_writes_continue_under_a_partial_partition(
     seen = NETWORKS[name](0, rule)
 
     if (name, rule) == ("constrained election", "raft"):
-        assert seen.share == 0.0, "if this changes, update the decision record"
+        assert seen.share == 0.0, "if this changes, update decision 29"
     else:
         assert seen.gap < GAP_SECONDS_MAX
         assert seen.leaders <= 1, "the leader does not change"

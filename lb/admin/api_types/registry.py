@@ -466,6 +466,7 @@ class Event(Revision, total=False):
 
     at: Required[UnixTime]
     by: Required[Actor | None]
+    # This is not an enum, so that generated clients accept the kinds that later versions add.
     kind: Required[str]
     text: Required[Annotated[str, "What happened, for display. The wording may change between versions."]]
     upstream: Required[str]

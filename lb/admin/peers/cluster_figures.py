@@ -1,7 +1,7 @@
 """
 The `?instance` parameter: the traffic figures of this instance, of another member, or of all members.
 
-Members are asked only while a client asks, and clients that poll share the replies (decision 118).
+Members are asked only while a client asks, and clients that poll share the replies.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 
 `DockerWatcher` follows the containers, and `Registrar` updates the registry. They run concurrently,
 so an outage on one side does not delay the other. `lb.discovery.docker` makes the decisions.
+
+The agent never forces a registration. A container inherits labels from its image, and could otherwise take
+over another token's host name.
 """
 
 from __future__ import annotations

@@ -74,7 +74,11 @@ def new_cluster_id() -> str:
 
 
 def new_member_id() -> int:
-    """Return a random, non-zero member ID."""
+    """
+    Return a random, non-zero member ID.
+
+    A member that has lost its log needs a new ID, because with the old one it could vote twice in a term.
+    """
     return secrets.randbelow(MEMBER_ID_MAX - 1) + 1
 
 

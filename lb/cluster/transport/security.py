@@ -3,6 +3,9 @@ TLS contexts and credentials for peer connections: a shared secret or CA-signed 
 
 This module loads the files and extracts the names from certificates. It does not decide which peers
 are admitted.
+
+With a shared secret, the certificate is random. A certificate or a pre-shared key that was derived from
+the secret would let an attacker test guesses of the secret offline.
 """
 
 from __future__ import annotations

@@ -324,6 +324,7 @@ class DnsProvider(Section):
     token_file: File | None = setting(
         None, "File that contains the TSIG secret or API token, as an alternative to `token`.", "dns.token"
     )
+    # There is no key for arguments, because a secret among them would be shown with the config.
     command: File | None = setting(
         None,
         'For the provider "command": the program to run, without a shell. It receives three arguments: the'

@@ -56,8 +56,9 @@ class Token(Section):
     networks: OneOrMany[Annotated[str, Network()]] = setting(
         [],
         'Networks in which a "register" or "deploy" token can add backends. For a host name, Accord checks'
-        " the resolved addresses. If the list is empty, any address is allowed except loopback and"
-        " link-local addresses.",
+        " the resolved addresses. If the list is empty, any address is allowed except Unix sockets and"
+        " loopback, link-local, multicast and cloud metadata addresses. This machine's other addresses are"
+        " allowed.",
         ["10.0.0.0/8"],
     )
     weight_max: Annotated[int, Integer(1, WEIGHT_MAX)] = setting(

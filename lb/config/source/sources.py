@@ -3,6 +3,8 @@ Reads config files into one tree of plain values, keeping each value's source po
 
 Includes are followed recursively, environment variables are expanded, and tables are merged. Errors
 are collected, so that one run reports all of them.
+
+Every load reads every file, because a modification time can miss a write.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@ Matches the values of headers, cookies and query parameters against a route's pa
 
 Clients choose these values, so matching takes time linear in their length, and runs no Python code
 per value or per byte. The cost of a missing name or an exact pattern does not grow with the request,
-so a config can have thousands of them. Regular expressions use RE2, which never backtracks
-(decision 66).
+so a config can have thousands of them. Regular expressions use RE2, which never backtracks.
 """
 
 from __future__ import annotations

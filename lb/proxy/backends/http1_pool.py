@@ -26,7 +26,7 @@ class Http1ConnectAttempt(ConnectionWaiter):
     A pending connection. If its request stops waiting, the connection goes to the pool.
 
     While a backend refuses connections, an attempt may follow another one instead of starting at once.
-    It fails if that one is refused, and starts otherwise (docs/decisions/0110).
+    It fails if that one is refused, and starts otherwise.
     """
 
     __slots__ = (

@@ -5,6 +5,9 @@ These schemes authenticate a connection rather than a request (RFC 4559 6), so a
 that connection is served as the same user. A backend connection that has carried such
 authentication is therefore reserved for its client connection until one of the two closes. All of
 the client's requests to that upstream use it.
+
+A connection is pinned when the client sends credentials, and not when the backend asks for them, which
+would give every anonymous client its own connection.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class ResponseFilter:
 class HookFilter(ResponseFilter):
     """The filter that runs plugins (`PluginHooks`), as seen by its exchange."""
 
-    # It does not inherit from `ABC`, which would slow down the compiled filter (decision 62).
+    # It does not inherit from `ABC`, which would slow down the compiled filter.
     __slots__ = ()
 
     plugin = ""  # The name of the plugin that replied.

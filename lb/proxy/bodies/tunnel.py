@@ -4,7 +4,7 @@ A tunnel after 101 Switching Protocols: relays bytes until one side closes or bo
 Both connections treat the bytes as bodies of unlimited length, so backpressure, counting and
 closing work as for any body. This module adds the idle timeout, TCP keepalive, and the WebSocket
 close frame that the backend gets when the proxy ends the tunnel. The client gets no close frame,
-because many clients take one as a request not to reconnect (docs/decisions/0051).
+because many clients take one as a request not to reconnect.
 """
 
 from __future__ import annotations

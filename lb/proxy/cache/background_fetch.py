@@ -4,6 +4,9 @@ Background fetches: requests that fill the cache while no client receives their 
 The cache starts one to revalidate a stale entry (RFC 5861 3), or to get the full response after a
 client received a 206 or a 304. A client's own fetch becomes one if the client disconnects. A
 background fetch ends as soon as its response turns out not to be cacheable.
+
+A client's range request or conditional request is forwarded unchanged. Widening it would fetch a private
+response twice, which breaks one-time download links.
 """
 
 from __future__ import annotations

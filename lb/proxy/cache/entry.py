@@ -314,7 +314,7 @@ def _validators(lines: bytes) -> tuple[bytes, bytes]:
 class EntryPins:
     """The `CacheStore`, as seen by an `EntryReader`."""
 
-    # It does not inherit from `ABC`, which would slow down the compiled store (decision 62).
+    # It does not inherit from `ABC`, which would slow down the compiled store.
     __slots__ = ()
 
     @abstractmethod

@@ -21,7 +21,7 @@ There are no locks, so a worker that is killed or stopped at any point blocks no
 
 A writer evicts the records that start in the space that it has reserved. It moves them to the head
 instead if they have been used since they were written (the CLOCK algorithm), or if much of the ring
-holds only replaced records. See docs/decisions/0078-shared-cache.md.
+holds only replaced records.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Enforcement of client blocks (`lb client block`), which apply to all listeners."""
+"""
+Enforcement of client blocks (`lb client block`), which apply to all listeners.
+
+A blocked client's request gets a 403 on a connection that stays open, because closing the connection
+would cost a new handshake for each request.
+"""
 
 from __future__ import annotations
 

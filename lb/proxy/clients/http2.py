@@ -86,6 +86,8 @@ FINAL_GOAWAY_S: Final = 10.0  # Seconds from the shutdown notice until new strea
 # The SETTINGS fingerprint of Python's `h2`, which cannot continue after a GOAWAY. It explicitly
 # sends the defaults of HEADER_TABLE_SIZE, INITIAL_WINDOW_SIZE and MAX_FRAME_SIZE.
 PYTHON_H2_SETTINGS: Final = ((1, 4096), (4, 65535), (5, 16384))
+# Lowering MAX_CONCURRENT_STREAMS instead can stall such clients. Other clients get no hold, because
+# some of them would not resend the held requests.
 HOLD_S: Final = 2.0  # While draining, such a client's new requests are held for this long.
 HOLD_EVERY_S: Final = 10.0  # interval between those holds
 SETTLE_S: Final = 0.5  # Seconds for the client to finish sending requests; a partial one would be lost.

@@ -4,7 +4,9 @@ Session ticket keys that all workers of an instance share (RFC 8446 4.6.1, RFC 5
 The controller gives every worker the same rotating secrets, and each listener derives its keys from
 them. The ssl module cannot set ticket keys, so this module calls OpenSSL through ctypes. Where that
 is not possible, each context keeps the random keys that OpenSSL has generated, and a session can be
-resumed only on the worker that created it (docs/decisions/0072).
+resumed only on the worker that created it.
+
+The secrets must never reach a disk, so the members of a cluster do not share them through the log.
 """
 
 from __future__ import annotations

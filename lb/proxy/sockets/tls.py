@@ -10,7 +10,7 @@ Records are decrypted and encrypted immediately. Nothing is queued here, so back
 limits are those of the socket's transport.
 
 OpenSSL exchanges ciphertext with this module through two memory buffers, which never shrink. All
-connections of a thread therefore share one pair (docs/decisions/0070). Two rules keep their data
+connections of a thread therefore share one pair. Two rules keep their data
 apart:
 
 - Every call into OpenSSL is preceded by `_claim_buffers`, which discards anything that an exception

@@ -59,6 +59,7 @@ MEMORY_BYTES_MAX: Final = 32 * 1024**2
 OPEN_MAX: Final = 256  # Maximum number of open files.
 
 CACHED_BYTES_MAX: Final = 64 * 1024  # largest file whose content is cached in memory
+# ETags come from the content, because mtimes differ between instances and are all equal in many images.
 HASHED_BYTES_MAX: Final = 8 * 1024**2  # largest file whose ETag is a hash of all its content
 # Replaces HASHED_BYTES_MAX for a file with a placeholder mtime.
 UNDATED_HASHED_BYTES_MAX: Final = 256 * 1024**2

@@ -316,6 +316,8 @@ class TcpConnection:
         if listener.tls is None:
             self._start_relay(route, self._kind, data)
             return
+        # PostgreSQL clients cancel a query without TLS. The request goes to one backend, because sending
+        # it to all of them would let one unauthenticated connection open many.
         if listener.tls.client_auth == "none" and postgres.is_cancel_request(data):
             self._start_relay(route, StreamKind.POSTGRES_CANCEL, data)
             return

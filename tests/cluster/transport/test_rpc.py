@@ -170,7 +170,7 @@ def test_reference_lists_every_call_with_its_fields() -> None:
         assert is_dataclass(kind)
         return [each.name for each in fields(kind)]
 
-    rows = re.findall(r"^\| `(\w+)` \|(.*)\|(.*)\|.*\|$", REFERENCE.read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \|(.*)\|(.*)\|$", REFERENCE.read_text(), re.MULTILINE)
     documented = {method: [re.findall(r"`(\w+)`", cell) for cell in cells] for method, *cells in rows}
 
     assert len(CALLS) == len(documented), "each call must have its own name"
