@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import statistics
 import subprocess
@@ -140,17 +141,24 @@ def write_much(instance: Instance) -> int:
     return instance.admin(path, "PATCH", body={"backends": edits}, timeout=15.0).status
 
 
+def reported_full(instance: Instance) -> set[str]:
+    """Return the members with a full disk. One may use up its reserve before the others need theirs."""
+    detail = instance.cluster_view()["detail"]
+    nearly = re.findall(r"([a-z, ]+): the disk of instance.data_dir is nearly full", detail)
+    completely = re.findall(r"(\w+) cannot apply changes until the disk of its instance.data_dir has", detail)
+    return {*completely, *(name.strip() for names in nearly for name in names.split(","))}
+
+
 def write_until_full(cluster: Cluster, *members: Instance) -> None:
     """Write until the cluster knows that these disks are full, which each notices at its next segment."""
-    names = ", ".join(sorted(each.name for each in members))
-    warning = f"{names}: the disk of instance.data_dir is nearly full"
+    names = {each.name for each in members}
 
     def write_and_check() -> bool:
         # While a leader with a full disk transfers leadership, writes fail or have an unknown outcome.
         assert write_much(cluster.leader()) in (200, 503, 504)
-        return all(warning in each.cluster_view()["detail"] for each in cluster)
+        return all(reported_full(each) == names for each in cluster)
 
-    until(write_and_check, lambda: f"{warning}\n{cluster.log()}", FILL_TIMEOUT_S)
+    until(write_and_check, lambda: f"{[each.cluster_view()['detail'] for each in cluster]}", FILL_TIMEOUT_S)
 
 
 def is_write_refused_for_the_disk(cluster: Cluster) -> bool:

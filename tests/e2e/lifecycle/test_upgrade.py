@@ -415,6 +415,7 @@ def test_a_version_with_another_upgrade_protocol(lasting: Daemon) -> None:
         ),
     ],
 )
+@pytest.mark.expects_crash("exited with status 3")  # Some exits are logged, depending on their order.
 def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new: str) -> None:
     one = lasting
     # Must not wait for workers that never start.
