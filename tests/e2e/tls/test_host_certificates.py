@@ -107,8 +107,9 @@ def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend],
     for name in ("edge.example.com", "shop.example.org", "store.example.net"):
         web.lead(name)
     web.lead("www.example.net", "127.0.0.9")
-    [config] = re.findall(r"```toml\n\[admin\]\n(.*?)```", page.read_text(), re.DOTALL)
-    config = re.sub(r"backends = .*", f'backends = "{backends[0].address}"', config)
+    site, admin = re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL)
+    config = admin.removeprefix("[admin]\n")
+    config += re.sub(r"backends = .*", f'backends = "{backends[0].address}"', site)
     config += site_config(web, backends[0]).partition("[site.")[0]
     one = daemon(config, node=f'resolver = "{web.dns.address}"')
     (tmp_path / "root.pem").write_text(root)
@@ -119,18 +120,17 @@ def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend],
     def run(line: str) -> str:
         line = line.replace("127.0.0.1:9900", f"127.0.0.1:{one.admin_port}")
         command = ["sh", "-c", f'lb() {{ {sys.executable} -m lb.cli "$@"; }}; {line}']
-        environ = {"CURL_HOME": str(tmp_path), "LB_CONFIG": str(one.path), "LB_TOKEN": one.token}
+        environ = {"CURL_HOME": str(tmp_path), "LB_CONFIG": str(one.path)}
         done = subprocess.run(
             command, cwd=one.directory, env=os.environ | environ, capture_output=True, text=True, check=False
         )
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
         return done.stdout
 
-    create_tokens, export_token, *lines = lines_of(page)
-    run(create_tokens)
-    one.token = run(f"{export_token}; echo $LB_TOKEN").strip()
+    one.token = token_hex(32)
+    (one.directory / "shop.token").write_text(one.token)
     one.start()
-    for line in lines:
+    for line in lines_of(page):
         if line.startswith("lb host list"):
             until(lambda: one.admin("/v1/hosts/www.example.net").json()["state"] == "waiting-for-dns")
             assert "resolves to 127.0.0.9; point it to edge.example.com" in run(line)
@@ -141,7 +141,7 @@ def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend],
 
     assert run("curl --fail https://shop.example.org/") == "a"
     serves(one, "www.example.net", root)
-    assert one.admin("/v1/hosts/store.example.net").status == 404
+    assert "store.example.net" not in run("lb host list")
 
 
 # --- Clusters ---
