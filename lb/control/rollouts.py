@@ -30,10 +30,8 @@ from lb.cluster.membership.calls import GetStatus
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
 from lb.cluster.transport.rpc import Call
 from lb.config.load import ConfigErrors, LoadedConfig, read_shared_sections_digest
-from lb.config.source.diagnostics import PROBLEMS_MAX
 from lb.config.source.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout
-from lb.config.source.sources import ConfigFiles
-from lb.config.validation.renamed_keys import find_old_names
+from lb.config.validation.renamed_keys import describe_old_names
 from lb.control.backend_sync import FileUpstreams
 from lb.control.parser_client import ParserClient
 from lb.control.reloader import Reloader
@@ -427,12 +425,7 @@ class RolloutManager:
 
 async def _refuse_return_to_old_keys(previous: Rollout | None, hint: str) -> None:
     """Raise RefusedError if `previous` uses renamed keys, because no instance could load it or restart."""
-    if previous is None:
-        return
-    files = ConfigFiles({})
-    await asyncio.to_thread(files.apply_rollout, StoredRollout(previous.id, previous.name, previous.config))
-    if problems := await asyncio.to_thread(find_old_names, files):
-        edits = "; ".join(f"line {each.line}: {each.message}" for each in problems[:PROBLEMS_MAX])
+    if previous is not None and (edits := await asyncio.to_thread(describe_old_names, previous.config)):
         raise RefusedError(
             "conflict",
             f"a rollback to rollout {previous.id} ({previous.name}) is not possible, because this version"

@@ -117,11 +117,10 @@ def test_registry_backup_is_denied(admin_api: AdminHarness) -> None:
 def test_restore_cannot_inject_a_rollout(admin_api: AdminHarness, trusted: AdminHarness) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     backup = trusted.get("/v1/cluster/backup").plain
-    backup["rollouts"][0]["config"] = PRIVILEGED[0]
-    assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 403
+    for config in (PRIVILEGED[0], "route.a.unknown = 1", WITH_SECRET):  # No member would vote on them.
+        backup["rollouts"][0]["config"] = config
+        assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 403
     assert admin_api.instance.store.registry.rollouts == ()
-    backup["rollouts"][0]["config"] = WITH_SECRET
-    assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 200
 
 
 def test_a_halted_member_is_backed_up_without_secrets(

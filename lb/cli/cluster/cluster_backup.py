@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -28,19 +29,20 @@ from lb.support.lazy_import import LazyModule
 
 if TYPE_CHECKING:
     from lb.cluster.log import proposal_checks
+    from lb.config.validation import renamed_keys
     from lb.registry import commands, host_commands, state
     from lb.registry import restore as restoring
 else:
     # The other `lb cluster` commands start faster without these.
     commands = LazyModule("lb.registry.commands")
     host_commands = LazyModule("lb.registry.host_commands")
+    renamed_keys = LazyModule("lb.config.validation.renamed_keys")
     restoring = LazyModule("lb.registry.restore")
     state = LazyModule("lb.registry.state")
     proposal_checks = LazyModule("lb.cluster.log.proposal_checks")
 
 FILE_BYTES_MAX = 1 << 30  # Allows for the certificates of 100,000 host names.
 CERTIFICATE_BATCH_MAX = 200  # Files per request.
-CERTIFICATES_LISTED_MAX = 20  # Further changed files are only counted.
 ACCOUNT_SECRET = "acme/account.secret"
 RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
 INVALID_BACKUP_HINT = "use a file written by `lb backup`"
@@ -67,6 +69,8 @@ def backup(file: str) -> None:
     Examples:
       lb backup "registry-$(date +%F).json"
     """
+    if file != "-" and (not os.path.basename(file) or os.path.isdir(file)):
+        raise UsageError(f'"{file}" is empty or names a directory', "give a file name, such as backup.json")
     if file != "-" and _is_special_file(file):
         raise UsageError(
             f"{file} is not a regular file, and the backup would replace it",
@@ -126,16 +130,18 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
     try:
         content = {name: value for name, value in saved.items() if name != "format"}
-        proposal_checks.check_backup_backends(restoring.parse_new_backup(content))
+        registry = restoring.parse_new_backup(content)
+        proposal_checks.check_backup_backends(registry)
+        if not current.get("rollouts") and not _check_rollouts(registry, file):
+            del saved["rollouts"]
         changes = list(diff_backup(current, saved))
     except commands.RefusalError as error:
         raise UsageError(f"{file}: {error}", error.refusal.hint) from None
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
     changes_registry, needed = bool(changes), _select_certificates(certificates)
-    changes += [f"+ {name}" for name in needed[:CERTIFICATES_LISTED_MAX]]
-    if len(needed) > CERTIFICATES_LISTED_MAX:
-        changes.append(f"+ {len(needed) - CERTIFICATES_LISTED_MAX} more certificates")
+    # The account's secret comes last, so that a long list cannot push it off the screen.
+    changes += [f"+ {name}" for name in sorted(needed, key=lambda name: name == ACCOUNT_SECRET)]
     for line in () if wants_json() else changes:
         echo(line)
     if dry_run or not changes:
@@ -165,16 +171,37 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         api.WriteResult, "POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S
     ).data
     messages.append(f"restored (revision {data['revision']})")
+    if saved.get("rollouts") and not current.get("rollouts") and registry.active_rollout:
+        messages.append(
+            "check with `lb rollout status` that every instance runs the restored rollout; one that cannot"
+            " load it cannot restart until you fix the cause or run `lb rollout detach`"
+        )
     if saved.get("locks"):
         messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
     finish_write({**data, "changes": changes}, *messages)
+
+
+def _check_rollouts(saved: state.Registry, file: str) -> bool:
+    """Return whether the rollouts of a backup can be restored. Otherwise, say what to do instead."""
+    for rollout in restoring.rollouts_taking_effect(saved):
+        if edits := renamed_keys.describe_old_names(rollout.config):
+            echo_err(
+                "warning: the backup's rollouts are not restored, so each instance keeps its own config file."
+                f" This version cannot load rollout {rollout.id}: {edits}"
+            )
+            echo_err(
+                "after the restore, extract that config, make these edits, and run `lb rollout apply` with"
+                f" it: jq -r '.rollouts[] | select(.id == {rollout.id}).config' {shlex.quote(file)}"
+            )
+            return False
+    return True
 
 
 def _is_special_file(path: str) -> bool:
     """Whether `path` is a device, a pipe or a socket, or a link to an open file, such as /dev/stdout."""
     if os.path.islink(path) and os.readlink(path).startswith("/proc/"):
         return True
-    return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
+    return os.path.exists(path) and not os.path.isfile(path)
 
 
 def _download_certificates() -> dict[str, str] | None:

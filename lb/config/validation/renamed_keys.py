@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from lb.config.source.diagnostics import ConfigErrors, Problem
+from lb.config.source.diagnostics import PROBLEMS_MAX, ConfigErrors, Problem
+from lb.config.source.rollout import StoredRollout
 from lb.config.source.sources import ConfigFiles
 from lb.config.source.toml_positions import Path
 from lb.telemetry.access_log_format import rename_log_template
@@ -71,6 +72,13 @@ def find_old_names(files: ConfigFiles) -> list[Problem]:
     tree = files.tree
     problems = [_to_problem(files, each) for each in (*_key_edits(tree), *_plugin_edits(tree))]
     return sorted(problems, key=files.problem_sort_key)
+
+
+def describe_old_names(rollout: str) -> str:
+    """Return the edits that the text of a rollout needs, on one line, or "" if it needs none."""
+    files = ConfigFiles({})
+    files.apply_rollout(StoredRollout(0, "", rollout))
+    return "; ".join(f"line {each.line}: {each.message}" for each in find_old_names(files)[:PROBLEMS_MAX])
 
 
 def rename_running_config(config: Table) -> Table:

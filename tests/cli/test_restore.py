@@ -1,0 +1,69 @@
+"""What `lb restore` does with the rollouts and the certificates in a backup, and what it says about them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from admin.conftest import trusted as trusted  # noqa: PLC0414  # A fixture.
+from cli.harness import run
+from harness.admin_api import AdminHarness
+from lb.cli.cluster import cluster_backup
+
+OLD = '[upstream.app]\nhash_key = "path"\n'
+NEW = '[upstream.app]\nhash_by = "path"\n'
+
+
+def backup_with_rollouts(api: AdminHarness, *rollouts: tuple[str, str]) -> Any:
+    """Write backup.json with rollouts of these states and configs, which the instance does not have."""
+    store: Any = api.instance.store
+    api.ask("POST", "/v1/rollouts", {"config": NEW})
+    backup = api.get("/v1/cluster/backup").plain
+    store.registry = replace(store.registry, rollouts=())
+    [template] = backup["rollouts"]
+    backup["rollouts"] = [
+        template | {"id": index + 1, "replaces": index, "state": state, "config": config}
+        for index, (state, config) in enumerate(rollouts)
+    ]
+    backup["upstreams"].pop("images")
+    Path("backup.json").write_text(json.dumps(backup))
+    return backup
+
+
+@pytest.mark.parametrize("rollouts", [[("active", OLD)], [("replaced", OLD), ("unconfirmed", NEW)]])
+def test_rollout_with_old_keys_is_left_out(trusted: AdminHarness, rollouts: list[tuple[str, str]]) -> None:
+    refused = trusted.ask("POST", "/v1/cluster/restore", backup_with_rollouts(trusted, *rollouts))
+    assert (refused.status, "hash_by" in refused.plain["detail"]) == (422, True)
+    assert "images" in trusted.instance.store.registry.upstreams
+
+    result = run("restore", "backup.json", "--yes", admin_api=trusted)
+
+    assert result.exit_code == 0, result.stderr
+    assert 'line 2: "hash_key" was renamed to "hash_by"' in result.stderr
+    assert "`lb rollout apply`" in result.stderr
+    assert trusted.instance.store.registry.rollouts == ()
+    assert "images" not in trusted.instance.store.registry.upstreams
+
+
+def test_old_keys_in_the_history_do_not_matter(trusted: AdminHarness) -> None:
+    backup_with_rollouts(trusted, ("replaced", OLD), ("active", NEW))
+
+    result = run("restore", "backup.json", "--yes", admin_api=trusted)
+
+    assert len(trusted.instance.store.registry.rollouts) == 2
+    assert "cannot restart until" in result.stderr
+
+
+def test_preview_hides_no_file(trusted: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = [f"acme/{number}.example.pem" for number in range(60)]
+    backup_with_rollouts(trusted)
+    needed = [*names[:30], cluster_backup.ACCOUNT_SECRET, *names[30:]]
+    monkeypatch.setattr(cluster_backup, "_select_certificates", lambda _: needed)
+
+    lines = run("restore", "backup.json", "--dry-run", admin_api=trusted).stdout.splitlines()
+
+    assert lines[-61:] == [f"+ {name}" for name in (*names, cluster_backup.ACCOUNT_SECRET)]
