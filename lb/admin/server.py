@@ -57,6 +57,7 @@ from lb.admin.stats.alarms import AlarmMonitor
 from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.stats.traffic_rates import TrafficHistory
 from lb.admin.writes import RegistryWriter
+from lb.ipc.build_id import check_late_import
 from lb.support.tasks import RestartingTasks
 
 METHODS: Final = ("GET", "PUT", "PATCH", "POST", "DELETE", PURGE)  # In documentation order.
@@ -79,10 +80,12 @@ class Server:
         await self.listen(sock)
 
     async def listen(self, sock: socket.socket) -> None:
-        """Serve on a further socket, after `start`. It has its own limit of connections."""
+        """Serve on a second socket, in place of any earlier one. It has its own limit of connections."""
         server = None if self._runner is None else self._runner.server
         assert server is not None, "internal error: the admin server is not set up"
         listener = AdminListener(server, no_tls if sock.family == socket.AF_UNIX else self._tls)
+        if len(self._listeners) > 1:
+            self._listeners.pop().close()
         self._listeners.append(listener)
         await listener.open(sock)
 
@@ -215,6 +218,7 @@ def all_operations() -> list[Operation]:
 
 def openapi_document() -> api.OpenApiDocument:
     """Return `/openapi.json`. It is built on demand, so it costs no startup time or idle memory."""
+    check_late_import("lb.admin.endpoints.openapi")
     from lb.admin.endpoints.openapi import build_openapi  # noqa: PLC0415
 
     return build_openapi(all_operations())

@@ -44,6 +44,7 @@ class AdminInterface:
     def __init__(self, state: InstanceState, get_components: Callable[[], Components]) -> None:
         """`get_components` is called on first use, because the components refer to this object."""
         self._state = state
+        self.before_reload: Wait | None = None  # Set once the admin API is served.
         self._get_components = get_components
         self._loop = asyncio.get_running_loop()
 
@@ -215,6 +216,8 @@ class AdminInterface:
             await components.reloader.require_undoable()
         if dry_run:
             return await components.reloader.reload(by, dry_run=True, force=force, undo=undo, reapply=reapply)
+        if self.before_reload is not None:
+            await self.before_reload()
         failed = "internal error; see the log for details"
         components.supervisor.notify_reloading()
         try:

@@ -43,7 +43,7 @@ from lb.control.components import (
     InstanceState,
 )
 from lb.control.file_watcher import CHANGED
-from lb.control.local_admin import bind_local_admin_socket
+from lb.control.local_admin import bind_local_admin_socket, recreate_deleted_socket
 from lb.control.parser_client import ParserClient
 from lb.control.periodic_tasks import PeriodicTasks
 from lb.control.propagation import ChangePropagator
@@ -227,6 +227,9 @@ class Controller:
             await server.start(sock)
         if local is not None:
             await admin.listen(local)
+        instance.before_reload = functools.partial(
+            recreate_deleted_socket, admin, self._supervisor, components.config, self._path
+        )
         return admin
 
     async def _start_serving_peers(

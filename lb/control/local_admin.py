@@ -9,6 +9,7 @@ import os
 import socket
 from pathlib import Path
 
+from lb.admin.server import Server
 from lb.config.sections.schema import Config
 from lb.control.supervisor_client import SupervisorClient
 from lb.errors import StartError, error_reason
@@ -35,9 +36,18 @@ async def bind_local_admin_socket(
     try:
         [sock] = await supervisor.bind_controller_addresses([address])
     except StartError as error:
-        log.warning("%s; until a restart, `lb` uses admin.address instead", error.message)
+        log.warning("%s; until a reload, `lb` uses admin.address instead", error.message)
         return None
     return sock
+
+
+async def recreate_deleted_socket(
+    admin: Server, supervisor: SupervisorClient, config: Config, config_path: str
+) -> None:
+    """If the socket's file is missing, bind a new socket and serve `admin` on it."""
+    exists = await asyncio.to_thread(os.path.exists, os.path.join(config.instance.data_dir, SOCKET_FILE))
+    if not exists and (sock := await bind_local_admin_socket(supervisor, config, config_path)):
+        await admin.listen(sock)
 
 
 def _write_description(config: Config, config_path: str) -> None:

@@ -35,7 +35,7 @@ from lb.control.parser_process import (
     send_parse_request,
 )
 from lb.errors import BusyError, InternalError, OperatorError
-from lb.ipc.build_id import BUILD_ID
+from lb.ipc.build_id import require_same_build
 from lb.ipc.message import decode_message
 from lb.support.gc_control import gc_paused
 
@@ -134,11 +134,7 @@ class ParserClient:
             data = await asyncio.to_thread(json.loads, response)
         except (OSError, ValueError, asyncio.IncompleteReadError):
             raise _parser_died_error(_kill_and_read_stderr(process)) from None
-        if data["build"] != BUILD_ID:  # Check this first, because the other fields may differ too.
-            raise OperatorError(
-                "the installed version of Accord differs from the running version",
-                "run `lb upgrade` to switch to the installed version",
-            )
+        require_same_build(data["build"])  # Check this first, because the other fields may differ too.
         return await self._load_result(decode_message(data, ParseResult))
 
     async def _load_result(self, result: ParseResult) -> LoadedConfig:

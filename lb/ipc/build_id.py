@@ -8,11 +8,13 @@ processes. To detect this, processes exchange `BUILD_ID` before any other messag
 from __future__ import annotations
 
 import os
+import sys
 from hashlib import sha256
 from importlib.util import find_spec
 from zlib import crc32
 
 from lb import __version__
+from lb.errors import OperatorError
 from lb.support.file_stamp import file_stamps
 
 
@@ -49,6 +51,21 @@ BUILD_ID = _SOURCE.build_id
 def build_id_on_disk() -> str:
     """Return the build ID of the package on disk, which may differ from the running code."""
     return _SOURCE.build_id_on_disk()
+
+
+def require_same_build(build_id: str) -> None:
+    """Raise OperatorError unless `build_id`, which is that of the installed package, is the running one."""
+    if build_id != BUILD_ID:
+        raise OperatorError(
+            "the installed version of Accord differs from the running version",
+            "run `lb upgrade` to switch to the installed version",
+        )
+
+
+def check_late_import(module: str) -> None:
+    """Raise OperatorError if importing one of Accord's modules now would load code of another build."""
+    if module not in sys.modules:
+        require_same_build(build_id_on_disk())
 
 
 def is_compiled() -> bool:

@@ -16,6 +16,7 @@ import os
 import socket
 import stat
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import field, replace
 from ipaddress import ip_address
 
@@ -23,6 +24,7 @@ from lb.errors import StartError
 from lb.net.quic_steering import UDP_PREFIX, first_free_index
 from lb.supervisor.udp_sockets import configure_udp_socket, report_small_buffer, steer
 from lb.support.fast_dataclass import dataclass
+from lb.support.file_stamp import file_stamp
 from lb.support.host_port import split_host_port
 from lb.support.local_socket import is_local_admin_socket, short_socket_path
 
@@ -116,6 +118,9 @@ class ListenSockets:
         new: list[str] = []
         try:
             for address in dict.fromkeys(addresses):
+                file = self.bound[address].file if own and address in self.bound else None
+                if file and is_local_admin_socket(file[0]) and not _is_own_socket_file(*file):
+                    self.close_addresses([address])  # Nobody can connect, because its file was deleted.
                 if address in self.bound:
                     if self.bound[address].for_controller != own:
                         raise StartError(
@@ -370,14 +375,16 @@ def _remove_stale_socket(path: str) -> None:
     raise OSError(errno.EADDRINUSE, "another process is listening on the socket", path)
 
 
+def _is_own_socket_file(path: str, device: int, inode: int) -> bool:
+    stamp = file_stamp(path)
+    return stamp is not None and stamp[:2] == (device, inode)
+
+
 def _remove_socket_file(path: str, device: int, inode: int) -> None:
     """Remove our socket file, unless a successor has replaced it."""
-    try:
-        info = os.stat(path)
-        if (info.st_dev, info.st_ino) == (device, inode):
+    if _is_own_socket_file(path, device, inode):
+        with suppress(OSError):  # A stale file is harmless.
             os.unlink(path)
-    except OSError:
-        return  # The directory is gone or inaccessible; a stale file is harmless.
 
 
 def _bind_error(address: str, error: OSError) -> StartError:

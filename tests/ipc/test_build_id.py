@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from lb.admin.server import openapi_document
+from lb.cluster.stores.factory import create_journal
+from lb.cluster.stores.journal import StoreError
+from lb.config.sections.cluster import Cluster
+from lb.errors import OperatorError
 from lb.ipc import build_id
 from lb.ipc.build_id import PackageSource
 
@@ -52,3 +58,15 @@ def test_unchanged_files_are_not_read_again(package: Path, monkeypatch: pytest.M
     monkeypatch.setattr(build_id, "crc32", lambda _: pytest.fail("a file was read"))
 
     assert source.build_id_on_disk() == source.build_id
+
+
+def test_no_module_of_another_build_is_imported_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(build_id, "build_id_on_disk", lambda: "other")
+    for module in ("lb.admin.endpoints.openapi", "lb.cluster.stores.etcd"):
+        monkeypatch.delitem(sys.modules, module, raising=False)
+
+    with pytest.raises(OperatorError, match="installed version"):
+        openapi_document()
+    with pytest.raises(StoreError, match="installed version"):
+        create_journal(Cluster.model_construct(store="etcd://127.0.0.1:9"))
+    build_id.check_late_import("lb.errors")  # A module that is already loaded stays usable.

@@ -58,7 +58,7 @@ CALLER: Final = web.RequestKey("caller", Caller)
 TOKEN_BYTES_MAX: Final = 8 * 1024  # Includes JSON encoding overhead.
 LOCAL_SOCKET_HINT: Final = (
     "run `lb` on the instance's machine as root or as Accord's user, with -c for its config file and without"
-    " --admin, LB_ADMIN, LB_TOKEN and LB_TOKEN_FILE"
+    " --admin, LB_ADMIN, LB_TOKEN and LB_TOKEN_FILE (if local-admin.sock was deleted, reload first)"
 )
 NO_TOKEN_HINT: Final = "use a token from admin.tokens, or unset LB_TOKEN and LB_TOKEN_FILE for full access"
 

@@ -9,6 +9,8 @@ from lb.config.files.certificates import BadCertificateError, read_ca_bundle, re
 from lb.config.sections.cluster import Cluster
 from lb.config.sections.store import StoreTls, parse_store_url
 from lb.config.values.secrets import reveal
+from lb.errors import OperatorError
+from lb.ipc.build_id import check_late_import
 from lb.net.tls import client_context
 
 
@@ -18,6 +20,10 @@ def create_journal(config: Cluster) -> Journal:
     location = parse_store_url(config.store)
     password, tls = reveal(config.store_password), config.store_tls
     context = None if tls is None else _build_tls_context(tls)
+    try:
+        check_late_import(f"lb.cluster.stores.{location.kind}")
+    except OperatorError as error:
+        raise StoreError(error.message, error.hint) from None
     if location.kind == "etcd":
         from lb.cluster.stores.etcd import EtcdJournal  # noqa: PLC0415
 

@@ -62,6 +62,17 @@ def test_local_operator_needs_no_token_and_moves_an_instance(daemon: Make, tmp_p
     assert path.stat().st_ino == inode
     assert lb(old, "backend", "add", "app", "127.0.0.1:10", local=True).status == 0
     until(lambda: "by local user " in old.log(), old.log)
+
+    # A reload and an upgrade each recreate a deleted socket.
+    path.unlink()
+    assert "reload first" in lb(old, "backup", file, config=False).err
+    assert old.admin("/v1/config/reload", "POST", body={}).status == 200
+    assert ask(str(path), "/v1/status").status == 200
+    path.unlink()
+    old.send(signal.SIGUSR2)
+    old.wait_upgraded()
+    assert ask(str(path), "/v1/status").status == 200
+
     assert "does not include certificates" in lb(old, "backup", file, config=False).err
     assert "certificates in the backup: 1" in lb(old, "backup", file, local=True).err
     old.token = ""
@@ -84,4 +95,4 @@ def test_local_operator_needs_no_token_and_moves_an_instance(daemon: Make, tmp_p
 
     assert lb(old, "stop", local=True).status == 0
     old.wait()
-    assert not path.exists()
+    until(lambda: not path.exists(), old.log)
