@@ -16,6 +16,7 @@ import asyncio
 import base64
 import re
 import secrets
+from codecs import BOM_UTF8
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -310,7 +311,7 @@ def _verify_password(hash_: str, password: bytes) -> bool:
 
 def _read_htpasswd(file: str) -> Users:
     """Read a file of NAME:HASH lines. Raise ValueError, with the line number, if one is invalid."""
-    content = read_file(file, FILE_BYTES_MAX)
+    content = read_file(file, FILE_BYTES_MAX).removeprefix(BOM_UTF8)
     users: Users = {}
     for number, line in enumerate(map(bytes.strip, content.split(b"\n")), 1):
         if not line or line.startswith(b"#"):

@@ -79,6 +79,7 @@ def test_every_secret_has_a_file_form() -> None:
         (STICKY, f"{NEW}\r\n\n{OLD}\n", "secret", [NEW, OLD]),
         (f'{OIDC}, cookie_secret_file = "key"', OLD, "cookie_secret", [OLD]),
         (f'{OIDC}, cookie_secret_file = "key", client_secret_file = "key"', OLD, "client_secret", OLD),
+        ('use = "basic_auth", users_file = "key"', f"\ufeffann:{HASH}\n", "users", {"ann": HASH}),
         ('use = "basic_auth", users_file = "key"', f"# Staff\nann:{HASH}\n", "users", {"ann": HASH}),
         (
             'use = "headers", request = { set.x-a = "1", set_file = "key" }',

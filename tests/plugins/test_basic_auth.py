@@ -380,6 +380,13 @@ def test_invalid_file_keeps_the_previous_users(
     assert status(plugin, "alice", "two") == 200
 
 
+def test_byte_order_mark_is_not_part_of_the_first_name(tmp_path: Path) -> None:
+    file = tmp_path / "users"
+    file.write_text(f"alice:{bcrypted('one')}\n", encoding="utf-8-sig")
+
+    assert status(made(file=str(file)), "alice", "one") == 200
+
+
 def test_empty_file_rejects_all_users(tmp_path: Path) -> None:
     file = tmp_path / "users"
     file.write_text("")

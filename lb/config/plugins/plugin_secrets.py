@@ -121,7 +121,7 @@ class PluginSecrets:
             self.reader.add_conflict(at, "secret")
             return inline
         name = self.files[setting] = os.path.join(self.directory, name)
-        text = self.reader.read(at, name, name, self.protected)
+        text = self.reader.read(at, name, name, self.protected).removeprefix("\ufeff")  # A byte order mark.
         if not inline:
             self._from_file.add(setting)
         if shape is dict:
