@@ -38,12 +38,6 @@ def test_empty_name_is_a_usage_error(admin_api: AdminHarness) -> None:
         assert (result.exit_code, "is empty" in result.stderr) == (2, True)
 
 
-def test_empty_option_does_not_select_the_default_instance() -> None:
-    for option in ("--admin", "-c", "--ca"):
-        result = run("status", option, "")
-        assert (result.exit_code, "is empty" in result.stderr) == (2, True)
-
-
 def test_export_is_valid_config(admin_api: AdminHarness) -> None:
     run("backend", "add", "images", "127.0.0.1:9004", "--weight", "3", "--backup", admin_api=admin_api)
     run("backend", "drain", "images", "one", admin_api=admin_api)

@@ -14,6 +14,7 @@ from lb.config.validation.migration_hints import BALANCE_HINTS, KEY_HINTS, TABLE
 from lb.config.values.section import config_keys, find_section_type
 
 LISTENER = '[listener.web]\naddress = ":80"\n'
+SITE = '[site.a]\nhost = "a.example"\nbackends = "10.0.0.1:80"\n'
 
 
 def sections(section: type[Section]) -> Iterator[type[Section]]:
@@ -41,6 +42,10 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         ('[site.a]\nserver_name = "a.example"', "write host"),
         ('[site.a]\nproxy_pass = "http://10.0.0.1"', "write backends"),
         ('[site.a]\nroot = "/srv"', "write files"),
+        (f'{SITE}timeouts.idle = "5s"', "set it in [listener.NAME]"),
+        ("[site.a]\nretry = 3", "write retries"),
+        ("[route.a]\nretry = 3", "set retries in the upstream"),
+        (f'{SITE}plugins = [{{ use = "compress", name = "a" }}]', "write id"),
         ("[site.a]\nlisten = 443", "set address in [listener.NAME]"),
         ('[site.a.route.b]\nclient_max_body_size = "1m"', "write body_max"),
         ('[site.a.route.b]\ndeny = "/x"', "set deny in the site"),
@@ -89,6 +94,13 @@ def test_a_hint_keeps_the_scheme_and_is_right(workdir: ConfigDir, address: str, 
 
     assert problem.hint.partition(";")[0] == f'write "{hint}"'
     workdir.load(f'{LISTENER}[upstream.app]\nbackends = "{hint}"')
+
+
+@pytest.mark.parametrize("table", ["", '[site.a.route.b]\npath = "/b"\nbackends = "10.0.0.2:80"\n'])
+def test_backend_tls_is_reported_under_its_own_name(workdir: ConfigDir, table: str) -> None:
+    [problem] = workdir.errors(f"{SITE}{table}backend_tls.verify = false")
+
+    assert problem.message.startswith("backend_tls has no effect")
 
 
 def test_no_hint_is_for_a_valid_key() -> None:

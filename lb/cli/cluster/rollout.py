@@ -318,4 +318,5 @@ def _format_member_problem(member: api.MemberRollout) -> str:
 def _format_author(record: api.Rollout) -> str:
     by = record["by"]
     note = f": {by['note']}" if by["note"] else ""
-    return f"{by['token'] + ' on ' if by['token'] else ''}{by['member']}{note}"
+    caller = by["token"] or ("" if by["source"] == "api" else by["source"])
+    return f"{caller + ' on ' if caller else ''}{by['member']}{note}"

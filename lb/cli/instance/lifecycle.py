@@ -115,7 +115,10 @@ def status(wait: float | None, member: str | None) -> None:
     " `lb backend` to other backends are kept.",
 )
 @query_param_option(
-    "--force", is_flag=True, help="Reload even if that leaves an upstream without an active backend."
+    "--force",
+    is_flag=True,
+    help="Reload even if that leaves an upstream without an active backend. For an outdated file, use"
+    " --reapply.",
 )
 @wait_option
 @note_option
@@ -237,7 +240,8 @@ def print_reload_result(data: api.Reload, dry_run: bool) -> None:
     for stale in data.get("stale", []):
         echo_err(
             f"{stale['upstream']}: {stale['backend']} was skipped because this config file "
-            "is older than the cluster's backend list (stale-file)"
+            "is older than the cluster's backend list (stale-file); to apply the file anyway, run"
+            " `lb reload --reapply`"
         )
     for each in data.get("differs", []):
         echo_err(

@@ -95,8 +95,9 @@ def _request_upgrade_by_signal(config: str | None) -> None:
     pid = _read_supervisor_pid(config)
     if pid is None:
         raise UnreachableError(
-            "the instance does not respond, and its process ID is unknown",
-            "send SIGUSR2 to the `lb run` process",
+            "the instance does not respond, and no process of it was found",
+            "if it is stopped, start it, because it then needs no upgrade; otherwise, run this command on its"
+            " machine as root or as Accord's user, with -c for its config file",
         )
     os.kill(pid, signal.SIGUSR2)
     echo_err(f"the admin API does not respond: sent SIGUSR2 to process {pid}")

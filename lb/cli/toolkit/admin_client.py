@@ -77,7 +77,11 @@ class ApiProblemError(OperatorError):
         problem = cast("api.Problem", defaults | (body if isinstance(body, dict) else {}))
         # Only config errors have the multi-line `text` field.
         message = problem.get("text") or sanitize(str(problem["detail"]))
-        super().__init__(message, sanitize(str(problem["hint"])))
+        hint = sanitize(str(problem["hint"]))
+        if status in (401, 403) and _is_token_set() and not _load_token():
+            source = "$LB_TOKEN" if "LB_TOKEN" in os.environ else "$LB_TOKEN_FILE or the file that it names"
+            hint = f"{source} is empty; provide a token, or unset the variable to use the local admin socket"
+        super().__init__(message, hint)
         self.status = status
         self.problem = problem
         self.code = problem["code"]

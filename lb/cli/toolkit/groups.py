@@ -11,6 +11,19 @@ import click
 from lb.cli.toolkit.renamed import reject_old_name
 
 LEADING_OPTIONS_KEY = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
+MAY_BE_EMPTY = frozenset({"note"})  # The options for which an empty value has a meaning.
+
+
+def _reject_empty_options(ctx: click.Context, args: list[str]) -> None:
+    """Raise a usage error, so that an unset variable in `--admin "$URL"` does not select the default."""
+    ctx.resilient_parsing = True  # The command reports all other errors itself.
+    values, _, params = ctx.command.make_parser(ctx).parse_args(list(args))
+    for param in params:
+        if isinstance(param, click.Option) and param.name not in MAY_BE_EMPTY:
+            value = values.get(param.name or "")
+            if "" in (value if isinstance(value, list) else [value]):
+                message = "the value is empty; check the shell variables in the command"
+                raise click.BadParameter(message, ctx, param)
 
 
 class SuggestingCommandGroup(click.Group):
@@ -47,6 +60,8 @@ class SuggestingCommandGroup(click.Group):
         found, command, rest = super().resolve_command(ctx, args)
         if not isinstance(command, click.Group):
             rest = [*ctx.meta.pop(LEADING_OPTIONS_KEY, ()), *rest]
+            if command is not None and not ctx.resilient_parsing:
+                _reject_empty_options(click.Context(command, ctx, found, **command.context_settings), rest)
         return found, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

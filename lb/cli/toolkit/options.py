@@ -46,8 +46,6 @@ def option_stored_in_context(*names: str, **attrs: Any) -> Callable[[F], F]:
     """Declare an option that is read with `get_option` instead of being passed to the command."""
 
     def store_value(ctx: click.Context, param: click.Parameter, value: Any) -> None:
-        if value == "":  # An unset variable in `--admin "$URL"` must not select the local instance.
-            raise click.BadParameter("the value is empty; check the shell variables in the command")
         ctx.meta[f"{META_PREFIX}{param.name}"] = value
 
     return click.option(*names, expose_value=False, callback=store_value, **attrs)

@@ -1,4 +1,4 @@
-"""Commands and options that earlier versions had. Using one is an error that gives its replacement."""
+"""Commands and options that earlier versions had, or that people guess. The error gives the right name."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ RENAMED: Final = {
     "backend disable": "use `lb backend drain`, and give the reason with `--note`",
     "backend force": "use `lb backend override UPSTREAM ADDRESS up|down|auto`",
     "backend list --view": "use `--per-instance`",
+    "cache purge --prefix": "use `--path`, which takes a prefix",
     "cluster backup": "use `lb backup`",
     "cluster migrate --undo": "use `--abort`",
     "cluster restore": "use `lb restore`",
@@ -26,6 +27,7 @@ RENAMED: Final = {
     "rollout apply --confirm-within": "use `--confirm-timeout`",
     "rollout history": "use `lb rollout status`",
     "run --admin": "use `--admin-listen`",
+    "run --host": "use `--tls DOMAIN` to serve a domain over HTTPS, or `--listen` for the address",
     "run --http": "use `--http-listen`",
     "slow --min-duration": "use `--duration-min`",
     "stop --drain": "use `--drain-timeout`",

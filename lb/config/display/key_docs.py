@@ -81,6 +81,7 @@ def describe_key(key: str) -> str:
                 raise _unknown_key_error(key, parts[0], section)
             return "\n".join(_key_doc_lines(".".join(seen), field))
         known = {*config_keys(inner), *inner.planned_keys}
+        known |= {old for each in RENAMED_KEYS.values() for old, new in each.items() if new in known}
         if get_origin(field.annotation) is dict and parts and parts[0] not in known:
             del parts[0]  # Skip the name of a listener, route or upstream.
         section = inner

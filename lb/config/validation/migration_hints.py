@@ -149,6 +149,7 @@ _UPSTREAM_HINTS: Final[Mapping[str, str]] = {
     "healthCheck": 'write health = { path = "/healthz" }',
     "health_checks": 'write health = { path = "/healthz" }',
     "timeout": 'write timeouts = { response_header = "30s" }',
+    "retry": "write retries = { attempts = 3 }",
     "proxy_next_upstream": "write retries = { statuses = [502, 503] }",
     "resolver": "set resolver in [instance]; it applies to all upstreams",
     "header_up": (
@@ -257,7 +258,12 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "to": "write location",
         "url": "write location",
     },
-    "a route": {**_ROUTE_HINTS, "timeouts": "write timeout or response_timeout, or set it in the upstream"},
+    "a plugin entry": {"name": "write id to name this entry in a site, or use to select the plugin"},
+    "a route": {
+        **_ROUTE_HINTS,
+        "timeouts": "write timeout or response_timeout, or set it in the upstream",
+        **dict.fromkeys(("retry", "retries"), "set retries in the upstream"),
+    },
     "a site": _SITE_HINTS,
     "a site's route": {
         **_SITE_ROUTE_HINTS,
@@ -299,6 +305,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "read": 'write response_header = "60s", stall = "60s"',
         "total": 'set it in the site or route: timeout = "30s"',
         "client": 'set it in the listener: timeouts = { stall = "30s" }',
+        "idle": "set it in [listener.NAME] for clients; for backends, write keepalive.idle_timeout",
         "queue": 'write limits = { requests_per_backend = 100, queue_timeout = "1s" }',
         "check": 'write health = { timeout = "2s" }',
     },

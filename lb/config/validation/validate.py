@@ -113,6 +113,14 @@ def _expand_sites(files: ConfigFiles, directory: str, cache: TableCache | None) 
     raise build_config_errors(files, findings, max(0, len(details) - FINDINGS_MAX))
 
 
+def _with_written_key(files: ConfigFiles, finding: ConfigErrorAtKey) -> str:
+    """Return the message of a finding. An upstream's `tls` is called `backend_tls` if a site has set it."""
+    is_backend_tls = (
+        finding.message.startswith("tls ") and "backend_tls" in files.written_path(finding.path)[2:]
+    )
+    return f"backend_{finding.message}" if is_backend_tls else finding.message
+
+
 def build_config_errors(
     files: ConfigFiles, findings: list[ConfigErrorAtKey], omitted: int = 0
 ) -> ConfigErrors:
@@ -129,7 +137,7 @@ def build_config_errors(
         if isinstance(each, Problem)
         else files.make_problem(
             each.path,
-            each.message,
+            _with_written_key(files, each),
             each.hint,
             at_key=each.at_key,
             quoted=not (each.secret or is_secret_setting(each.path)),
