@@ -33,7 +33,7 @@ LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
 TARGET = re.compile(r"(?:`|^)make (?:-f (\S+) )?([a-z][a-z0-9 -]*)(?=[`#A-Z\n])", re.MULTILINE)
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SITE = '[listener.other]\naddress = ":80"\n[route.other]\npath = "=/other"\nrespond = { status = 404 }\n'
-FAULT = re.compile(r"^\| (\d+) \|", re.MULTILINE)
+FAULT = re.compile(r"^# (\d+): ", re.MULTILINE)
 LINK_TARGET = re.compile(r"(?<=\])\([^)\s]*\)")
 # A mention may continue on the next line of a comment, and may list several numbers.
 DECISION_MENTION = re.compile(
@@ -99,7 +99,7 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (directory / "redis.password").write_text("password")
     (directory / "rabbitmq.headers").write_text("Authorization: Basic YTpi")
     (directory / "staging.htpasswd").touch()
-    for name in ("cookie", "oidc"):
+    for name in ("cluster", "cookie", "oidc"):
         (directory / f"{name}.secret").write_text(name * 8)
     (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
     return directory
@@ -231,9 +231,9 @@ def test_every_mentioned_decision_exists() -> None:
 
 
 def test_every_fault_has_tests_that_exist() -> None:
-    faults = {int(number) for number in FAULT.findall((ROOT / "docs/guides/clustering.md").read_text())}
-    lines = (ROOT / "tests/faults.txt").read_text().splitlines()[1:]
-    tests = [line.split(" ", 1) for line in lines]
+    text = (ROOT / "tests/faults.txt").read_text()
+    faults = {int(number) for number in FAULT.findall(text)}
+    tests = [line.split(" ", 1) for line in text.splitlines() if not line.startswith("#")]
 
     assert faults == set(range(1, len(faults) + 1))
     assert {int(number) for number, _ in tests if number != "-"} == faults

@@ -15,7 +15,7 @@ from harness.daemons.cluster import Cluster, Instance
 from harness.daemons.daemon import ROOT, TOKEN, WAIT_TIMEOUT_S
 from harness.tested_build import IMPORT_PATH
 
-PAGES = ("guides/locks", "guides/clustering", "guides/backup-and-recovery", "guides/clustering")
+PAGES = ("guides/locks", "guides/clustering", "guides/backup-and-recovery")
 # Other tests run the commands on these pages, which cannot share one setup.
 ELSEWHERE = {
     "README.md": "tests/docs_site/test_recording.py",  # test_demo.py runs those for the demo.

@@ -1,4 +1,4 @@
-"""The guides for Patroni, Galera, Redis Sentinel and RabbitMQ, with the real servers."""
+"""The database guide's setups for Patroni, Galera, Redis Sentinel and RabbitMQ, with the real servers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import threading
@@ -32,32 +31,33 @@ from harness.daemons.tcp_servers import (
     run,
     server_directory,
     wait_for_port,
-    write_certificate,
 )
 from harness.needs import program
 
 pytestmark = [pytest.mark.long("needs Patroni, Galera and RabbitMQ"), pytest.mark.timeout(1200)]
 
-HOSTS = ("127.0.0.5", "127.0.0.6", "127.0.0.7")  # The guides' addresses, on loopback.
+HOSTS = ("127.0.0.5", "127.0.0.6", "127.0.0.7")  # The guide's addresses, on loopback.
 SLOW_S = 4 * WAIT_TIMEOUT_S  # Databases take long to start, and to elect a primary.
 WRITE_INTERVAL_S = 0.3
 
 Write = Callable[[int], str]  # This writes through a port, and returns the server that confirmed it, or "".
 
 
-def blocks(guide: str, language: str) -> list[str]:
-    text = (ROOT / f"docs/how-to/{guide}.md").read_text()
+def blocks(product: str, language: str) -> list[str]:
+    """Return the code blocks under the guide's heading that names `product`, up to the next heading."""
+    sections = re.split(r"^##+ ", (ROOT / "docs/guides/databases.md").read_text(), flags=re.MULTILINE)
+    [text] = [each for each in sections[1:] if product in each.partition("\n")[0]]
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-def guide_config(guide: str, ports: dict[int, int], directory: Path) -> str:
-    """Return a guide's config with loopback addresses, the given ports, and files in `directory`."""
-    [config] = blocks(guide, "toml")
+def guide_config(product: str, ports: dict[int, int], directory: Path) -> str:
+    """Return a product's config with loopback addresses, the given ports, and files in `directory`."""
+    [config] = blocks(product, "toml")
     config = re.sub(r'address = ":\d+"', 'address = "127.0.0.1:{port}"', config).replace(
         "10.0.0.", "127.0.0."
     )
     config = re.sub(r"\b\d{4,5}\b", lambda found: str(ports[int(found[0])]), config)
-    return re.sub(r'\b(ca|\w+_file) = "', rf'\1 = "{directory}/', config)
+    return re.sub(r'\b(\w+_file) = "', rf'\1 = "{directory}/', config)
 
 
 @dataclass(frozen=True)
@@ -154,9 +154,6 @@ def check_crashes(
 def test_patroni_switchover_and_crash(group: MakeGroup) -> None:
     sql_port, api_port, etcd_port, peer_port = free_ports(4)
     with server_directory("postgres") as (directory, user), contextlib.ExitStack() as stack:
-        pem = write_certificate(directory / "api.pem", "patroni.internal", *HOSTS)
-        shutil.chown(pem, user)
-        shutil.copy(directory / "ca.pem", directory / "internal-ca.pem")
         stack.enter_context(background(etcd_command(directory, etcd_port, peer_port), directory / "etcd.log"))
 
         def start(host: str) -> subprocess.Popen[bytes]:
@@ -187,7 +184,7 @@ def test_patroni_switchover_and_crash(group: MakeGroup) -> None:
             return "" if done.returncode else done.stdout.strip()
 
         servers = {host: start(host) for host in HOSTS}
-        three = group(guide_config("patroni", {5432: sql_port, 8008: api_port}, directory)).start()
+        three = group(guide_config("Patroni", {5432: sql_port, 8008: api_port}, directory)).start()
         with Writers(three, write).running() as writers:
             first = writers.wait_for_server()
             wait_for_replicas()
@@ -220,8 +217,7 @@ def patroni_config(
         "scope": "guide",
         "name": host,
         "etcd3": {"host": f"127.0.0.1:{etcd_port}"},
-        "restapi": {"listen": api, "connect_address": api, "certfile": f"{directory}/api.pem"},
-        "ctl": {"cacert": f"{directory}/ca.pem"},
+        "restapi": {"listen": api, "connect_address": api},
         "bootstrap": {"dcs": timing | {"postgresql": {"use_pg_rewind": True}}, "initdb": ["data-checksums"]},
         "postgresql": {
             "listen": sql,
@@ -238,7 +234,7 @@ def patroni_config(
 
 def test_redis_sentinel_failover_and_crash(group: MakeGroup, tmp_path: Path) -> None:
     redis_port, sentinel_port = free_ports(2)
-    [user] = blocks("redis-sentinel", "text")
+    [user] = blocks("Sentinel", "text")
     (tmp_path / "redis.password").write_text("PASSWORD\n")
     with contextlib.ExitStack() as stack:
 
@@ -277,7 +273,7 @@ def test_redis_sentinel_failover_and_crash(group: MakeGroup, tmp_path: Path) -> 
             )
             servers[host] = start(host)
             start(f"sentinel-{host}", "--sentinel")
-        three = group(guide_config("redis-sentinel", {6379: redis_port}, tmp_path)).start()
+        three = group(guide_config("Sentinel", {6379: redis_port}, tmp_path)).start()
         with Writers(three, write).running() as writers:
             first = writers.wait_for_server()
             wait_for_replicas(first)
@@ -303,7 +299,7 @@ def write_row(port: int) -> str:
 def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
     sql_port, check_port, *galera_ports = free_ports(5)
     with server_directory("mysql") as (directory, user), contextlib.ExitStack() as stack:
-        [script] = blocks("galera", "sh")
+        [script] = blocks("Galera", "sh")
         (directory / "galera-check").write_text(script)
         (directory / "galera-check").chmod(0o755)
 
@@ -334,7 +330,7 @@ def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
             stack.enter_context(background(agent, directory / "agents.log", user=user))
         sql(HOSTS[0], "CREATE DATABASE app; CREATE TABLE app.t (id SERIAL PRIMARY KEY)")
         sql(HOSTS[0], "CREATE USER app IDENTIFIED BY 'app'; GRANT ALL ON app.* TO app")
-        three = group(guide_config("galera", {3306: sql_port, 9200: check_port}, directory)).start()
+        three = group(guide_config("Galera", {3306: sql_port, 9200: check_port}, directory)).start()
         with Writers(three, write_row).running() as writers:
             first = writers.wait_for_server()
             kill_tree(servers[first])
@@ -408,7 +404,7 @@ def galera_command(directory: Path, user: str, host: str, sql_port: int, ports: 
 def test_rabbitmq_gets_the_client_address_and_reports_alarms(daemon: Make) -> None:
     amqp_port, api_port, mapper_port, distribution_port = free_ports(4)
     with server_directory("rabbitmq") as (directory, user), contextlib.ExitStack() as stack:
-        [setup, write_headers], [settings] = blocks("rabbitmq", "bash"), blocks("rabbitmq", "ini")
+        [setup, write_headers], [settings] = blocks("RabbitMQ", "bash"), blocks("RabbitMQ", "ini")
         (directory / "rabbitmq.conf").write_text(
             f"{settings}listeners.tcp.1 = {HOSTS[0]}:{amqp_port}\nloopback_users = none\n"
             f"management.tcp.ip = {HOSTS[0]}\nmanagement.tcp.port = {api_port}\n"
@@ -431,7 +427,7 @@ def test_rabbitmq_gets_the_client_address_and_reports_alarms(daemon: Make) -> No
             run(*shlex.split(line), **as_owner)
         run("sh", "-c", write_headers, cwd=directory)
         wait_for_port(api_port, HOSTS[0])
-        one = daemon(guide_config("rabbitmq", {5672: amqp_port, 15672: api_port}, directory)).start()
+        one = daemon(guide_config("RabbitMQ", {5672: amqp_port, 15672: api_port}, directory)).start()
 
         def is_healthy() -> bool:
             rows = one.admin("/v1/overview?upstream=rabbitmq").json()["upstreams"][0]["backends"]

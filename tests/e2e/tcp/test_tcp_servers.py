@@ -112,9 +112,9 @@ def documented(command: str) -> list[str]:
 
 def test_guide_drains_a_replica_under_load(group: MakeGroup, servers: list[Postgres], tmp_path: Path) -> None:
     _, first, second = servers
-    [config] = re.findall(r"```toml\n(.*?)```", GUIDE, re.DOTALL)
+    [config] = re.findall(r"```toml\n(\[listener\.replicas\].*?)```", GUIDE, re.DOTALL)
     for written, real in (
-        (":6432", "127.0.0.1:{port}"),
+        (":5001", "127.0.0.1:{port}"),
         ("10.0.0.5:5432", first.address),
         ("10.0.0.6:5432", second.address),
     ):
@@ -122,7 +122,7 @@ def test_guide_drains_a_replica_under_load(group: MakeGroup, servers: list[Postg
     three = group(config).start()
     with contextlib.ExitStack() as stack:
         for each in three:
-            load = documented("pgbench")[4:-2]  # Without the address and the duration.
+            load = ("--select-only", "--no-vacuum", "--connect", "--client=4")
             stack.enter_context(under_pgbench(each.port, tmp_path / f"{each.name}.log", *load))
         three.wait_on_all(lambda each: connection_count(each, "replicas", "pg-1") > 10, "load on pg-1")
         session = until(lambda: open_session(stack, three["b"].port, "pg-1"), "a session on pg-1")
