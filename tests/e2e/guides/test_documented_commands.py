@@ -24,7 +24,6 @@ ELSEWHERE = {
     "docs/start/first-site.md": "tests/e2e/guides/test_traffic_tutorials.py",
     "docs/start/cluster.md": "tests/e2e/guides/test_cluster_tutorial.py",
     "docs/start/release.md": "tests/e2e/guides/test_deploy_tutorial.py",
-    "docs/guides/writing-plugins.md": "tests/e2e/http/test_plugins.py",
     "docs/guides/external-stores.md": "tests/e2e/cluster/test_cluster_stores.py",
     "docs/guides/customer-domains.md": "tests/e2e/tls/test_host_certificates.py",
     "docs/guides/troubleshooting.md": "tests/e2e/monitoring/test_slow_requests.py",
