@@ -101,6 +101,8 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (directory / "staging.htpasswd").touch()
     for name in ("cluster", "cookie", "oidc"):
         (directory / f"{name}.secret").write_text(name * 8)
+    (directory / "cluster.secret").write_text("s" * 32)
+    (directory / "shop.htpasswd").touch()
     (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
     return directory
 
@@ -169,7 +171,7 @@ def test_every_finding_is_listed_once() -> None:
 
 def test_nothing_installs_accord_by_name_from_an_index() -> None:
     """Accord is not published, so a name or a placeholder would install an unrelated package."""
-    by_name = re.compile(r"(install|uvx|--from) +['\"]?(accord[-_]lb|FILE)\b")
+    by_name = re.compile(r"(\binstall|uvx|--from) +['\"]?(accord[-_]lb|FILE)\b")
     sources = [path for name in ("lb", "plugins") for path in (ROOT / name).rglob("*.py")]
 
     assert [named(path) for path in PAGES + sources if by_name.search(path.read_text())] == []
@@ -253,10 +255,10 @@ def test_the_decision_index_is_current() -> None:
     assert decisions.PAGE.read_text() == decisions.page(), "run `make docs`"
 
 
-def test_the_index_lists_every_page() -> None:
+def test_the_index_lists_every_page_for_operators() -> None:
     """The site's navigation is built from the index, so an unlisted page would be unreachable."""
     docs = ROOT / "docs"
-    pages = {page for page in docs.rglob("*.md") if not page.name[0].isdigit()}
+    pages = {page for name in ("start", "guides", "reference") for page in (docs / name).glob("*.md")}
     listed = {docs / link for link in LINK.findall((docs / "README.md").read_text())}
 
-    assert pages - listed == {docs / "README.md"}
+    assert {page for page in listed if ".." not in page.parts} == pages

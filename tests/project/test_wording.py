@@ -15,7 +15,7 @@ pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 OTHER_NAMES = {
     r"cluster\s+state\b": "registry",
     r"bundled\s+plugin": "built-in plugin",
-    r"replicated\s+record": "registry, with a link to the glossary",
+    r"replicated\s+record": "registry, with a link to docs/start/concepts.md",
     r"management\s+process": "controller",
     r"configuration\s+file": "config file",
     r"\bplug-in": "plugin",
@@ -31,7 +31,6 @@ OTHER_SPELLINGS = {
 }
 # Code blocks, inline code and link targets quote other software.
 NOT_PROSE = re.compile(r"```.*?```|`[^`\n]*`|\]\([^)]*\)|<[^>\n]*>", re.DOTALL)
-GLOSSARY = ROOT / "docs/start/concepts.md"  # It lists other names on purpose.
 
 
 def find(rules: dict[str, str], texts: dict[Path, str]) -> list[str]:
@@ -47,7 +46,7 @@ def find(rules: dict[str, str], texts: dict[Path, str]) -> list[str]:
 
 def test_each_thing_has_one_name() -> None:
     sources = [path for name in ("lb", "plugins") for path in (ROOT / name).rglob("*.py")]
-    texts = {path: path.read_text() for path in [*PAGES, *sources] if path != GLOSSARY}
+    texts = {path: path.read_text() for path in [*PAGES, *sources]}
 
     assert not find(OTHER_NAMES, texts)
 
@@ -62,7 +61,7 @@ def test_the_documentation_has_one_spelling() -> None:
     [("Normalized behavior", 2), ("analyze", 1), ("resized, authorized, linearizable and colour", 0)],
 )
 def test_spelling_rules(text: str, count: int) -> None:
-    assert len(find(OTHER_SPELLINGS, {GLOSSARY: text})) == count
+    assert len(find(OTHER_SPELLINGS, {ROOT / "README.md": text})) == count
 
 
 def test_no_text_has_a_merge_conflict_marker() -> None:

@@ -21,9 +21,9 @@ ELSEWHERE = {
     "README.md": "tests/docs_site/test_recording.py",  # test_demo.py runs those for the demo.
     "docs/guides/caching.md": "tests/e2e/cluster/test_cluster_purges.py",
     "docs/guides/service-discovery.md": "tests/e2e/cluster/test_cluster_leases.py",
-    "docs/start/first-site.md": "tests/e2e/guides/test_traffic_tutorials.py",
-    "docs/start/cluster.md": "tests/e2e/guides/test_cluster_tutorial.py",
-    "docs/start/release.md": "tests/e2e/guides/test_deploy_tutorial.py",
+    "docs/start/first-site.md": "tests/e2e/guides/test_first_hour.py",
+    "docs/start/cluster.md": "tests/e2e/guides/test_first_hour.py",
+    "docs/start/release.md": "tests/e2e/guides/test_first_hour.py",
     "docs/guides/external-stores.md": "tests/e2e/cluster/test_cluster_stores.py",
     "docs/guides/customer-domains.md": "tests/e2e/tls/test_host_certificates.py",
     "docs/guides/troubleshooting.md": "tests/e2e/monitoring/test_slow_requests.py",

@@ -6,11 +6,8 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-
-from soak.netns import ip
 
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, until
 
@@ -122,22 +119,6 @@ def _removed(cgroup: Path) -> bool:
     with suppress(OSError):
         cgroup.rmdir()
     return not cgroup.exists()
-
-
-@contextmanager
-def connected_machine(directory: Path, switch: ThreadPoolExecutor, address: str) -> Iterator[Machine]:
-    """
-    Start a test machine that is named after its new directory, with an address in a /24 network.
-
-    `switch` has one thread, which has called `isolate_thread_network`.
-    """
-    directory.mkdir()
-    with machine(directory) as started:
-        port, peer = f"port-{directory.name}", ("peer", "eth0", "netns", str(started.init))
-        switch.submit(ip, "link", "add", port, "type", "veth", *peer).result()
-        switch.submit(ip, "link", "set", port, "master", "switch", "up").result()
-        started.run(f"hostname {directory.name}; ip address add {address}/24 dev eth0; ip link set eth0 up")
-        yield started
 
 
 def build_debian_package(directory: Path) -> Path:
