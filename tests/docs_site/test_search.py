@@ -72,7 +72,7 @@ def test_first_hit_is_the_right_page(tab: Tab, group: str, right_min: int) -> No
     assert len(first_hits) - len(wrong) >= right_min
 
 
-@pytest.mark.parametrize("term", ["Health status is not replicated", "Paxos", "architecture"])
+@pytest.mark.parametrize("term", ["Paxos", "quorum", "health status"])
 def test_contributors_pages_are_not_in_the_search(tab: Tab, term: str) -> None:
     pages = search(tab, term)
 
