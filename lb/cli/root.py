@@ -164,12 +164,13 @@ class RootGroup(LazyGroup):
 def lb() -> None:
     """Run and manage Accord, an HTTP load balancer with built-in clustering.
 
-    Most commands connect to a running instance: the one at --admin or $LB_ADMIN, or else the one that the
-    config file describes (-c, $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml), or else 127.0.0.1:9900.
+    Most commands connect to the admin API of a running instance, at --admin or $LB_ADMIN. If neither is set,
+    they read the address from the config file (-c, $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml). The default is
+    127.0.0.1:9900.
 
-    On the instance's machine, root and Accord's user need no token. Others set $LB_TOKEN or $LB_TOKEN_FILE.
-    For HTTPS, the CA certificates come from --ca, $LB_CA or the system, in that order. If a client
-    certificate is required, set $LB_CERT and $LB_KEY.
+    On the instance's machine, root and Accord's user need no token. Other users must set $LB_TOKEN or
+    $LB_TOKEN_FILE. For HTTPS, the CA certificates come from --ca, $LB_CA or the system, in that order. If a
+    client certificate is required, set $LB_CERT and $LB_KEY.
 
     \b
     Examples:

@@ -95,7 +95,8 @@ class Request(RequestState):
         """
         The fully normalised path, which has no query, no path parameters (`;x=y`) and no encoded slashes.
 
-        Some backends read these differently, so check `path_readings` before you allow access by path.
+        Backends differ in how they interpret path parameters and encoded slashes, so check `path_readings`
+        before you allow access by path.
         """
         if self._path is None:
             self._path = normalise_aggressively(self.path_with_params)
@@ -110,10 +111,12 @@ class Request(RequestState):
     @property
     def path_readings(self) -> tuple[str, ...]:
         """
-        Every path that a backend may take the request's path for, including `path` and `path_with_params`.
+        Every way in which a backend may interpret the request's path, including `path` and
+        `path_with_params`.
 
-        Most paths have one reading. Allow access by path only if you would allow each of them. If there are
-        too many to check, reading this attribute ends `on_request`, and the client gets a 400 response.
+        Most paths have only one interpretation. Allow access by path only if your rule allows every
+        interpretation. If there are too many interpretations to check, accessing this attribute ends
+        `on_request`, and the client gets a 400 response.
         """
         return path_readings(self.path_with_params)
 
@@ -243,7 +246,7 @@ class Request(RequestState):
         self.touched = True
 
     def set_user(self, name: str) -> None:
-        """Name the user that the plugin has verified, for the field `user` of the access log."""
+        """Write the name of the authenticated user to the access log's `user` field."""
         if not isinstance(name, str):
             raise TypeError(f"a user name must be a string, not {type(name).__name__}")
         self._user = name[:USER_CHARS_MAX].encode(errors="replace")
@@ -476,8 +479,8 @@ class Context(Protocol):
     @property
     def config_path(self) -> str:
         """
-        The place in the config that uses this plugin, such as "route.api". Each use of a plugin has a
-        different value.
+        The place in the config that uses this plugin, such as "route.api". The value differs for each place
+        that lists the plugin.
         """
         ...
 
@@ -546,7 +549,8 @@ class Plugin(Generic[C]):
     private_cookies: tuple[str, ...] = ()
     """
     Cookies that carry the plugin's credentials. Set this in `start`. Accord removes these cookies from
-    requests on routes without this plugin. On routes with this plugin, the plugin must remove them itself.
+    requests on routes without this plugin. On routes with this plugin, the plugin must remove the cookies
+    itself.
     """
     routing_cookies: tuple[str, ...] = ()
     """

@@ -26,8 +26,9 @@ def health_check(name: str) -> Callable[[Check], Check]:
     """
     Register a health check, so that an upstream can select it with `health.type = "NAME"`.
 
-    The check is an `async def` that takes an endpoint's address and a timeout in seconds. It passes if it
-    returns None or True. To fail it, return False, or raise an exception, which Accord reports as the reason.
+    The check is an `async def` that takes an endpoint's address and a timeout in seconds. The check passes
+    if it returns None or True. It fails if it returns False or raises an exception. Accord reports the
+    exception as the reason for the failure.
     """
 
     def register(check: Check) -> Check:

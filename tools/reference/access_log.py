@@ -133,18 +133,19 @@ format = '{json_template}'
 In every format, non-ASCII bytes that a client sent are written as `\\xNN`.
 In the text formats, control characters, double quotes and backslashes are escaped in the same way.
 
-`access_log.redact` lists the values to replace with `***`: `"query"`, and header names.
-Redacting `"query"` also hides the query string and fragment of headers that hold a URL, like `Referer`.
+To log a header's value as `***`, add the header's name to `access_log.redact`.
+Adding `"query"` hides the request's query string, and the query and fragment in URL headers like `Referer`.
 
 Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
-Their names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
-Headers with names ending in `-key` are also hidden.
-The exceptions end in `idempotency-key`, `surrogate-key`, `cache-key` or `websocket-key`.
+Accord recognises these headers by a word in the name, such as `auth`, `cookie`, `token`, `api-key`, \
+`session`, `secret` or `password`.
+It also hides headers whose names end in `-key`, unless they end in `idempotency-key`, `surrogate-key`, \
+`cache-key` or `websocket-key`.
 If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
 Accord does not recognise tokens in query strings; to hide them, add `"query"` to `access_log.redact`.
 
 If the log goes to a pipe, syslog or journald, each line is limited to 4,096 bytes.
-Accord shortens the values in a longer line, so that it is still valid JSON.
+To fit this limit, Accord shortens individual values, so a JSON line stays valid.
 
 ## Fields
 
@@ -160,7 +161,7 @@ These fields are available only in `access_log.fields` and in templates.
 
 A request that is retried has several attempts, which `tries` lists in order.
 In JSON, each attempt is an object with `backend`, `duration_ms` and `outcome`.
-If the address used differs from `backend`, as with a DNS name, `endpoint` gives that address.
+If Accord connected to an address other than `backend`, as with a DNS name, `endpoint` gives that address.
 In a template, attempts are written as `backend:duration_ms:outcome` and separated by commas.
 
 ## TCP connections
@@ -175,7 +176,7 @@ Otherwise, `status` is the equivalent HTTP error code, such as 403 or 503.
 
 The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
 In the table, the code in parentheses is the status that the client receives.
-If the response has started before the error, Accord aborts the response and logs the status already sent.
+If an error occurs after the response has started, Accord aborts the response and logs the status it sent.
 For causes and fixes, see [Troubleshooting](../guides/troubleshooting.md).
 
 {outcomes}

@@ -27,12 +27,13 @@ WAITS_AND_RETRIES: Final = f"""
 On a command that changes something, `--wait DURATION` waits until the change has taken effect on every \
 instance.
 If the time runs out first, the exit code is 11.
-A slow instance can delay the exit by {LATE_REQUEST_TIMEOUT_S:.0f} seconds for each request.
+If an instance responds slowly, `lb` can exceed the `--wait` time by up to {LATE_REQUEST_TIMEOUT_S:.0f} \
+seconds per API request.
 
 If the outcome of a write is unknown, `lb` repeats it with the same [idempotency \
 key](admin-api.md#idempotency-keys), so it is applied only once.
-It retries up to {len(RETRY_DELAYS_S)} times within {RETRY_TIME_MAX_S:.0f} seconds, and not after the \
-`--wait` time.
+It retries up to {len(RETRY_DELAYS_S)} times within {RETRY_TIME_MAX_S:.0f} seconds, but stops when the \
+`--wait` time runs out.
 If the outcome is still unknown, the exit code is 6.
 These commands cannot be repeated safely, and are sent only once: `lb stop`, `lb upgrade`, `lb reload \
 --rollback`, `lb cluster bootstrap`, `lb cluster recover`, `lb cluster migrate`, and `lb cluster \
@@ -57,15 +58,15 @@ An option takes precedence over its variable.
 
 - `LB_TOKEN`: If it is set but empty, `lb` does not use the local admin socket.
 - `NO_COLOR`: Turns off colours.
-- `STATE_DIRECTORY`: The default of `instance.data_dir`, which systemd sets. \
-Without it, `lb run --tls` stores its certificates in `$XDG_STATE_HOME/accord-lb`, by default below \
+- `STATE_DIRECTORY`: Set by systemd, and used as the default of `instance.data_dir`. \
+If it is unset, `lb run --tls` stores its certificates in `$XDG_STATE_HOME/accord-lb`, by default below \
 `~/.local/state`.
 - `TMPDIR`: The directory for bodies that are buffered on disk, by default `/var/tmp`.
 - `HTTP_PROXY`, `HTTPS_PROXY`, `NO_PROXY`: The outbound proxy of the `jwt` and `oidc` plugins. \
-Requests to backends do not use it.
+Requests to backends do not use this proxy.
 - `SSL_CERT_FILE`, `SSL_CERT_DIR`: The location of the system's CA certificates.
-- `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `LISTEN_FDS`: systemd sets these for readiness, its watchdog and socket \
-activation.
+- `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `LISTEN_FDS`: Set by systemd for readiness notification, the watchdog \
+and socket activation.
 """
 # An option that more commands than this share is described under "Common options" only.
 REPEATS_MAX: Final = 20
@@ -110,7 +111,7 @@ def page() -> str:
         lines.append(f"- {heading}: {', '.join(f'[`{name}`](#lb-{name})' for name in listed)}")
     counts = Counter(option for each in commands() for option in _options(each))
     common = [option for option, count in counts.items() if count > REPEATS_MAX]
-    lines += ["", "## Common options", "", "A command's `--help` shows which of these it accepts.", ""]
+    lines += ["", "## Common options", "", "Run a command with `--help` to see which ones apply.", ""]
     lines += [*map(_option_item, common), ""]
     homes: dict[Option, str] = {}
     for each in commands():

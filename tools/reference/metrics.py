@@ -32,7 +32,7 @@ INTRODUCTION: Final = """\
 For scraping, alerts and the Grafana dashboard, see [Monitoring](../guides/monitoring.md).
 
 Each instance serves its own metrics at `GET /metrics` on `admin.address`.
-If `admin.probe_address` is set, they are also served there, without authentication.
+If `admin.probe_address` is set, the metrics are also served at that address, without authentication.
 The format is Prometheus text, or OpenMetrics if the `Accept` header requests it.
 
 - Values are summed over the instance's workers, unless the metric has a `worker` label.

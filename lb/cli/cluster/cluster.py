@@ -85,9 +85,9 @@ def cluster() -> None:
 def status() -> None:
     """Show the cluster's health, leader and members.
 
-    The exit status is 1 if the cluster needs attention. In the table, MATCH is the index of the last
-    cluster log entry that a member has stored. LAG is the number of entries by which the member is
-    behind the leader. CONFIG is a hash of the member's config.
+    The exit status is 1 if the cluster's state is not "ok", it has no quorum, or it reports another problem.
+    In the table, MATCH is the index of the last cluster log entry that a member has stored. LAG is the
+    number of entries by which the member is behind the leader. CONFIG is a hash of the member's config.
 
     \b
     Examples:
@@ -144,8 +144,9 @@ def add(name: str, address: str) -> None:
 def remove(name: str) -> None:
     """Remove a member from the cluster permanently.
 
-    Afterwards, commands no longer wait for the member, and another instance can use its address. A member
-    that is cut off does not learn of its removal, so make sure that it receives no more traffic.
+    Afterwards, commands no longer wait for the member to confirm changes, and another instance can use the
+    member's address. If the member cannot reach the cluster, it does not learn that it was removed, so stop
+    sending traffic to it.
 
     \b
     Examples:
@@ -211,7 +212,7 @@ def bootstrap(yes: bool) -> None:
     This instance becomes the first member, and the others join when they start.
 
     Use this command only when the cluster starts for the very first time. If another configured member
-    already belongs to a cluster, you end up with two independent clusters.
+    already belongs to a cluster, this command creates a second, independent cluster.
 
     \b
     Examples:
@@ -242,11 +243,11 @@ def recover(lost: str, yes: bool) -> None:
     """Rebuild the cluster from this instance after a permanent loss of quorum.
 
     Creates a new single-member cluster from this instance's data. Traffic is not interrupted. You must
-    list all other voters in --lost. Make sure that none of those members can still vote in the old
+    list all other voters in --lost. Make sure that none of the lost members can still vote in the old
     cluster.
 
-    Changes that were stored only on the lost members cannot be recovered. Run this command on the most
-    up-to-date survivor, which has the highest "applied" value in `lb cluster status -o json`.
+    Changes that were stored only on the lost members cannot be recovered. Run this command on the surviving
+    member with the highest "applied" value in `lb cluster status -o json`.
 
     \b
     Examples:
@@ -281,10 +282,10 @@ def recover(lost: str, yes: bool) -> None:
 def bump_revision() -> None:
     """Bump the revision after restoring machines from snapshots.
 
-    The revision is the cluster's change counter. ETags and the fencing tokens of locks are based on it.
-    Restoring all members from snapshots sets the counter back, so the cluster would reuse old revisions.
-    This command raises the revision far above any value used before. All earlier ETag and If-Match values
-    become invalid.
+    The revision is the cluster's change counter. ETags and the fencing tokens of locks are derived from the
+    revision. Restoring all members from snapshots sets the counter back, so the cluster would reuse old
+    revisions. This command raises the revision far above any value used before. All earlier ETag and
+    If-Match values become invalid.
 
     \b
     Examples:

@@ -59,8 +59,9 @@ def backup(file: str) -> None:
     The command saves this instance's copy of the cluster's shared state (the registry), so it works
     without a quorum. Run it as root or as Accord's user, or with an admin token.
 
-    On the instance's own machine, the backup also contains the ACME and self-signed certificates with
-    their keys. It never contains the config file, or the certificate files that the config names.
+    If you run the command on the instance's own machine, the backup also contains the ACME and self-signed
+    certificates with their keys. A backup never contains the config file, or the certificate files that the
+    config refers to.
 
     FILE is replaced atomically and is readable only by its owner. If FILE is "-", the backup is
     printed to standard output.
@@ -111,12 +112,13 @@ def backup(file: str) -> None:
 def restore(file: str, dry_run: bool, yes: bool) -> None:
     """Restore backends and other runtime state from a backup file.
 
-    Restores upstreams, backends, traffic splits and blocked clients in one atomic change. Runtime host
-    names are part of it, or follow in batches if there are too many. Configs from `lb rollout`
-    are restored only if the cluster has no rollout history. Cluster membership and locks are not changed.
+    Restores upstreams, backends, traffic splits and blocked clients in one atomic change. Host names added
+    with `lb host` are restored in the same change. If they do not fit in one change, they are restored
+    afterwards in batches. Configs from `lb rollout` are restored only if the cluster has no rollout history.
+    Cluster membership and locks are not changed.
 
-    On the instance's own machine, the command also restores the backup's certificates, except where the
-    instance has a newer one from the CA.
+    If you run the command on the instance's own machine, it also restores the backup's certificates. It
+    skips a certificate if the instance already has a newer one from the CA.
 
     The command lists the changes and asks for confirmation before it applies them.
 

@@ -315,8 +315,8 @@ def list_locks() -> None:
 def break_(name: str, yes: bool) -> None:
     """Release a lock by force, regardless of its owner.
 
-    The first waiter then acquires the lock. The previous owner may keep running until its next
-    renewal fails.
+    The first waiter then acquires the lock. The previous owner's command may keep running until its next
+    attempt to renew the lock fails.
 
     \b
     Examples:

@@ -69,15 +69,15 @@ def rollout() -> None:
 def apply(file: str, confirm_timeout: float | None) -> None:
     """Apply a config file to all instances, or to none if any instance rejects it.
 
-    FILE must be the main config file, because it replaces the whole config. The files that it includes are
-    sent with it. Certificates, password files and static files are not sent.
+    FILE must be the main config file, because it replaces the whole config. The config files that FILE
+    includes are sent too. Certificates, password files and static files are not sent.
 
     Each instance validates FILE with its own environment variables and certificates, and then accepts
     or rejects it. A single rejection cancels the rollout. The exit status is 11 if the rollout became
-    active, but an instance has not confirmed that it uses it.
+    active, but an instance has not confirmed that it runs the new config.
 
     The [instance], [cluster], [admin], [kubernetes], [acme_dns], [log] and [access_log] sections are
-    not rolled out. Each instance keeps reading them from its own config file.
+    not rolled out. Each instance keeps reading these sections from its own config file.
 
     \b
     Examples:
@@ -116,8 +116,8 @@ def apply(file: str, confirm_timeout: float | None) -> None:
 def status() -> None:
     """Show the active rollout, the instances that use it, and past rollouts.
 
-    The newest rollout is listed first. The exit status is 1 if an instance that may be serving does not use
-    the active rollout.
+    The newest rollout is listed first. The exit status is 1 if an instance may still be serving traffic with
+    a config other than the active rollout.
 
     \b
     Examples:
@@ -165,7 +165,7 @@ def rollback() -> None:
 @rollout.command()
 @write_options
 def detach() -> None:
-    """Return control of the config to each instance's own config file.
+    """Make each instance use its own config file again, instead of the rollout.
 
     The running config does not change until an instance is reloaded or restarted. Before you detach, bring
     each instance's config file up to date. The rolled-out config is in rollout.toml in the instance's

@@ -48,8 +48,8 @@ def migrate(to: str | None, abort: bool, password_file: str | None) -> None:
     The registry holds the backends and other runtime data. After the command has copied the registry,
     update cluster.store in each instance's config file and reload the instance.
 
-    Until the instances are reloaded, Accord refuses changes to the registry. Traffic continues to the
-    current backends.
+    Until the instances are reloaded, Accord refuses changes to the registry. Accord keeps forwarding traffic
+    to the current backends.
 
     \b
     Examples:

@@ -82,7 +82,7 @@ def show(path: str | None, *, expanded: bool) -> None:
     """Print the config file with all defaults filled in.
 
     Secrets are shown as ***. Sites are printed as they were written. To see the listeners, routes and
-    upstreams that Accord creates from them, use --expanded.
+    upstreams that Accord creates from the sites, use --expanded.
 
     \b
     Examples:
@@ -110,8 +110,8 @@ def diff() -> None:
     The exit status is 1 if they differ. Secrets are not compared. The output also lists backends
     that were changed at runtime, and who changed them.
 
-    Without -c, the command reads the instance's own config file, even if `lb rollout` has since replaced
-    that config.
+    Without -c, the command reads the instance's own config file, even if the running config came from `lb
+    rollout`.
 
     \b
     Examples:

@@ -24,8 +24,8 @@ PASSWORD_BYTES_MAX: Final = 72  # bcrypt ignores the rest.
 def hash_password(ctx: click.Context) -> None:
     """Hash a password for the basic_auth plugin.
 
-    The command asks for the password, or reads it from standard input if that is not a terminal. It
-    prints a bcrypt hash for the plugin's `users` setting or password file.
+    In a terminal, the command prompts for the password. Otherwise, it reads the password from standard
+    input. It prints a bcrypt hash for the plugin's `users` setting or password file.
 
     \b
     Examples:

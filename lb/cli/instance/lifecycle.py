@@ -73,8 +73,8 @@ def status(wait: float | None, member: str | None) -> None:
     Shows readiness, config, workers, the cluster, traffic, and any backends with problems. The
     exit status is 1 if the instance is not ready.
 
-    Traffic is summed over all cluster members, unless you use --instance or --wait. Everything else,
-    including the exit status, describes the instance that the command connects to.
+    Traffic is summed over all cluster members, unless you use --instance or --wait. The rest of the output
+    and the exit status describe the instance that the command connects to.
 
     \b
     Examples:

@@ -175,8 +175,8 @@ def run_tests(paths: tuple[str, ...], settings: str) -> None:
     Each PATH is a file named test_*.py or *_test.py, a directory with files named test_*.py, or a plugin
     file. The default is the directory "plugins". Tests are functions named test_*, and do not need pytest.
 
-    A plugin file is loaded and receives sample requests. The command reports errors and the average time
-    that each synchronous hook takes.
+    If PATH is a plugin file, the command loads the plugin and sends it sample requests. The command reports
+    errors and the average time that each synchronous hook takes.
 
     \b
     Examples:

@@ -421,7 +421,7 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
     "--wait",
     type=WAIT,
     help="Wait up to this long until every instance has applied the drain and has no requests in flight to"
-    " the backend. Otherwise, the exit status is 11.",
+    " the backend. If the time runs out, the exit status is 11.",
 )
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
@@ -493,8 +493,8 @@ def override(upstream: str, address: str, to: str) -> None:
     """Force a backend up or down on this instance only.
 
     The override takes precedence over health checks and over the backend's state in the cluster. The
-    override works without a quorum. It is not sent to other instances, and is lost on restart. Use
-    "auto" to clear the override.
+    override works without a quorum. It is not sent to other instances, and is lost when this instance
+    restarts. Use "auto" to clear the override.
 
     \b
     Examples:

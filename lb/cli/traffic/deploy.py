@@ -60,11 +60,13 @@ EXIT_CODES: Final = {
 @option_stored_in_context(
     "--wait",
     type=WAIT,
-    help="Wait up to this long until the deploy has ended on every instance, or else exit with status 11."
-    " With --abort, wait only until every instance has applied the abort.",
+    help="Wait up to this long until the deploy has ended on every instance. On timeout, the exit status"
+    " is 11. With --abort, wait only until every instance has applied the abort.",
 )
 @query_param_option(
-    "--force", is_flag=True, help="Start or abort the deploy even if too few active backends would remain."
+    "--force",
+    is_flag=True,
+    help="Start or abort the deploy even if that leaves no active backend, or fewer than active_min.",
 )
 @query_param_option(
     "--allow-shared", is_flag=True, help="Deploy even if other upstreams continue to use the old backends."
@@ -102,7 +104,7 @@ EXIT_CODES: Final = {
     "--require-traffic",
     is_flag=True,
     default=None,
-    help="Abort the deploy unless a client's request succeeds on the new version.",
+    help="Abort the deploy unless at least one client request succeeds on the new version.",
 )
 @click.option(
     "--no-wait",
@@ -131,9 +133,9 @@ def deploy(upstream: str, no_wait: bool, promote: bool, abort: bool, follow: boo
     instances, use `lb rollout`. A deploy continues if the command is interrupted.
 
     Exit status 0 means that the deploy succeeded, and you can stop the old backends. The exit status is
-    9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. It is 11 if an
-    instance has not confirmed the outcome; then stop neither version. With --no-wait or --abort, exit
-    status 0 means only that Accord accepted the command.
+    9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. The exit status
+    is 11 if an instance has not confirmed the outcome. In that case, keep both the old and the new backends
+    running. With --no-wait or --abort, exit status 0 means only that Accord accepted the command.
 
     \b
     Examples:

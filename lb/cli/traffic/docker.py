@@ -120,7 +120,7 @@ def docker(
     Runs until it is stopped. A container's lb.upstream label names its upstream. The container is added
     once it is running and healthy, and removed as soon as Docker begins to stop it. The optional labels are
     lb.port, lb.network, lb.weight, lb.backup and lb.release. To register a second port of the same
-    container, add labels with any name after "lb.", such as lb.ssh.upstream and lb.ssh.port. If the
+    container, add the labels lb.NAME.upstream and lb.NAME.port, where NAME is any name, such as ssh. If the
     upstream's site has runtime_hosts.own_backends, set lb.host to the host name that the container serves.
 
     Run this command once on each container host, with a token that has the role "register". Stopping

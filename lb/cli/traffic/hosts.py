@@ -220,8 +220,8 @@ def sync(site: str, file: TextIO, force: bool, dry_run: bool) -> None:
 
     FILE has one name per line. If FILE is "-", the names are read from standard input. Empty lines and
     comments that start with "#" are ignored. The command adds all new names before it removes any, so
-    it is safe to run again after an error. With a token that has the role "register", it removes only
-    the names that this token added.
+    it is safe to run again after an error. If your token has the role "register", the command removes only
+    the names that were added with that token.
 
     \b
     Examples:

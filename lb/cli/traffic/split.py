@@ -40,8 +40,8 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
     most clients keep their upstream. For example, raising a canary from 1% to 5% moves only about 4% of
     the clients.
 
-    If you list several routes, they are switched atomically. To give routes the same split, name them all
-    before the percentages.
+    If you list several routes, they are switched atomically. To give routes the same split, list all the
+    routes before the percentages.
 
     \b
     Examples:

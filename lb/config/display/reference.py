@@ -11,7 +11,8 @@ from lb.config.sections.sites_schema import UPSTREAM_OPTIONS
 PAGE_HEADER = """\
 # Configuration reference
 
-This page lists every key of the config file, `lb.toml`; `lb config doc KEY` adds examples.
+This page lists every key of the config file, `lb.toml`.
+To see examples for a key, run `lb config doc KEY`.
 The settings of the [built-in plugins](plugins.md) have their own page.
 A dotted key belongs to a nested table: `health.path = "/up"` equals `health = { path = "/up" }`.
 Durations (`"250ms"`, `"2s"`, `"5m"`, `"1h"`), sizes (`"512B"`, `"64KiB"`) and percentages need a unit.
@@ -21,12 +22,14 @@ Relative file names are relative to the directory of the config file.
 
 ## Environment variables
 
-Any string can contain `${VAR}` or `${VAR:-default}`, even for a number: `workers = "${WORKERS}"`.
+Any string can contain `${VAR}` or `${VAR:-default}`.
+To set a number from a variable, use quotes: `workers = "${WORKERS}"`.
 The default applies if the variable is unset or empty.
 Without a default, an unset variable is an error.
 For a literal `${`, write `$${`.
-A changed variable needs a restart, so put secrets in files, with keys such as `secret_file`.
-`lb check` uses your shell's environment, and in a rollout each instance uses its own.
+Accord sees a variable's new value only after a restart, so keep secrets in files (such as `secret_file`).
+`lb check` reads the variables from your shell.
+With `lb rollout`, each instance reads the variables from its own environment.
 """
 _FIRST_TABLES = ("site", "site.route", "upstream", "upstream_defaults", "listener", "route")
 _LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\{\w+\}|\$\w+|X-Forwarded-\*')

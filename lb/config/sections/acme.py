@@ -419,7 +419,7 @@ class AcmeDns(DnsProvider):
     providers: dict[NameStr, DnsProvider] = setting(
         {},
         "Further DNS providers, each in a table [acme_dns.providers.NAME]. A provider is used for the host"
-        " names in its `names` and `delegation`. If several providers match a host name, the most specific"
+        " names that its `names` and `delegation` keys list. If several providers match, the most specific"
         " match wins. Providers do not inherit settings from [acme_dns].",
     )
 

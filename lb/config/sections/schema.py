@@ -248,7 +248,7 @@ class Config(Section):
         None,
         "Version number of this config file. Increase it with each change if you deploy by replacing"
         " machines. A new member's file changes the cluster's backends only if its serial is higher than"
-        " that of the last file applied.",
+        " the serial of the last file that the cluster applied.",
     )
     instance: Instance = setting(
         Instance(), "Settings of this instance, which are never shared with other cluster members."
