@@ -585,7 +585,7 @@ def test_openapi_lists_every_path(admin_api: AdminHarness) -> None:
         for method, operation in operations.items():
             names.add(operation["operationId"])
             if method == "get" and "{" not in path and path != "/v1/events":
-                expected = 403 if path == "/v1/cluster/backup" else 200  # It requires a token.
+                expected = 403 if path.endswith("/backup") else 200  # Backups hold secrets.
                 assert admin_api.get(path).status == expected, path
     assert len(names) == sum(map(len, served["paths"].values()))
     for refused in ("/v1/status", APP, FIRST, "/v1/config"):

@@ -117,11 +117,11 @@ def test_split_update_is_conditional_on_the_version_read(admin_api: AdminHarness
         (["set", "images", "app"], 2, "is not a valid share"),
         (["set", "images", "nowhere=100%"], 2, "there is no upstream nowhere"),
         (["set", "old", "app=100%"], 2, "does not forward to an upstream"),
-        (["set", "images", "app=100%", "nowhere", "app=100%"], 1, "no route nowhere"),
+        (["set", "images", "app=100%", "nowhere", "app=100%"], 14, "no route nowhere"),
         (["set", "images", "app=100%", "images", "app=100%"], 2, "listed twice"),
         (["set", "images", "app=100%", "old"], 2, "is not a valid share"),
         (["set", "app=100%", "images"], 2, "is not a valid share"),
-        (["set", "nowhere", "app=100%"], 1, "no route nowhere"),
+        (["set", "nowhere", "app=100%"], 14, "no route nowhere"),
     ],
 )
 def test_invalid_split_is_rejected(

@@ -291,14 +291,14 @@ async def test_lagging_member_follows_a_leader_that_joined_in_its_absence(
     monkeypatch.setattr(member_directory, "ISOLATED_AFTER_S", 0.0)
     async with site_in(tmp_path) as site:
         a = await site.first(without=calls.GetMembers if witness == "rc6 member" else None)
-        late = await site.joined("late", a, voter=False)
+        late = await site.joined("late", a, role="learner")
         await late.stop()
         d = await site.joined("d", a)
         await a.hand_over_to(d)
         if witness in ("configured address", "none"):
             await d.operations.remove_member("a", d.by, force=False)
             await a.stop()
-        await late.start(join=[(d if witness == "configured address" else a).address], voter=False)
+        await late.start(join=[(d if witness == "configured address" else a).address], role="learner")
         await until(lambda: late.lists(d) and late.member.leader == d.id)
         await late.member.propose(replace(file("10.0.0.1:80"), by=late.by))
 
@@ -320,7 +320,7 @@ async def test_member_whose_addition_is_not_yet_applied_is_known(tmp_path: Path)
 async def test_forged_proposal_does_not_reach_the_log(tmp_path: Path) -> None:
     async with site_in(tmp_path) as site:
         a = await site.first()
-        b = await site.joined("b", a, voter=False)
+        b = await site.joined("b", a, role="learner")
         assert b.member.peers is not None
         assert a.member.replica is not None
         forged = encode_command(MoveMember(by=b.by, at=0.0, member=a.id, address=UNUSED_ADDRESS))

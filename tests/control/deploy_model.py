@@ -403,7 +403,7 @@ class World:
 def simulated_time(world: World) -> Iterator[None]:
     replacements: dict[str, object] = {
         "lb.cli.traffic.deploy.time": world,
-        "lb.cli.traffic.deploy.resolve_admin_client": lambda: world,
+        "lb.cli.traffic.deploy.resolve_waiting_client": lambda: world,
         "lb.control.deploys.monotonic": world.monotonic,
     }
     with pytest.MonkeyPatch.context() as patch:

@@ -29,7 +29,7 @@ DEFAULT_ADMIN = "127.0.0.1:9900"
 FILE_BYTES_MAX = 1024 * 1024
 INCLUDE_DEPTH_MAX = 8
 
-_TABLE_HEADER = re.compile(r"\s*\[\s*([^\]]*?)\s*\]")
+_TABLE_HEADER = re.compile(r"\s*\[([^\]]*)\]")
 _STRING_SETTING = re.compile(r"""\s*(address|data_dir)\s*=\s*["']([^"']+)["']""")
 
 
@@ -181,7 +181,7 @@ def _scan_invalid_toml(text: str) -> dict[str, Any]:
     table = ""
     for line in text.splitlines():
         if line.lstrip().startswith("["):
-            table = header[1] if (header := _TABLE_HEADER.match(line)) else ""
+            table = header[1].strip() if (header := _TABLE_HEADER.match(line)) else ""
         elif found := _STRING_SETTING.match(line):
             tree.setdefault(table, {}).setdefault(found[1], found[2])
     return tree

@@ -19,13 +19,15 @@ def test_one_client_cannot_fill_the_queue(tmp_path: Path) -> None:
             """Queue lookups. None of them ends before the event loop runs again, as on a slow disk."""
             return sum(files.look_up("a.css", address, results.put_nowait) for _ in range(count))
 
+        async def drain() -> None:
+            while files.disk.pending:
+                await results.get()
+
         assert accepted("192.0.2.1", PENDING_JOBS_MAX) == PENDING_JOBS_MAX // 2
         assert accepted("192.0.2.2", 10) == 10
-        while files.disk.pending:
-            await results.get()
+        await drain()
         assert accepted("192.0.2.1", 10) == 10
-        while files.disk.pending:
-            await results.get()
+        await drain()
         files.close()
 
     asyncio.run(scenario())
