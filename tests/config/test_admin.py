@@ -53,8 +53,8 @@ def test_token_file_may_disappear_after_it_was_read(
     """Many tools replace a file by deleting and recreating it."""
     path = workdir.write(f"{TOKEN}\n", "ops.token")
 
-    def read(name: str, protected: None) -> str:
-        text = read_secret_file(name, protected)
+    def read(name: str, protected: None, bytes_max: int) -> str:
+        text = read_secret_file(name, protected, bytes_max)
         Path(name).unlink()
         return text
 

@@ -62,7 +62,7 @@ def search(tab: Tab, term: str) -> list[str]:
     return [urlsplit(link).path.removeprefix("/accord/").rstrip("/") for link in links]
 
 
-@pytest.mark.parametrize(("group", "right_min"), [("tuned", 55), ("held_out", 16)])
+@pytest.mark.parametrize(("group", "right_min"), [("tuned", 55), ("held_out", 16), ("unseen", 25)])
 def test_first_hit_is_the_right_page(tab: Tab, group: str, right_min: int) -> None:
     first_hits = {term: next(iter(search(tab, term)), "no result") for term in TERMS[group]}
 
