@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from lb import cli
+from lb.cli import root
 from lb.cli.demo.demo import DemoInstancePorts, find_free_ports, lb_command
 from lb.cli.demo.demo import render_config as demo_config
 from lb.cli.demo.demo_backend import response_body
@@ -164,10 +164,10 @@ def test_toy_backend_responds_with_its_letter(target: bytes, body: bytes) -> Non
 def test_exit_statuses_of_children_are_collected(monkeypatch: pytest.MonkeyPatch) -> None:
     """This must also work if SIGCHLD is ignored, which a program inherits from its parent."""
     seen: list[object] = []
-    monkeypatch.setattr(cli, "lb", lambda prog_name: seen.append(signal.getsignal(signal.SIGCHLD)))
+    monkeypatch.setattr(root, "lb", lambda prog_name: seen.append(signal.getsignal(signal.SIGCHLD)))
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
-        cli.main()
+        root.run()
     finally:
         signal.signal(signal.SIGCHLD, before)
     assert seen == [signal.SIG_DFL]
