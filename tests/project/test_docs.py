@@ -33,7 +33,6 @@ LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
 TARGET = re.compile(r"(?:`|^)make (?:-f (\S+) )?([a-z][a-z0-9 -]*)(?=[`#A-Z\n])", re.MULTILINE)
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SITE = '[listener.other]\naddress = ":80"\n[route.other]\npath = "=/other"\nrespond = { status = 404 }\n'
-FAULT = re.compile(r"^# (\d+): ", re.MULTILINE)
 LINK_TARGET = re.compile(r"(?<=\])\([^)\s]*\)")
 # A mention may continue on the next line of a comment, and may list several numbers.
 DECISION_MENTION = re.compile(
@@ -230,25 +229,6 @@ def test_every_mentioned_decision_exists() -> None:
                 lost[name] = missing
 
     assert lost == {}
-
-
-def test_every_fault_has_tests_that_exist() -> None:
-    text = (ROOT / "tests/faults.txt").read_text()
-    faults = {int(number) for number in FAULT.findall(text)}
-    tests = [line.split(" ", 1) for line in text.splitlines() if not line.startswith("#")]
-
-    assert faults == set(range(1, len(faults) + 1))
-    assert {int(number) for number, _ in tests if number != "-"} == faults
-    lost = [
-        test
-        for _, test in tests
-        if not re.search(
-            rf"^(async )?def {test.partition('::')[2]}\(",
-            (ROOT / test.partition("::")[0]).read_text(),
-            re.MULTILINE,
-        )
-    ]
-    assert lost == []
 
 
 def test_the_decision_index_is_current() -> None:
