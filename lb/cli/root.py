@@ -165,8 +165,8 @@ def lb() -> None:
     """Run and manage Accord, an HTTP load balancer with built-in clustering.
 
     Most commands connect to the admin API of a running instance, at --admin or $LB_ADMIN. If neither is set,
-    they read the address from the config file (-c, $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml). The default is
-    127.0.0.1:9900.
+    they read the address from the config file (-c, $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml). If they find no
+    address, they use 127.0.0.1:9900.
 
     On the instance's machine, root and Accord's user need no token. Other users must set $LB_TOKEN or
     $LB_TOKEN_FILE. For HTTPS, the CA certificates come from --ca, $LB_CA or the system, in that order. If a

@@ -117,7 +117,7 @@ Values can contain spaces, so put quotes around fields such as `user_agent`.
 
 To rename or nest fields, write a template that is a JSON object.
 A field outside quotes keeps its JSON type: `status` is a number, and `ts` is a string.
-A field inside quotes becomes part of that string.
+A field inside quotes, as in `"{{method}} {{path}}"`, is inserted into the quoted string.
 
 ```toml
 [access_log]
@@ -134,13 +134,14 @@ In every format, non-ASCII bytes that a client sent are written as `\\xNN`.
 In the text formats, control characters, double quotes and backslashes are escaped in the same way.
 
 To log a header's value as `***`, add the header's name to `access_log.redact`.
-Adding `"query"` hides the request's query string, and the query and fragment in URL headers like `Referer`.
+If `access_log.redact` contains `"query"`, Accord hides the request's query string, and also the query and \
+fragment of URLs in headers such as `Referer`.
 
 Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
 Accord recognises these headers by a word in the name, such as `auth`, `cookie`, `token`, `api-key`, \
 `session`, `secret` or `password`.
-It also hides headers whose names end in `-key`, unless they end in `idempotency-key`, `surrogate-key`, \
-`cache-key` or `websocket-key`.
+Accord also hides headers whose names end in `-key`, except those ending in `idempotency-key`, \
+`surrogate-key`, `cache-key` or `websocket-key`.
 If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
 Accord does not recognise tokens in query strings; to hide them, add `"query"` to `access_log.redact`.
 
@@ -170,13 +171,14 @@ Accord writes one line for each [TCP connection](../guides/tcp.md), when the con
 `host` is the TLS server name (SNI) if Accord read one, and `path` and `query` are empty.
 `bytes_in` counts the bytes received from the client, and `bytes_out` counts those received from the backend.
 `status` is 200 if Accord connected to a backend, whatever happened afterwards.
-Otherwise, `status` is the equivalent HTTP error code, such as 403 or 503.
+Otherwise, `status` is the code that an HTTP request would get for the same error, such as 403 or 503.
 
 ## Outcomes
 
 The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
 In the table, the code in parentheses is the status that the client receives.
-If an error occurs after the response has started, Accord aborts the response and logs the status it sent.
+If an error occurs after the response has started, Accord aborts the response, and logs the status that \
+the client already received.
 For causes and fixes, see [Troubleshooting](../guides/troubleshooting.md).
 
 {outcomes}

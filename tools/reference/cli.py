@@ -32,7 +32,7 @@ seconds per API request.
 
 If the outcome of a write is unknown, `lb` repeats it with the same [idempotency \
 key](admin-api.md#idempotency-keys), so it is applied only once.
-It retries up to {len(RETRY_DELAYS_S)} times within {RETRY_TIME_MAX_S:.0f} seconds, but stops when the \
+`lb` retries up to {len(RETRY_DELAYS_S)} times within {RETRY_TIME_MAX_S:.0f} seconds, but stops when the \
 `--wait` time runs out.
 If the outcome is still unknown, the exit code is 6.
 These commands cannot be repeated safely, and are sent only once: `lb stop`, `lb upgrade`, `lb reload \
@@ -54,7 +54,7 @@ ENVIRONMENT: Final = """\
 
 For `${VAR}` in the config file, see the [configuration reference](config.md#environment-variables).
 The variables that select an instance and authenticate to it are described under [`lb`](#lb).
-An option takes precedence over its variable.
+A command-line option, such as `--admin`, overrides the corresponding variable, such as `LB_ADMIN`.
 
 - `LB_TOKEN`: If it is set but empty, `lb` does not use the local admin socket.
 - `NO_COLOR`: Turns off colours.
@@ -111,7 +111,7 @@ def page() -> str:
         lines.append(f"- {heading}: {', '.join(f'[`{name}`](#lb-{name})' for name in listed)}")
     counts = Counter(option for each in commands() for option in _options(each))
     common = [option for option, count in counts.items() if count > REPEATS_MAX]
-    lines += ["", "## Common options", "", "Run a command with `--help` to see which ones apply.", ""]
+    lines += ["", "## Common options", "", "A command's `--help` lists the options it accepts.", ""]
     lines += [*map(_option_item, common), ""]
     homes: dict[Option, str] = {}
     for each in commands():

@@ -73,7 +73,8 @@ def page() -> str:
             ),
             *(f"## {title}\n\n{table(lines)}" for title, lines in rows.items()),
             "## Controller process\n",
-            f"These standard metrics describe only the process of the admin API: {code_list(process)}.",
+            "These standard metrics describe only the process that serves the admin API:"
+            f" {code_list(process)}.",
             "For the processes that handle traffic, use the `lb_worker_*` metrics.\n",
         ]
     )

@@ -175,7 +175,7 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "client": (str, "Return only requests from this IP address or network."),
         "duration_min": (Duration, "Return only requests that took at least this long."),
         "dry_run": (bool, "Report what would change, without applying it."),
-        "reapply": (bool, "Apply the file's backend lists even if the cluster considers them outdated."),
+        "reapply": (bool, "Apply the file's backend lists even if another instance applied a newer file."),
         "undo": (bool, "Revert to the previously active config, ignoring the config file."),
     },
 }

@@ -113,9 +113,9 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     """Restore backends and other runtime state from a backup file.
 
     Restores upstreams, backends, traffic splits and blocked clients in one atomic change. Host names added
-    with `lb host` are restored in the same change. If they do not fit in one change, they are restored
-    afterwards in batches. Configs from `lb rollout` are restored only if the cluster has no rollout history.
-    Cluster membership and locks are not changed.
+    with `lb host` are restored in the same change. If there are too many host names for one change, they
+    are restored afterwards in batches. Configs from `lb rollout` are restored only if the cluster has no
+    rollout history. Cluster membership and locks are not changed.
 
     If you run the command on the instance's own machine, it also restores the backup's certificates. It
     skips a certificate if the instance already has a newer one from the CA.

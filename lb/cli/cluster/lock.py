@@ -111,8 +111,8 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     If the lock cannot be renewed, COMMAND is sent SIGTERM and then SIGKILL before another owner can
     acquire the lock.
 
-    For a short scheduled job, use --hold to keep the lock for longer. Otherwise, a machine whose clock is
-    behind could find the lock free and run the job again.
+    For a short scheduled job, use --hold to keep the lock after the job ends. Otherwise, a machine whose
+    clock is behind could find the lock free and run the job again.
 
     \b
     Examples:

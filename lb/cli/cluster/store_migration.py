@@ -30,7 +30,8 @@ MIGRATE_TIMEOUT_S = 25.0
     "--abort",
     is_flag=True,
     help=(
-        "Cancel the migration and accept writes again. This is possible only if no instance has switched yet."
+        "Cancel the migration and accept writes again. This is possible only until an instance switches to"
+        " the new store."
     ),
 )
 @click.option(

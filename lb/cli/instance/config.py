@@ -81,7 +81,7 @@ def config() -> None:
 def show(path: str | None, *, expanded: bool) -> None:
     """Print the config file with all defaults filled in.
 
-    Secrets are shown as ***. Sites are printed as they were written. To see the listeners, routes and
+    Secrets are shown as ***. Sites are printed as [site.NAME] sections. To see the listeners, routes and
     upstreams that Accord creates from the sites, use --expanded.
 
     \b

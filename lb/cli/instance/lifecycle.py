@@ -111,14 +111,15 @@ def status(wait: float | None, member: str | None) -> None:
 @query_param_option(
     "--reapply",
     is_flag=True,
-    help="Apply the file's backend lists even if the cluster considers them outdated. Changes made with"
-    " `lb backend` to other backends are kept.",
+    help="Apply this file's backend lists even if another instance has applied a newer file. Accord adds,"
+    " changes or removes each backend that differs between the two files. All other backends keep the"
+    " changes made with `lb backend`.",
 )
 @query_param_option(
     "--force",
     is_flag=True,
-    help="Reload even if that leaves an upstream without an active backend. For an outdated file, use"
-    " --reapply.",
+    help="Reload even if that leaves an upstream without an active backend. To apply backend lists that"
+    " were skipped as outdated (stale-file), use --reapply instead.",
 )
 @wait_option
 @note_option

@@ -58,7 +58,7 @@ PORT = click.IntRange(1, 65535)
     multiple=True,
     help=(
         "Domain to serve over HTTPS, on :443 by default. Accord obtains the certificate automatically. A"
-        " private name gets a self-signed certificate. Can be repeated."
+        " private name, such as shop.internal, gets a self-signed certificate. Can be repeated."
     ),
 )
 @click.option(

@@ -32,7 +32,7 @@ READY_TIMEOUT_S = 30.0  # Further time for the new or the old controller to resp
 @admin_options
 @output_option
 def upgrade() -> None:
-    """Switch to the installed version without dropping requests.
+    """Upgrade the running instance to the installed version without dropping requests.
 
     Install the new version first. If the new version cannot start, the old version keeps running and
     this command reports the reason.

@@ -73,7 +73,7 @@ def version() -> None:
 def completion(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
-    To enable completion, add the matching line from the examples to your shell's startup file.
+    To enable completion, add the example line for your shell to the shell's startup file.
 
     \b
     Examples:

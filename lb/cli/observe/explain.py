@@ -48,9 +48,9 @@ def explain(
 
     Given a URL, shows the listener, route, plugins and backends that would handle the request. If the URL
     belongs to a site, only that site's routes are listed. The output also shows the settings that the route
-    inherits from its site, and the plugins that it skips. METHOD defaults to GET. No request is sent to a
-    backend. For a TCP listener or a passthrough route, use tcp://HOST:PORT, where HOST is the TLS server
-    name.
+    inherits from its site, and the plugins that the route skips. METHOD defaults to GET. No request is sent
+    to a backend. For a TCP listener or a passthrough route, use tcp://HOST:PORT, where HOST is the TLS
+    server name.
 
     Given a request ID, shows what happened to that request, whichever instance handled it. The
     request's duration is broken down into phases: waiting for the client, running plugins, waiting in

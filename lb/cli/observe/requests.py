@@ -36,7 +36,7 @@ filter_options = combine_options(
         type=DURATION,
         help="Show only requests that took at least this long.",
     ),
-    click.option("--instance", metavar="NAME", help="Show only the requests that this instance handled."),
+    click.option("--instance", metavar="NAME", help="Show only requests that the named instance handled."),
 )
 
 

@@ -106,7 +106,7 @@ instance_option = click.option(
     "--instance",
     "member",
     metavar="NAME",
-    help="Show the traffic of this instance instead of the cluster's total.",
+    help="Show the traffic of the named instance instead of the cluster's total.",
 )
 note_option = query_param_option(
     "--note", default="", metavar="TEXT", help="Reason to record in the change history."

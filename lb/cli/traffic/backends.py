@@ -130,7 +130,7 @@ write_options = combine_options(
         "--force",
         is_flag=True,
         help="Apply the change even if it leaves an upstream without an active backend, or if the backend's"
-        ' "host" label is a domain that another API token has added.',
+        ' "host" label names a domain that was added with another API token.',
     ),
     query_param_option(
         "--if-match",

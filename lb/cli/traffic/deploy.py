@@ -66,7 +66,8 @@ EXIT_CODES: Final = {
 @query_param_option(
     "--force",
     is_flag=True,
-    help="Start or abort the deploy even if that leaves no active backend, or fewer than active_min.",
+    help="Start or abort the deploy even if that leaves no active backend, or fewer than the upstream's"
+    " active_min setting requires.",
 )
 @query_param_option(
     "--allow-shared", is_flag=True, help="Deploy even if other upstreams continue to use the old backends."

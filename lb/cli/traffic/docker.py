@@ -75,8 +75,8 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 @click.option(
     "--advertise",
     metavar="IP",
-    help="IP address of this host. Containers are registered with this address and their published ports,"
-    " instead of their own addresses.",
+    help="IP address of this host. Each container is registered with this address and its published port,"
+    " instead of the container's own IP address.",
 )
 @click.option(
     "--network",
@@ -123,7 +123,7 @@ def docker(
     container, add the labels lb.NAME.upstream and lb.NAME.port, where NAME is any name, such as ssh. If the
     upstream's site has runtime_hosts.own_backends, set lb.host to the host name that the container serves.
 
-    Run this command once on each container host, with a token that has the role "register". Stopping
+    Run one `lb docker` process on each container host, with a token that has the role "register". Stopping
     the command does not remove any backends, so you can restart it without affecting traffic.
 
     \b

@@ -60,7 +60,7 @@ def host() -> None:
 @option_stored_in_context(
     "--wait",
     type=WAIT,
-    help="Wait up to this long, such as 2m, until the name has its certificate and every instance serves it.",
+    help="Wait up to this long, such as 2m, until every instance serves the name with its certificate.",
 )
 @query_param_option("--force", is_flag=True, help="Move the name if it belongs to another site.")
 @site_argument

@@ -34,10 +34,10 @@ def maintenance() -> None:
 )
 @click.argument("site", shell_complete=site_names)
 def on(site: str, exempt: tuple[str, ...]) -> None:
-    """Return the 503 page for all new requests to a site.
+    """Return a 503 maintenance page for all new requests to a site.
 
     SITE is the name of a [site.NAME] section in the config file. Routes with skip = "maintenance" stay
-    available. If you run the command again, its --exempt options replace the previous ones.
+    available. If you run the command again, the new --exempt list replaces the previous list.
 
     \b
     Examples:

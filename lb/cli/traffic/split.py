@@ -37,11 +37,11 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
     """Set the percentage of a route's traffic that each upstream receives.
 
     The split overrides the config file until you run `lb split reset`. When the percentages change,
-    most clients keep their upstream. For example, raising a canary from 1% to 5% moves only about 4% of
-    the clients.
+    most clients stay on the upstream that they were using. For example, raising a canary from 1% to
+    5% moves only about 4% of the clients.
 
-    If you list several routes, they are switched atomically. To give routes the same split, list all the
-    routes before the percentages.
+    If you list several routes, their splits change atomically. To give several routes the same split, list
+    all the routes before the percentages.
 
     \b
     Examples:

@@ -23,11 +23,12 @@ Relative file names are relative to the directory of the config file.
 ## Environment variables
 
 Any string can contain `${VAR}` or `${VAR:-default}`.
-To set a number from a variable, use quotes: `workers = "${WORKERS}"`.
-The default applies if the variable is unset or empty.
+To set a number from a variable, put the variable in quotes: `workers = "${WORKERS}"`.
+With `${VAR:-default}`, Accord uses `default` if the variable is unset or empty.
 Without a default, an unset variable is an error.
 For a literal `${`, write `$${`.
-Accord sees a variable's new value only after a restart, so keep secrets in files (such as `secret_file`).
+Accord sees a variable's new value only after a restart.
+To change a secret without a restart, store it in a file, and use a key such as `secret_file`.
 `lb check` reads the variables from your shell.
 With `lb rollout`, each instance reads the variables from its own environment.
 """

@@ -246,9 +246,9 @@ class Config(Section):
 
     serial: Annotated[int, Integer(0, 2**53)] | None = setting(
         None,
-        "Version number of this config file. Increase it with each change if you deploy by replacing"
-        " machines. A new member's file changes the cluster's backends only if its serial is higher than"
-        " the serial of the last file that the cluster applied.",
+        "Version number of this config file. If you deploy config changes by replacing machines, increase"
+        " the number with each change. A new member's file changes the cluster's backends only if its"
+        " serial is higher than the serial of the last file that the cluster applied.",
     )
     instance: Instance = setting(
         Instance(), "Settings of this instance, which are never shared with other cluster members."
