@@ -78,6 +78,12 @@ def errors_of(text: str, environ: Mapping[str, str] | None = None, *, at_start: 
     return str(raised.value)
 
 
+def test_a_rollout_cannot_set_a_dns_provider(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST)
+
+    assert "must not set [acme_dns]" in errors_of('acme_dns = { provider = "command", command = "/bin/sh" }')
+
+
 def test_every_section_is_either_local_or_shared() -> None:
     assert sorted((*LOCAL_SECTIONS, *SHARED_SECTIONS)) == sorted(config_keys(Config))
 

@@ -232,3 +232,23 @@ def test_a_public_route_does_not_inherit_a_protected_error_page(workdir: ConfigD
     assert sorted(routes["shop.closed"].error_pages) == ["404", "502", "504"]
     assert sorted(routes["shop.open"].error_pages) == ["502", "504"]
     assert list(routes["shop.open"].replace_errors or ()) == [502]
+
+
+def test_a_flat_route_never_receives_the_requests_of_a_site(workdir: ConfigDir) -> None:
+    flat = f'{SHOP}[upstream.flat]\n[route.flat]\npath = "=/admin"\nupstream = "flat"\n'
+    for host in ("", 'host = "*.test"\n'):
+        router = router_of(workdir, flat + host)
+        assert [outcome(router, name, "/admin") for name in ("shop.test", "other.test")] == ["shop", "flat"]
+
+    with pytest.raises(ConfigErrors, match="would bypass site"):
+        workdir.load(f'{flat}host = "shop.test"\n')
+
+
+def test_a_route_inherits_nothing_from_a_route_with_a_shorter_path(workdir: ConfigDir) -> None:
+    text = f"""{SHOP}
+    route.api = {{ path = "/api/", backends = "127.0.0.1:8001", body_max = "1MiB", plugins = "compress" }}
+    route.upload = {{ path = "/api/upload", timeout = "5s" }}
+    """
+    route = workdir.load(text).config.route["shop.upload"]
+
+    assert (route.upstream, route.body_max, len(route.plugins)) == ("shop", None, 0)

@@ -330,6 +330,16 @@ def test_invalid_or_oversized_headers_are_rejected(
     assert client.ask().body == b"ok"  # Other requests are unaffected.
 
 
+def test_listener_cannot_raise_the_header_limits_of_http2() -> None:
+    generous = replace(LISTENER, limits=ListenerLimits(header_size=200_000, headers=1_000))
+    many = [(b"x-%d" % number, b"1") for number in range(257)]
+    large = [(b"x-%d" % number, b"a" * 8_192) for number in range(9)]
+    with Origin(answer) as origin, Proxy([origin], listener=generous) as proxy, connect(proxy) as client:
+        assert [client.ask(b"/", *fields).status for fields in (many, large)] == [431, 431]
+        assert not origin.requests
+        assert [client.ask(b"/", *fields).status for fields in (many[:250], large[:7])] == [200, 200]
+
+
 SMUGGLING = [
     (b"transfer-encoding", b"chunked"),
     (b"connection", b"close"),

@@ -79,6 +79,8 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
         before = debian.run(PID)
         debian.run(f"dpkg -i /lb.deb; until test $({PID}) != {before.strip()}; do sleep 0.1; done")
         assert debian.run(ASK) == "hello"
+        debian.run("dpkg -r accord-lb")
+        debian.run('test -s /etc/lb/lb.toml; test -n "$(ls /var/lib/lb/)"; ! systemctl is-active lb')
         debian.run("dpkg -P accord-lb")
         left = debian.run("ls -d /etc/lb /var/lib/lb /var/log/lb /usr/bin/lb", good=False)
         assert left.count("No such file") == 4

@@ -74,3 +74,13 @@ def test_a_worker_that_hangs_is_replaced(daemon: Make, plain: str) -> None:
     assert well in one.workers()
     assert {one.ask().status for _ in range(20)} == {200}
     assert f"(pid {hanging}) is unresponsive: replacing it" in one.log()
+
+
+def test_paths_and_client_addresses_are_never_metric_labels(daemon: Make, backends: list[Backend]) -> None:
+    instance = daemon(config_of(backends, listener='trusted_proxies = ["127.0.0.1"]'), workers=1).start()
+    visitor = "198.51.100.23"
+
+    instance.ask("/chosen?chosen=1", fields={"X-Forwarded-For": visitor, "Host": "chosen.example"})
+    until(lambda: any(n for key, n in samples(instance).items() if key[0] == "lb_requests_total"), "a count")
+
+    assert [key for key in samples(instance) if "chosen" in str(key) or visitor in str(key)] == []

@@ -68,6 +68,37 @@ def test_uncacheable_response_is_fetched_every_time(fields: list[bytes], reason:
         assert b'; fwd=miss; detail="%b"\r\n' % reason in ask(proxy)
 
 
+@pytest.mark.parametrize(
+    "reply",
+    [
+        response(b"ok", b"Cache-Control: no-store, max-age=60"),
+        response(b"ok", b"Cache-Control: no-cache, max-age=60"),
+        response(b"ok", MINUTE, b"CDN-Cache-Control: no-store"),
+        response(b"ok", MINUTE, b"Vary: *"),
+        response(b"large", MINUTE),
+        b"HTTP/1.1 200 OK\r\n%b\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nlarge\r\n0\r\n\r\n" % MINUTE,
+        b"HTTP/1.1 200 OK\r\n%b\r\n\r\nok" % MINUTE,
+    ],
+    ids=["no-store", "no-cache", "targeted", "vary", "large", "large and chunked", "unframed"],
+)
+def test_forbidden_oversized_or_unframed_response_is_never_cached(reply: bytes) -> None:
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.send(reply.replace(b"\r\n", b"\r\nConnection: close\r\n", 1))
+
+    with caching(script, replace(ROUTE, cache=RouteCache(body_max=4))) as (proxy, origin):
+        assert [ask(proxy)[9:12] for _ in range(3)] == [b"200"] * 3
+        assert len(origin.requests) == 3
+
+
+def test_client_cannot_bypass_the_cache_with_cache_control() -> None:
+    demands = [f"Cache-Control: {each}" for each in ("no-cache", "no-store", "max-age=0", "min-fresh=9999")]
+    with caching(counting_script(b"Cache-Control: max-age=3600")) as (proxy, _):
+        ask(proxy)
+
+        assert {body(ask(proxy, "/", each)) for each in (*demands, "Pragma: no-cache")} == {b"1"}
+
+
 def test_hit_supports_conditional_range_and_head_requests() -> None:
     with caching(response(b"0123456789", MINUTE, b'ETag: "v1"', b"Content-Type: a/b")) as (proxy, origin):
         ask(proxy)

@@ -57,12 +57,14 @@ def test_request_and_response_are_forwarded(ends: ProtocolPair) -> None:
 
 def test_client_supplied_forwarding_headers_are_replaced(ends: ProtocolPair) -> None:
     lies = [(b"x-forwarded-for", b"6.6.6.6"), (b"x-real-ip", b"6.6.6.6"), (b"forwarded", b"for=6")]
+    lies.append((b"x-forwarded-host", b"forged.example"))
     with ends.run_proxy() as between, between.client() as client:
         client.ask(b"/", *lies, (b"proxy", b"http://6.6.6.6"), (b"x-forwarded-proto", b"https"))
 
     [request] = between.asked
     assert request.all(b"x-forwarded-for") == request.all(b"x-real-ip") == [b"127.0.0.1"]
     assert request.all(b"x-forwarded-proto") == [b"http"]
+    assert request.all(b"x-forwarded-host") == [b"a.example"]
     assert request.all(b"forwarded") == request.all(b"proxy") == []
     assert len(request.all(b"x-request-id")[0]) == 32
     assert request.all(b"via")[0].endswith(b" lb-00000000")

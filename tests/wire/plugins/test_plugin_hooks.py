@@ -114,10 +114,25 @@ def test_backend_receives_the_request_as_the_plugin_changed_it() -> None:
     assert got.count(b"\r\nHost:") == 1
 
 
-def test_plugin_cannot_set_framing_headers() -> None:
+def test_plugin_does_not_see_the_forwarding_headers_of_a_client() -> None:
     hooks = """
     def on_request(self, req):
-        req.headers.set("Content-Length", "5")
+        asked = [req.headers.get(f"x-forwarded-{name}") for name in ("for", "host", "proto", "user")]
+        return reply(200, body=repr([req.client, asked, list(req.headers)]))
+    """
+    forged = b"".join(b"X-Forwarded-%b: 6.6.6.6\r\n" % name for name in (b"For", b"Host", b"Proto", b"User"))
+    with proxy_with_hooks([], {"one": hooks}) as proxy:
+        seen = proxy.talk(CLOSE[:-2] + forged + b"\r\n")
+
+    assert b"127.0.0.1" in seen
+    assert b"6.6.6.6" not in seen
+
+
+@pytest.mark.parametrize("name", ["Content-Length", "Transfer-Encoding", "Host"])
+def test_plugin_cannot_set_framing_headers(name: str) -> None:
+    hooks = f"""
+    def on_request(self, req):
+        req.headers.set("{name}", "5")
     """
     with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
