@@ -114,6 +114,17 @@ def test_registry_backup_is_denied(admin_api: AdminHarness) -> None:
     assert not admin_api.instance.cluster.called
 
 
+def test_private_keys_are_transferred_only_on_the_local_socket(trusted: AdminHarness, tmp_path: Path) -> None:
+    """Neither an `admin` token nor a Unix socket in `admin.address` is enough."""
+    with admin_with_tokens(tmp_path) as admin_api:
+        for each, headers in ((trusted, {}), (admin_api, bearer("admin"))):
+            for response in (
+                each.get("/v1/certificates/backup", **headers),
+                each.ask("POST", "/v1/certificates/restore", {"files": {}}, **headers),
+            ):
+                assert (response.status, response.code) == (403, "forbidden")
+
+
 def test_restore_cannot_inject_a_rollout(admin_api: AdminHarness, trusted: AdminHarness) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     backup = trusted.get("/v1/cluster/backup").plain

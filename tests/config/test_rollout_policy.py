@@ -266,3 +266,22 @@ async def test_a_dry_run_cannot_read_a_file_that_became_a_link_to_a_secret(insta
     result = await dry_run_plugins(worker_config.plugins, config, request)
 
     assert REFUSED in result.plugins[0]["message"]
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'upstream.other = { backends = "a:1", health = { type = "redis", password_file = "FILE" } }',
+        'upstream.other = { backends = "a:1", health = { path = "/", headers_file = "FILE" } }',
+        'plugins.use = { use = "headers", request.set_file = "FILE" }',
+        'plugins.use = { use = "oidc", issuer = "https://a.example", client_id = "a", '
+        f'cookie_secret = "{"c" * 32}", client_secret_file = "FILE" }}',
+        'plugins.use = { use = "maintenance", page = "FILE" }',
+    ],
+)
+def test_a_private_key_cannot_be_sent_as_a_credential_or_a_page(instance: ConfigDir, setting: str) -> None:
+    """A rollout may name the key of a site's certificate, so only its content and its mode protect it."""
+    instance.write(f"-----BEGIN PRIVATE KEY-----\n{SECRET}\n-----END PRIVATE KEY-----\n", "site.key")
+    os.chmod("site.key", 0o600)
+    errors = errors_of(setting.replace("FILE", "site.key"))
+    assert "site.key: " in errors or "must not contain control characters" in errors

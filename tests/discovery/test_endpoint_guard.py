@@ -410,3 +410,12 @@ def test_a_write_examines_only_its_own_upstream() -> None:
     one.add("blog", STAFF)
     assert one.inputs().withheld is before
     assert aliases.calls < 10
+
+
+def test_mirror_target_and_external_store_are_reserved() -> None:
+    one = Instance()
+    one.configure("route", "app", plugins={"use": "mirror", "*values": {"url": "http://10.0.0.7:81"}})
+    one.configure("cluster", address=f"{OWN_IP}:7000", secret="s" * 32, store="etcd://10.0.0.8,10.0.0.9")
+    for address in ("10.0.0.7:81", "10.0.0.9:2379", "10.0.0.9:80"):
+        one.add("app", address)
+    assert one.used() == ["10.0.0.9:80"]

@@ -510,3 +510,16 @@ def test_stored_response_for_a_large_backend_keeps_its_etag() -> None:
     again = run(apply_accepted(registry, patch(B, BackendFields(weight=7))), first_put)[1]
 
     assert (again.etag, again.revision) == (first.etag, first.revision)
+
+
+@pytest.mark.parametrize("cluster", ["0" * 32, "f" * 32])
+def test_restore_neither_releases_nor_revives_a_lock(cluster: str) -> None:
+    def acquire(lock: str) -> AcquireLock:
+        return AcquireLock(lock=lock, owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key=lock)
+
+    saved = apply_accepted(Registry(cluster), acquire("then"))
+    current = apply_accepted(Registry("0" * 32), acquire("now"))
+
+    restored = apply_accepted(current, restore(backup(saved)))
+
+    assert restored.locks == current.locks

@@ -220,6 +220,16 @@ def test_revert_restores_an_upstream_that_had_no_file_backends() -> None:
     assert set(app(apply_accepted(back, first_file(A))).backends) == {A}
 
 
+def test_backend_drained_during_a_rollout_stays_drained_after_a_revert() -> None:
+    changed = DeclaredBackends({"app": (FileBackend(A), FileBackend(B, weight=9))})
+    there = play(with_backends(A, B), "offer a b c", changed)
+    drained = apply_accepted(there, patch(B, BackendFields(state=State.DRAINING)))
+
+    reverted = app(play(drained, "rollback")).backends[B]
+
+    assert (reverted.weight, reverted.state) == (1, State.DRAINING)
+
+
 def test_revert_needs_no_votes_and_keeps_api_changes() -> None:
     there = play(with_backends(A, B), "offer a b c", says(B))
     there = apply_accepted(there, remove(B, force=True), put(C))

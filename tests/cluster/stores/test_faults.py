@@ -172,6 +172,21 @@ def test_single_instance_copies_its_registry_into_the_store(tmp_path: Path) -> N
         assert weight(cluster["b"]) == 5
 
 
+def test_emptied_store_is_filled_again(tmp_path: Path) -> None:
+    with fleet(tmp_path, "etcd", "a") as cluster:
+        member = cluster["a"]
+        until(lambda: write(member, 5) == 200, "the first write")
+        before = member.instance.store.registry
+        cluster.server.kill()
+        shutil.rmtree(cluster.server.folder / "data")
+        cluster.server.start()
+
+        until(lambda: member.instance.store.registry.revision > before.revision, lambda: detail(member))
+        cluster.start("b")  # It has no data of its own, so it shows what the store holds.
+
+        assert (cluster["b"].instance.store.registry.id, weight(cluster["b"])) == (before.id, 5)
+
+
 def test_another_groups_store_is_left_alone(tmp_path: Path) -> None:
     with fleet(tmp_path, "etcd", "a") as cluster:
         cluster.stop("a")

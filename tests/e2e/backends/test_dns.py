@@ -11,6 +11,7 @@ import pytest
 from e2e.conftest import Make
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, until
 from harness.dns_server import DnsServer
+from lb.discovery.address_cache import AddressCache
 
 
 @pytest.fixture
@@ -64,6 +65,13 @@ def test_backends_follow_dns_and_survive_a_dns_failure(dns: DnsServer, daemon: M
             until(lambda: dns.asked.total() >= asked + 2, f"more questions: {failure}")  # noqa: B023
             assert answers(one) == {three, four}
         assert "keeping its last known addresses" in one.log()
+
+        saved = AddressCache(one.data_dir)
+        until(lambda: set(saved.read().get("app.test", ())) == {three, four}, "the addresses are saved")
+        dns.trouble = "SERVFAIL"
+        one.end()
+        one.start()
+        assert answers(one) == {three, four}, "the addresses survive a restart"
 
         dns.trouble = ""
         dns.records = {("app.test.", "A"): [two]}

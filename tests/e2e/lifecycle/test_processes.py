@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -140,11 +141,18 @@ def test_crashing_worker_backs_off_and_its_clients_are_served(daemon: Make, plai
     assert answers(one, 20) == {"a", "b"}
 
 
-def test_killed_supervisor_does_not_block_a_restart(daemon: Make, plain: str) -> None:
-    one = daemon(plain).start()
+def test_killed_supervisor_does_not_block_a_restart(daemon: Make, backends: list[Backend]) -> None:
+    one = daemon(config_of(backends)).start()
     children = [one.controller(), *one.workers()]
-    one.send(signal.SIGKILL)
-    one.wait()
+    with ThreadPoolExecutor(1) as pool:
+        in_flight = pool.submit(one.ask, "/hold")
+        until(lambda: any(each.holding.is_set() for each in backends), "the request is in flight")
+        one.send(signal.SIGKILL)
+        one.wait()
+        until(lambda: refuses(one.port), "the workers have begun to stop")
+        for each in backends:
+            each.hold.set()
+        assert in_flight.result().status == 200
     until(lambda: not any(map(is_alive, children)), "the others end")
     one.start()
     assert answers(one, 20) == {"a", "b"}
