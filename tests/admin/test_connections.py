@@ -15,7 +15,7 @@ from aiohttp import web
 from admin.conftest import TOKENS, admin_with_tokens
 from harness.admin_api import WAIT_TIMEOUT_S
 from lb.admin.framework import connections
-from lb.admin.framework.connections import AdminListener
+from lb.admin.framework.connections import KEPT_BODY_BYTES_MAX, AdminListener
 
 pytestmark = pytest.mark.core
 
@@ -50,6 +50,31 @@ async def test_connection_during_shutdown_is_served_or_closed(
             response = b""
     assert not response or response.startswith(b"HTTP/1.1 200 ")
     assert not caplog.records
+
+
+@pytest.mark.parametrize(("size", "stays_open"), [(100, True), (KEPT_BODY_BYTES_MAX + 1, False)])
+async def test_an_idle_connection_keeps_no_large_body(size: int, stays_open: bool) -> None:
+    """A token could otherwise leave two megabytes behind on each of a thousand connections."""
+    response = web.Response(body=bytes(100_000))
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        await request.read()
+        return response
+
+    server = web.Server(cast("Any", handle))
+    listener, listening = AdminListener(server), socket.create_server(("127.0.0.1", 0))
+    await listener.open(listening)
+    reader, writer = await asyncio.open_connection(*listening.getsockname())
+    writer.write(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (size, bytes(size)))
+    head = await reader.readuntil(b"\r\n\r\n")
+    await reader.readexactly(100_000)
+    writer.close()
+    listener.close()
+    server.pre_shutdown()
+    await server.shutdown(WAIT_TIMEOUT_S)
+
+    assert (b"Connection: close" not in head) == stays_open
+    assert response.body is None
 
 
 def test_idle_connections_are_evicted_and_authenticated_ones_stay(

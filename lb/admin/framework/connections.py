@@ -34,6 +34,7 @@ HEADER_TIMEOUT_S = 10.0  # From connecting to the end of the first request's hea
 KEEPALIVE_S = 75.0  # From a response to the end of the next request's headers.
 LINGER_S = 2.0  # For draining the rest of a rejected request body.
 HEAD_BYTES_MAX = 16 * 1024
+KEPT_BODY_BYTES_MAX: Final = 16 * 1024  # After a larger request body, the connection is closed.
 HEAD_END = b"\r\n\r\n"
 # Per event loop iteration, because the loop also runs leases and health checks.
 ACCEPT_BATCH: Final = 16
@@ -226,6 +227,17 @@ class AdminConnection(web.RequestHandler):
             self._lost.set_result(None)
         self._listener.release(self)
         super().connection_lost(exc)
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        """Send the response, and free large bodies, which aiohttp would keep until the next request."""
+        if request.content.total_bytes > KEPT_BODY_BYTES_MAX and isinstance(resp, web.Response):
+            resp.force_close()
+        sent, was_reset = await super().finish_response(request, resp, start_time)
+        if isinstance(sent, web.Response):
+            sent.body = None
+        return sent, was_reset
 
     def handle_error(
         self,
