@@ -11,7 +11,7 @@ import click
 from lb.cli.toolkit.renamed import reject_old_name
 
 LEADING_OPTIONS_KEY = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
-MAY_BE_EMPTY = frozenset({"note"})  # The options for which an empty value has a meaning.
+MAY_BE_EMPTY = frozenset({"note", "settings"})  # The options for which an empty value has a meaning.
 
 
 def _reject_empty_options(ctx: click.Context, args: list[str]) -> None:
