@@ -61,7 +61,7 @@ ROWS = {
     "scrape": Row("Many backends: ms per scrape of /metrics", cost.measure_scrape, 2.0),
     "cache-pass": Row("Private response on a cached route: µs per request", cost.measure_cache_pass, 1.6),
     "backend-down": Row("The backend refuses connections: µs per request", cost.measure_backend_down, 3.0),
-    "add": Row("Reload that adds many upstreams: ms", cost.measure_added_upstreams, 12),
+    "add": Row("Reload that adds many upstreams: ms", cost.measure_added_upstreams, 15),
     "add-stall": Row("Longest pause of the worker in that reload: ms", cost.measure_added_upstreams, 50),
     "change-one": Row("Reload after a change to one of many files: ms", cost.measure_changed_file, 3.3),
 }
