@@ -212,7 +212,7 @@ def test_parser_spawn_failure_is_reported(workdir: ConfigDir, monkeypatch: pytes
 
 def test_parser_from_another_build_is_rejected(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     workdir.write(SMALLEST)
-    monkeypatch.setattr(module, "BUILD_ID", "another")
+    monkeypatch.setattr("lb.ipc.build_id.BUILD_ID", "another")
 
     with pytest.raises(OperatorError, match="differs from the running version"):
         parse_once()
