@@ -24,20 +24,16 @@ class NoResponseError(ProbeError):
 
 
 class Http1Response:
-    """A final response whose headers have arrived. Its body is read only on demand."""
+    """A final response whose body is read only on demand. `location` is its Location header, if any."""
 
     def __init__(self, connection: ProbeConnection, method: str, head: ResponseHead, rest: bytes) -> None:
         self.status = head.status
+        found = _LOCATION.search(head.fields.block)
+        self.location = found[1].strip().decode(errors="replace") if found else ""
         self._connection = connection
         self._method = method
         self._fields = head.fields
         self._body_start = rest
-
-    @property
-    def location(self) -> str:
-        """The Location header, or "" if there is none."""
-        found = _LOCATION.search(self._fields.block)
-        return found[1].strip().decode(errors="replace") if found else ""
 
     async def body_matches(self, pattern: bytes) -> bool:
         """

@@ -383,23 +383,24 @@ class Prober:
                 sleeper.set_result(None)
 
     async def _probe_loop(self, watch: _ProbeState, delay: float) -> None:
+        target, owner = watch.target, _owner_of(watch.target)
         while True:
             await self._sleep(delay)
-            target = watch.target
+            if watch.target is not target:  # Its token may have changed.
+                target, owner = watch.target, _owner_of(watch.target)
             if target.has_primary or (lock := self._locks.get((target.address, target.token))) is None:
-                result, elapsed = await self._probe_with_limits(target)
+                result, elapsed = await self._probe_with_limits(target, owner)
             else:
                 await lock.acquire()
                 with ExitStack() as held:
                     held.callback(lock.release)
                     held.callback(self._loop.call_later(ADDRESS_LOCK_S, held.close).cancel)
-                    result, elapsed = await self._probe_with_limits(target)
+                    result, elapsed = await self._probe_with_limits(target, owner)
             self._record_result(watch, result, elapsed)
             delay = watch.health.next_check_delay(target.check.interval, self._rng)
 
-    async def _probe_with_limits(self, target: ProbeTarget) -> tuple[ProbeResult, float]:
+    async def _probe_with_limits(self, target: ProbeTarget, owner: Owner) -> tuple[ProbeResult, float]:
         """Probe once, within `PROBES_MAX` and the timeout. Return the result and its duration in seconds."""
-        owner = _owner_of(target)
         await self.limiter.acquire(owner)  # Thousands may wait here, and `slot` would need more memory.
         limit = StallAwareTimeout(self._loop, target.check.timeout)
         try:

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from enum import IntEnum
 from itertools import accumulate
+from operator import sub
 from typing import Any, Final, NamedTuple
 
 SLOW_WAIT_S: Final = 2.0  # An owner counts as held back once it has had waiters for this long.
@@ -94,7 +95,7 @@ class FairLimiter:
         self._waiting_max = waiting_max
         self._clock = clock
         self._used = [0] * len(Rank)
-        self._held: Counter[_Path] = Counter()
+        self._held: dict[_Path, int] = {}
         self._turns: dict[_Path, OrderedDict[_Path, None]] = {}  # The longer paths that have waiters.
         self._waiters: dict[_Path, OrderedDict[asyncio.Future[None], int]] = {}  # With their costs.
         self._waiting_since: dict[Owner, float] = {}
@@ -126,10 +127,9 @@ class FairLimiter:
         """Count units for an owner, even beyond its share. A negative cost releases them."""
         self._used[owner.rank] += cost
         for path in (owner[:2], owner) if owner.part else (owner[:2],):
-            self._held[path] += cost
-            if not self._held[path]:
-                del self._held[path]
-        while cost < 0 and (admitted := self._next_in_turn(())):
+            if held := self._held.pop(path, 0) + cost:
+                self._held[path] = held
+        while self._waiters and cost < 0 and (admitted := self._next_in_turn(())):
             self._wake(admitted)
 
     def take(self, owner: Owner, cost: int = 1) -> None:
@@ -170,7 +170,7 @@ class FairLimiter:
 
     async def acquire(self, owner: Owner, cost: int = 1) -> None:
         """Wait for the owner's turn and take units. Raise `LimitReachedError` beyond `waiting_max`."""
-        if owner not in self._waiters and self.has_room(owner, cost):
+        if owner not in self._waiters and self._room(owner) >= cost:
             self.add(owner, cost)
             return
         if 0 < self._waiting_max <= self.count_waiters(owner):
@@ -202,9 +202,9 @@ class FairLimiter:
     def _room(self, path: _Path) -> int:
         """Return the largest cost that a rank, an owner or a part of an owner may add."""
         rank = path[0]
-        free = [ceiling - used for ceiling, used in zip(self._ceilings, accumulate(self._used), strict=True)]
+        free = [*map(sub, self._ceilings, accumulate(self._used))]
         share = min(*free[rank:], self._token_max if rank is Rank.TOKEN else self.total)
-        return share - self._held[path[:2]] - (self._held[path] if len(path) > 2 else 0)
+        return share - self._held.get(path[:2], 0) - (self._held.get(path, 0) if len(path) > 2 else 0)
 
     def _next_in_turn(self, path: _Path) -> Owner | None:
         """Return the first owner below `path` that has room for its oldest waiter."""
