@@ -36,13 +36,8 @@ _CONTENT_LINES: Final = re.compile(
     rb"\r\ncontent-(?:type|encoding|language|length|range|disposition|md5|digest):[^\r]*", re.IGNORECASE
 )
 
-_MONTHS: Final = {
-    name: number
-    for number, name in enumerate(
-        (b"jan", b"feb", b"mar", b"apr", b"may", b"jun",
-         b"jul", b"aug", b"sep", b"oct", b"nov", b"dec"), 1,
-    )
-}  # fmt: skip
+_MONTH_NAMES: Final = b"jan feb mar apr may jun jul aug sep oct nov dec".split()
+_MONTHS: Final = {name: number for number, name in enumerate(_MONTH_NAMES, 1)}
 _TIME: Final = rb"(?P<h>[0-9]{2}):(?P<m>[0-9]{2}):(?P<s>[0-9]{2})"
 _DATES: Final = tuple(
     re.compile(form, re.IGNORECASE)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from lb.http.header_policy import punctuation_to_dashes
-from lb.http.message import ANY_NAME, NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values, name_hash_bits
+from lb.http.message import ANY_NAME, header_values, memoise_by_name, name_hash_bits
 from lb.support.mypyc import mypyc_attr
 
 if TYPE_CHECKING:
@@ -265,11 +265,7 @@ _names: Final[dict[str, _HeaderName]] = {}  # Memoised by the name as the plugin
 def _header_name(name: str) -> _HeaderName:
     field = _names.get(name)
     if field is None:
-        field = _HeaderName(name)
-        if len(_names) >= NAMES_CACHED_MAX:
-            _names.clear()
-        if len(name) <= NAME_CACHED_BYTES_MAX:
-            _names[name] = field
+        field = memoise_by_name(_names, name, _HeaderName(name))
     return field
 
 

@@ -8,8 +8,8 @@ in HTTP/1.1 syntax, so that forwarding them to an HTTP/1.1 backend needs no seri
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sized
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from lb.http.header_lists import find_cookie
 
@@ -22,6 +22,19 @@ _CLIENT_CERT_LINE: Final = re.compile(rb"\r\nclient-cert(?:-chain)?:[^\r]*", re.
 # Schemes that authenticate a connection instead of a request: NTLM, Negotiate, Nego2, Kerberos.
 _CONNECTION_AUTH: Final = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
+
+
+NameT = TypeVar("NameT", bound=Sized)
+T = TypeVar("T")
+
+
+def memoise_by_name(memo: dict[NameT, T], name: NameT, value: T) -> T:
+    """Store `value` under a header name, and return it. Clients choose the names, so `memo` is bounded."""
+    if len(name) <= NAME_CACHED_BYTES_MAX:
+        if len(memo) >= NAMES_CACHED_MAX:
+            memo.clear()
+        memo[name] = value
+    return value
 
 
 def name_hash_bits(first: i64, last: i64, length: i64) -> i64:

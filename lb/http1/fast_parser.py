@@ -20,13 +20,12 @@ from typing import TYPE_CHECKING, Final
 
 from lb.http.header_policy import IDENTITY_HEADERS, IDENTITY_PREFIXES, is_identity_header
 from lb.http.message import (
-    NAME_CACHED_BYTES_MAX,
-    NAMES_CACHED_MAX,
     RequestFields,
     RequestHead,
     ResponseFields,
     ResponseHead,
     connection_bound_auth_scheme,
+    memoise_by_name,
     name_hash_bits,
 )
 from lb.http1.parser import (
@@ -148,10 +147,7 @@ def _header_category(name: bytes, is_request: bool) -> int:
         )
         plain = _REQUEST_CATEGORIES if is_request else _RESPONSE_CATEGORIES
         category = plain.get(lower, _SLOW_PATH if has_rule else _OTHER)
-        if len(memo) >= NAMES_CACHED_MAX:
-            memo.clear()
-        if len(name) <= NAME_CACHED_BYTES_MAX:
-            memo[name] = category
+        memoise_by_name(memo, name, category)
     return category
 
 

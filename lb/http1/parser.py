@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import httptools
 
@@ -27,13 +27,12 @@ from lb.http.header_policy import (
     punctuation_to_dashes,
 )
 from lb.http.message import (
-    NAME_CACHED_BYTES_MAX,
-    NAMES_CACHED_MAX,
     RequestFields,
     RequestHead,
     ResponseFields,
     ResponseHead,
     connection_bound_auth_scheme,
+    memoise_by_name,
 )
 from lb.http.target import HOST, strip_ipv6_zone
 from lb.http1.start_lines import (
@@ -87,8 +86,6 @@ CONDITIONAL_HEADERS: Final = (
     b"if-match", b"if-modified-since", b"if-none-match", b"if-range", b"if-unmodified-since",
     b"range",
 )  # fmt: skip
-
-R = TypeVar("R")
 
 
 def parse_request_head(
@@ -292,14 +289,8 @@ def _parse_connection_options(values: set[bytes]) -> set[bytes] | None:
 
 
 def _identity_header_lines(lines: list[bytes]) -> list[bytes]:
-    return [
-        b"",
-        *(
-            line
-            for line in lines
-            if _find_request_header_handler(line.partition(b":")[0]) is _flag_identity_header
-        ),
-    ]
+    rules = [(line, _find_request_header_handler(line.partition(b":")[0])) for line in lines]
+    return [b"", *[line for line, rule in rules if rule is _flag_identity_header]]
 
 
 def grpc_to_http_status(value: bytes) -> int:
@@ -361,11 +352,7 @@ def _parse_request_connection(fields: RequestFields, value: bytes, nominated: se
         nominated.add(value)
 
 
-def _parse_request_upgrade(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    fields.upgrade = value.lower()
-
-
-def _parse_response_upgrade(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
+def _parse_upgrade(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]) -> None:
     fields.upgrade = value.lower()
 
 
@@ -463,7 +450,7 @@ _REQUEST_RULES: Final[dict[bytes, _RequestRule]] = {
     b"te": _parse_te,
     b"trailer": _parse_trailer_header,
     b"transfer-encoding": _parse_request_transfer_encoding,
-    b"upgrade": _parse_request_upgrade,
+    b"upgrade": _parse_upgrade,
     b"via": _parse_via,
 }
 # Request headers that are parsed or dropped, and not simply forwarded.
@@ -477,7 +464,7 @@ _RESPONSE_RULES: Final[dict[bytes, _ResponseRule]] = {
     b"keep-alive": _parse_response_keep_alive,
     b"trailer": _parse_trailer_header,
     b"transfer-encoding": _parse_response_transfer_encoding,
-    b"upgrade": _parse_response_upgrade,
+    b"upgrade": _parse_upgrade,
     b"x-accel-redirect": _flag_accel_redirect,
 }
 _PARSED_AND_FORWARDED: Final = (_flag_date_header, _parse_grpc_status, _flag_accel_redirect)
@@ -499,14 +486,9 @@ def _find_request_header_handler(name: bytes) -> _RequestRule | None:
     is_lookalike = plain != lower and (plain in SPECIAL_REQUEST_HEADERS or is_identity_header(plain))
     # Underscores are allowed in metadata keys (x-amz-meta-my_key), because those are signed.
     dropped = lower in DROPPED_FROM_REQUEST or b"_" in lower.partition(b"-meta-")[0]
-    other = (
-        _drop_header
-        if dropped or is_lookalike
-        else _flag_identity_header
-        if is_identity_header(lower)
-        else _forward_unchanged_sentinel
-    )
-    return _cache_header_handler(_request_rule_memo, name, _REQUEST_RULES.get(lower, other))
+    kept = _flag_identity_header if is_identity_header(lower) else _forward_unchanged_sentinel
+    other = _drop_header if dropped or is_lookalike else kept
+    return memoise_by_name(_request_rule_memo, name, _REQUEST_RULES.get(lower, other))
 
 
 def _find_response_header_handler(name: bytes) -> _ResponseRule | None:
@@ -514,15 +496,5 @@ def _find_response_header_handler(name: bytes) -> _ResponseRule | None:
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
-    rule = _RESPONSE_RULES.get(
-        lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_unchanged_sentinel
-    )
-    return _cache_header_handler(_response_rule_memo, name, rule)
-
-
-def _cache_header_handler(rules: dict[bytes, R], name: bytes, rule: R) -> R:
-    if len(rules) >= NAMES_CACHED_MAX:
-        rules.clear()
-    if len(name) <= NAME_CACHED_BYTES_MAX:
-        rules[name] = rule
-    return rule
+    other = _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_unchanged_sentinel
+    return memoise_by_name(_response_rule_memo, name, _RESPONSE_RULES.get(lower, other))

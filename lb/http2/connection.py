@@ -51,12 +51,7 @@ from lb.http2.sender import (
     WINDOW_UPDATE,
     Sender,
 )
-from lb.http2.stream import (
-    Stream,
-    check_trailers,
-    validate_request_headers,
-    validate_response_headers,
-)
+from lb.http2.stream import Stream, check_trailers, validate_request_headers, validate_response_headers
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -69,12 +64,14 @@ STEPS_PER_STREAM: Final = 3  # The frames that an ordinary request brings in one
 HPACK_BYTES_PER_STEP: Final = 16  # Header blocks that do not count as a request count by their size.
 
 _PAYLOAD_SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
+_NEVER_OPENED: Final = "received a frame for an HTTP/2 stream that was never opened"
+_WINDOW_TOO_LARGE: Final = "the HTTP/2 flow-control window exceeds its maximum"
 
 
 class H2ConnectionError(Exception):
-    """A connection error (RFC 9113 5.4.1): send GOAWAY with `code` and close."""
+    """A connection error (RFC 9113 5.4.1): send GOAWAY with `code`, by default PROTOCOL_ERROR, and close."""
 
-    def __init__(self, code: int, reason: str) -> None:
+    def __init__(self, reason: str, code: int = ErrorCode.PROTOCOL_ERROR) -> None:
         super().__init__(reason)
         self.code = code
         self.reason = reason
@@ -183,7 +180,7 @@ class Connection(Sender):
             while len(data) - at >= 9 and not self._preface:
                 end = at + 9 + (_read_uint16(data, at) << 8 | data[at + 2])
                 if end - at > 9 + FRAME_BYTES_MAX:
-                    raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large")
+                    raise H2ConnectionError("the HTTP/2 frame is too large", ErrorCode.FRAME_SIZE_ERROR)
                 if end > len(data):
                     break
                 if self.steps >= steps_max or (self._reset_count >= resets_max and data[at + 3] == HEADERS):
@@ -197,8 +194,8 @@ class Connection(Sender):
                 self.steps += 1
                 if len(self._out) > UNWRITTEN_MAX:
                     raise H2ConnectionError(
-                        ErrorCode.ENHANCE_YOUR_CALM,
                         "too many received HTTP/2 frames are waiting to be processed",
+                        ErrorCode.ENHANCE_YOUR_CALM,
                     )
         except H2ConnectionError as error:
             self._fail_connection(error.code, error.reason)
@@ -215,7 +212,7 @@ class Connection(Sender):
 
     def _read_preface(self, data: bytes) -> int:
         if not data.startswith(PREFACE[: len(data)]):
-            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
+            raise H2ConnectionError("invalid HTTP/2 connection preface")
         if len(data) < len(PREFACE):
             return 0
         self._preface = b""
@@ -223,15 +220,13 @@ class Connection(Sender):
 
     def _dispatch_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if self._block_stream and (kind != CONTINUATION or stream_id != self._block_stream):
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "another frame interrupted an HTTP/2 header block"
-            )
+            raise H2ConnectionError("another frame interrupted an HTTP/2 header block")
         if kind == HEADERS:
             self._on_headers(flags, stream_id, payload)
         elif kind == DATA:
             self._on_data(flags, stream_id, payload)
         elif not self._got_settings and kind != SETTINGS:
-            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first HTTP/2 frame must be SETTINGS")
+            raise H2ConnectionError("the first HTTP/2 frame must be SETTINGS")
         elif kind == WINDOW_UPDATE and len(payload) == 4:
             self._on_window_update(stream_id, _read_uint31(payload, 0))
         elif kind == SETTINGS:
@@ -251,14 +246,14 @@ class Connection(Sender):
         self._overhead_frames += 1
         if self._overhead_frames > OVERHEAD_FRAMES_MAX:
             raise H2ConnectionError(
-                ErrorCode.ENHANCE_YOUR_CALM, "too many HTTP/2 frames that make no progress"
+                "too many HTTP/2 frames that make no progress", ErrorCode.ENHANCE_YOUR_CALM
             )
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.recv_window -= len(payload)
         if self.recv_window < 0:
             raise H2ConnectionError(
-                ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection's flow-control window"
+                "DATA exceeds the connection's flow-control window", ErrorCode.FLOW_CONTROL_ERROR
             )
         stream = self.find_stream(stream_id)
         if stream is None or stream.remote_closed:
@@ -309,9 +304,7 @@ class Connection(Sender):
         if stream is not None:
             self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
         elif self._is_idle_stream(stream_id):
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
-            )
+            raise H2ConnectionError(_NEVER_OPENED)
         elif not self._closed_streams.get(stream_id, True):
             self._count_no_progress_frame()
             self._write_frame(RST_STREAM, 0, stream_id, ErrorCode.STREAM_CLOSED.to_bytes(4, "big"))
@@ -325,16 +318,14 @@ class Connection(Sender):
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id % 2 == 0 or not self._got_settings:
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "a HEADERS frame is not allowed on this HTTP/2 stream"
-            )
+            raise H2ConnectionError("a HEADERS frame is not allowed on this HTTP/2 stream")
         self_dependent = False
         if flags & PADDED:
             payload = _strip_padding(payload)
         if flags & PRIORITIZED:
             if len(payload) < 5:
                 raise H2ConnectionError(
-                    ErrorCode.FRAME_SIZE_ERROR, "an HTTP/2 HEADERS frame is too short for its priority fields"
+                    "an HTTP/2 HEADERS frame is too short for its priority fields", ErrorCode.FRAME_SIZE_ERROR
                 )
             self_dependent = _read_uint31(payload, 0) == stream_id
             payload = payload[5:]
@@ -350,14 +341,12 @@ class Connection(Sender):
 
     def _on_continuation(self, flags: int, payload: bytes) -> None:
         if not self._block_stream:
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "CONTINUATION without a preceding HEADERS frame"
-            )
+            raise H2ConnectionError("CONTINUATION without a preceding HEADERS frame")
         self._block_frames += 1
         self._block_size += len(payload)
         limits = self._limits
         if self._block_size > limits.block_bytes or self._block_frames > limits.continuations:
-            raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "the HTTP/2 header block is too long")
+            raise H2ConnectionError("the HTTP/2 header block is too long", ErrorCode.ENHANCE_YOUR_CALM)
         if flags & END_HEADERS:
             stream_id, self._block_stream = self._block_stream, 0
             self._on_header_block(stream_id, payload, ends=self._block_flags & END_STREAM != 0)
@@ -369,13 +358,13 @@ class Connection(Sender):
         try:
             self._decoder.feed(payload)
         except HpackError as error:
-            raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
+            raise H2ConnectionError(str(error), ErrorCode.COMPRESSION_ERROR) from None
 
     def _on_header_block(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         try:
             fields = self._decoder.decode(block)
         except HpackError as error:
-            raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
+            raise H2ConnectionError(str(error), ErrorCode.COMPRESSION_ERROR) from None
         stream = self.find_stream(stream_id)
         if stream is None:
             if not self._server or stream_id <= self._last_peer_id:
@@ -407,9 +396,9 @@ class Connection(Sender):
         if self._is_idle_stream(stream_id) or (
             stream_id not in self._closed_streams and len(self._closed_streams) < CLOSED_STREAMS_MAX
         ):
-            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
+            raise H2ConnectionError("an HTTP/2 stream ID is out of order")
         if not self._closed_streams.get(stream_id, True):
-            raise H2ConnectionError(ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream")
+            raise H2ConnectionError("received HEADERS on a closed HTTP/2 stream", ErrorCode.STREAM_CLOSED)
         self._count_no_progress_frame()
 
     def _open_stream(self, stream_id: int, fields: Headers | None, *, ends: bool) -> None:
@@ -467,36 +456,28 @@ class Connection(Sender):
         stream = self.find_stream(stream_id)
         if not stream_id:
             if not increment:
-                raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero")
+                raise H2ConnectionError("WINDOW_UPDATE with an increment of zero")
             self.send_window += increment
             if self.send_window > WINDOW_MAX:
-                raise H2ConnectionError(
-                    ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
-                )
+                raise H2ConnectionError(_WINDOW_TOO_LARGE, ErrorCode.FLOW_CONTROL_ERROR)
         elif stream is not None:
             stream.send_window += increment
             if not increment:
                 self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero")
             elif stream.send_window > WINDOW_MAX:
-                self._fail_stream(
-                    stream, ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
-                )
+                self._fail_stream(stream, ErrorCode.FLOW_CONTROL_ERROR, _WINDOW_TOO_LARGE)
             elif stream.queued and stream.send_window > 0:
                 self._ready[stream_id] = stream
         elif self._is_idle_stream(stream_id):
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
-            )
+            raise H2ConnectionError(_NEVER_OPENED)
         self._count_no_progress_frame()  # Sending DATA earns credit for these: see `_send_data_frame`.
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "an HTTP/2 SETTINGS frame has a nonzero stream ID"
-            )
+            raise H2ConnectionError("an HTTP/2 SETTINGS frame has a nonzero stream ID")
         if len(payload) % 6 or (flags & ACK and payload):
             raise H2ConnectionError(
-                ErrorCode.FRAME_SIZE_ERROR, "an HTTP/2 SETTINGS frame has an invalid length"
+                "an HTTP/2 SETTINGS frame has an invalid length", ErrorCode.FRAME_SIZE_ERROR
             )
         if flags & ACK:
             self._count_no_progress_frame()
@@ -504,7 +485,7 @@ class Connection(Sender):
             return
         if len(payload) > 6 * SETTINGS_MAX:
             raise H2ConnectionError(
-                ErrorCode.ENHANCE_YOUR_CALM, "too many SETTINGS parameters in an HTTP/2 frame"
+                "too many SETTINGS parameters in an HTTP/2 frame", ErrorCode.ENHANCE_YOUR_CALM
             )
         pairs = list(struct.iter_unpack("!HI", payload))
         for key, value in pairs:
@@ -520,41 +501,35 @@ class Connection(Sender):
     def _apply_setting(self, key: int, value: int) -> None:
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > WINDOW_MAX:
-                raise H2ConnectionError(
-                    ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
-                )
+                raise H2ConnectionError(_WINDOW_TOO_LARGE, ErrorCode.FLOW_CONTROL_ERROR)
             increment, self._initial_window = value - self._initial_window, value
             for stream in tuple(self.streams.values()):
                 stream.send_window += increment
                 if stream.send_window > WINDOW_MAX:
-                    raise H2ConnectionError(
-                        ErrorCode.FLOW_CONTROL_ERROR, "the HTTP/2 flow-control window exceeds its maximum"
-                    )
+                    raise H2ConnectionError(_WINDOW_TOO_LARGE, ErrorCode.FLOW_CONTROL_ERROR)
                 if stream.queued and stream.send_window > 0:
                     self._ready[stream.id] = stream
         elif (key == Setting.ENABLE_PUSH and value > 1) or (
             key == Setting.MAX_FRAME_SIZE and not FRAME_BYTES_MAX <= value < 2**24
         ):
-            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 SETTINGS value")
+            raise H2ConnectionError("invalid HTTP/2 SETTINGS value")
 
     def _send_ack(self, kind: int, payload: bytes) -> None:
         self._acks += 1
         if self._acks > ACKNOWLEDGEMENTS_MAX:
             raise H2ConnectionError(
-                ErrorCode.ENHANCE_YOUR_CALM,
                 "the HTTP/2 peer is not reading the acknowledgements of its frames",
+                ErrorCode.ENHANCE_YOUR_CALM,
             )
         self._write_frame(kind, ACK, 0, payload)
 
     def _on_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != _PAYLOAD_SIZES.get(kind, len(payload)):
             if kind != PRIORITY:
-                raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
+                raise H2ConnectionError("invalid HTTP/2 frame length", ErrorCode.FRAME_SIZE_ERROR)
             self._on_invalid_priority(stream_id, ErrorCode.FRAME_SIZE_ERROR)
         elif (kind in (PRIORITY, RST_STREAM)) is not (stream_id != 0) or kind == PUSH_PROMISE:
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "the HTTP/2 frame type is not allowed on this stream"
-            )
+            raise H2ConnectionError("the HTTP/2 frame type is not allowed on this stream")
         elif kind == PING:
             if not flags & ACK:
                 self._events.append(PingReceived())
@@ -577,7 +552,7 @@ class Connection(Sender):
         if (stream := self.streams.get(stream_id)) is not None:
             self._fail_stream(stream, code, "invalid HTTP/2 stream priority")
         elif self._is_idle_stream(stream_id):
-            raise H2ConnectionError(code, "invalid HTTP/2 stream priority")
+            raise H2ConnectionError("invalid HTTP/2 stream priority", code)
 
     def _on_rst_stream(self, stream_id: int, code: int) -> None:
         stream = self.find_stream(stream_id)
@@ -585,15 +560,13 @@ class Connection(Sender):
             stream.remote_closed = True
             self._close_stream(stream, code or (0 if stream.local_closed else ErrorCode.CANCEL))
         elif self._is_idle_stream(stream_id):
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
-            )
+            raise H2ConnectionError(_NEVER_OPENED)
         else:
             self._count_no_progress_frame()
 
     def _on_goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
-            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
+            raise H2ConnectionError("invalid HTTP/2 frame length", ErrorCode.FRAME_SIZE_ERROR)
         self._count_no_progress_frame()
         last, code = struct.unpack_from("!II", payload)
         self._draining = True
@@ -631,5 +604,5 @@ def _read_uint31(data: bytes, at: i64) -> i64:
 
 def _strip_padding(payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
-        raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than its HTTP/2 frame")
+        raise H2ConnectionError("the padding is longer than its HTTP/2 frame")
     return payload[1 : len(payload) - payload[0]]

@@ -12,7 +12,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from lb.http.header_policy import is_identity_header
-from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, name_hash_bits
+from lb.http.message import memoise_by_name, name_hash_bits
 from lb.http1.parser import CONDITIONAL_HEADERS, SPECIAL_REQUEST_HEADERS, SPECIAL_RESPONSE_HEADERS
 from lb.support.charset import charset, consists_of
 
@@ -119,11 +119,7 @@ def field_name(text: bytes) -> FieldName:
     if name is None:
         if _VALID_NAME.fullmatch(text) is None:
             return INVALID_NAME
-        name = FieldName(text)
-        if len(text) <= NAME_CACHED_BYTES_MAX:
-            if len(_names) >= NAMES_CACHED_MAX:
-                _names.clear()
-            _names[text] = name
+        name = memoise_by_name(_names, text, FieldName(text))
     return name
 
 

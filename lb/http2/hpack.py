@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX
+from lb.http.message import memoise_by_name
 from lb.http2 import huffman
 from lb.http2.fields import (
     CONNECTION_SPECIFIC,
@@ -394,11 +394,7 @@ _encoded_names: Final[dict[bytes, _EncodedName]] = {}  # The key is the name as 
 def _encoded_name(spelled: bytes) -> _EncodedName:
     name = _encoded_names.get(spelled)
     if name is None:
-        name = _EncodedName(spelled.lower())
-        if len(spelled) <= NAME_CACHED_BYTES_MAX:
-            if len(_encoded_names) >= NAMES_CACHED_MAX:
-                _encoded_names.clear()
-            _encoded_names[spelled] = name
+        name = memoise_by_name(_encoded_names, spelled, _EncodedName(spelled.lower()))
     return name
 
 

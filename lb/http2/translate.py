@@ -37,11 +37,7 @@ STATUSES_WITHOUT_LENGTH: Final = frozenset({b"204", b"304"})
 
 
 def request_from_h2(
-    fields: Iterable[tuple[bytes, bytes]],
-    line_max: int,
-    fields_max: int,
-    *,
-    end_stream: bool,
+    fields: Iterable[tuple[bytes, bytes]], line_max: int, fields_max: int, *, end_stream: bool
 ) -> RequestHead:
     """
     Convert the fields of an HTTP/2 request to a `RequestHead`.

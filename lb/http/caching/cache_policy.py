@@ -20,7 +20,7 @@ from urllib.parse import quote, urljoin
 from lb.errors import ClientError
 from lb.http.conditional import parse_http_date
 from lb.http.header_policy import is_url_override_header, is_user_identity_header, punctuation_to_dashes
-from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
+from lb.http.message import header_values, memoise_by_name
 from lb.http.name_folding import fold_names
 from lb.http.paths import normalise_path, percent_decode
 from lb.http.routes.routing import normalise_host
@@ -177,10 +177,7 @@ def _header_cache_flags(name: bytes) -> int:
             role |= _KEYED
         if is_user_identity_header(plain) or is_credential_header(plain):
             role |= _IDENTIFIES
-        if len(_roles_by_name) >= NAMES_CACHED_MAX:
-            _roles_by_name.clear()
-        if len(name) <= NAME_CACHED_BYTES_MAX:
-            _roles_by_name[name] = role
+        memoise_by_name(_roles_by_name, name, role)
     return role
 
 

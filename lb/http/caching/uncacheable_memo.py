@@ -17,7 +17,7 @@ from lb.http.caching.cache_policy import (
     unconditional_no_store_reason,
 )
 from lb.http.long_lived import EVENT_STREAM_HEADERS
-from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
+from lb.http.message import header_values, memoise_by_name
 
 REASONS_MAX: Final = 64  # Per route.
 SIGNATURE_BYTES_MAX: Final = 512
@@ -85,11 +85,7 @@ class UncacheableMemo:
     def _find_header(self, name: bytes) -> _Header:
         header = self._headers.get(name)
         if header is None:
-            header = _Header(name, self._role_of(name.lower()))
-            if len(self._headers) >= NAMES_CACHED_MAX:
-                self._headers.clear()
-            if len(name) <= NAME_CACHED_BYTES_MAX:
-                self._headers[name] = header
+            header = memoise_by_name(self._headers, name, _Header(name, self._role_of(name.lower())))
         return header
 
     def _role_of(self, name: bytes) -> int:

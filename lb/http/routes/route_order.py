@@ -16,12 +16,8 @@ def outranks(route: Route | None, other: Route | None) -> bool:
 
 def _decoded_precedence(route: Route) -> tuple[int, int, int, int]:
     host_class, host_length, path_class, _, _ = route_precedence(route)
-    return (
-        host_class,
-        host_length,
-        path_class,
-        -len(decode_pattern(normalise_path_pattern(route.path)) or ""),
-    )
+    path = decode_pattern(normalise_path_pattern(route.path)) or ""
+    return host_class, host_length, path_class, -len(path)
 
 
 def rank_conditions(route: Route) -> tuple[int, int, int, int, str]:
@@ -44,11 +40,6 @@ def route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int, 
     host_class = 0 if exact else 1 if route.hosts else 2
     path = normalise_path_pattern(route.path) or ""
     path_class = 3 if path == "/" else {"=": 0, "/": 1, "~": 2, "": 3}[path[:1]]
-    length = -len(path)
-    return (
-        host_class,
-        -longest,
-        -1 if route.refusal == DENIED else path_class,
-        length,
-        rank_conditions(route),
-    )
+    if route.refusal == DENIED:
+        path_class = -1
+    return host_class, -longest, path_class, -len(path), rank_conditions(route)

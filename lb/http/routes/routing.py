@@ -697,15 +697,7 @@ class _PathTable:
 class _HostTable:
     """The routes of one listener, by host."""
 
-    __slots__ = (
-        "_any",
-        "_exact",
-        "_has_runtime_hosts",
-        "_runtime",
-        "_suffixes",
-        "default",
-        "has_methods",
-    )  # fmt: skip
+    __slots__ = ("_any", "_exact", "_has_runtime_hosts", "_runtime", "_suffixes", "default", "has_methods")
 
     def __init__(self, default: Match, runtime: RuntimeHosts) -> None:
         self._runtime = runtime

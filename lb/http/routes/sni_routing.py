@@ -76,12 +76,10 @@ def build_sni_routers(
         name = listener.name
         if listener.protocol == TCP:
             own = [route for route in routes if name in route.listeners]
-            routers[name] = SniRouter(
-                listener, own, listener.upstream or implicit_upstream(routes, upstreams)
-            )
+            default = listener.upstream or implicit_upstream(routes, upstreams)
+            routers[name] = SniRouter(listener, own, default)
         elif name in passthrough:
             own = [route for route in routes if name in (route.listeners or (name,))]
-            routers[name] = SniRouter(
-                listener, [each for each in own if each.passthrough or each.hosts], None, runtime
-            )
+            by_host = [each for each in own if each.passthrough or each.hosts]
+            routers[name] = SniRouter(listener, by_host, None, runtime)
     return routers
