@@ -85,25 +85,24 @@ class Balancer(Generic[C]):
     def observe(self, candidate: C, seconds: float, now: float) -> None:
         """Called with the latency of a request to `candidate`, in seconds."""
 
+    def _first_untried_or_backup(
+        self, candidates: Sequence[C], start: int, tried: Container[C], key: bytes, now: float
+    ) -> C | None:
+        """
+        Return the first candidate from index `start`, wrapping around, that is not in `tried`, or a backup.
+
+        This examines at most len(tried) + 1 candidates.
+        """
+        for offset in range(len(candidates)):
+            candidate = candidates[(start + offset) % len(candidates)]
+            if candidate not in tried:
+                return candidate
+        return None if self._backup_balancer is None else self._backup_balancer.pick(tried, key, now)
+
 
 def candidate_id(candidate: C) -> tuple[str, str]:
     """Return the identity of a candidate, which is stable when the balancer is rebuilt."""
     return candidate.key, candidate.address
-
-
-def first_untried(candidates: Sequence[C], start: int, tried: Container[C]) -> C | None:
-    """
-    Return the first candidate from index `start`, wrapping around, that is not in `tried`.
-
-    This examines at most len(tried) + 1 candidates.
-    """
-    for index in range(start, len(candidates)):
-        if candidates[index] not in tried:
-            return candidates[index]
-    for index in range(start):
-        if candidates[index] not in tried:
-            return candidates[index]
-    return None
 
 
 def cumulative_weight_fractions(candidates: Sequence[C]) -> list[float]:

@@ -19,7 +19,7 @@ from struct import unpack_from
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from lb.balance.balancer import Balancer, C, first_untried
+from lb.balance.balancer import Balancer, C
 
 if TYPE_CHECKING:
     import random
@@ -67,10 +67,7 @@ class ConsistentHash(Balancer[C]):
             candidate = self._candidates[number]
             if candidate not in tried:
                 return candidate
-        other = first_untried(self._candidates, number, tried)
-        if other is None and self._backup_balancer is not None:
-            return self._backup_balancer.pick(tried, key, now)
-        return other
+        return self._first_untried_or_backup(self._candidates, number, tried, key, now)
 
 
 def build_slot_table(weights: Mapping[bytes, int]) -> Sequence[int]:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
+from dataclasses import field
 from typing import TYPE_CHECKING, Final
 
 from lb.model import Outlier
@@ -99,20 +100,12 @@ def ejection_refusal_reason(
     return ""
 
 
-@dataclass(frozen=True, slots=True)
-class SavedEjections:
-    """The state of `Ejections` for the next controller."""
-
-    active: dict[str, Ejection]
-    ended: dict[str, tuple[int, float]]
-
-
+@dataclass(slots=True)
 class Ejections:
-    """The current ejections of one upstream, and the history of those that have ended."""
+    """The current ejections of one upstream, and the history of those that have ended. Saved as JSON."""
 
-    def __init__(self) -> None:
-        self.active: dict[str, Ejection] = {}
-        self._ended: dict[str, tuple[int, float]] = {}  # (ejection count, time the last one ended)
+    active: dict[str, Ejection] = field(default_factory=dict)
+    ended: dict[str, tuple[int, float]] = field(default_factory=dict)  # The count, and when the last ended.
 
     def eject(
         self,
@@ -139,7 +132,7 @@ class Ejections:
         else:
             if refusal := ejection_refusal_reason(address, pool, self.active, rule.ejected_max):
                 return refusal
-            count, ended = self._ended.pop(address, (0, now))
+            count, ended = self.ended.pop(address, (0, now))
             count = 1 if now - ended >= EJECTION_RESET_S else count + 1
         seconds = min(rule.eject * count, max(EJECT_MAX_S, rule.eject))
         until = now + seconds * (1 + rng.uniform(0.0, JITTER))
@@ -150,25 +143,14 @@ class Ejections:
         """Return an endpoint to service, keeping its count. Return its ejection, if it had one."""
         ejection = self.active.pop(address, None)
         if ejection is not None:
-            self._ended[address] = (ejection.count, now)
+            self.ended[address] = (ejection.count, now)
         return ejection
 
     def forget_endpoints_except(self, addresses: Collection[str]) -> bool:
         """Forget endpoints that are not in `addresses`. Return True if any was ejected."""
-        for address in self._ended.keys() - addresses:
-            del self._ended[address]
+        for address in self.ended.keys() - addresses:
+            del self.ended[address]
         removed = self.active.keys() - addresses
         for address in removed:
             del self.active[address]
         return bool(removed)
-
-    def save(self) -> SavedEjections:
-        """Return a copy of the state."""
-        return SavedEjections(dict(self.active), dict(self._ended))
-
-    @classmethod
-    def from_saved(cls, saved: SavedEjections) -> Ejections:
-        """Restore the result of `save`."""
-        ejections = cls()
-        ejections.active, ejections._ended = saved.active, saved.ended
-        return ejections

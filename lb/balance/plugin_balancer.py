@@ -37,11 +37,7 @@ class PluginBalancer(RoundRobin[C]):
     _delegate: Any  # The plugin's balancer, or None. mypyc would enforce any other type.
 
     def set_policy(
-        self,
-        policy: Any,
-        candidates: Sequence[C],
-        rng: random.Random,
-        before: Balancer[C] | None,
+        self, policy: Any, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         """Create the plugin's balancer, passing it the previous one if the class is unchanged."""
         self._members = frozenset(candidates)

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.balancer import Balancer, C, cumulative_weight_fractions, first_untried
+from lb.balance.balancer import Balancer, C, cumulative_weight_fractions
 
 if TYPE_CHECKING:
     import random
@@ -42,7 +42,4 @@ class RandomChoice(Balancer[C]):
             candidate = self._candidates[index]
             if candidate not in tried:
                 return candidate
-        other = first_untried(self._candidates, index, tried)
-        if other is None and self._backup_balancer is not None:
-            return self._backup_balancer.pick(tried, key, now)
-        return other
+        return self._first_untried_or_backup(self._candidates, index, tried, key, now)

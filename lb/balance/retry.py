@@ -18,9 +18,8 @@ BURST_INTERVAL_S: Final = 10.0  # once per this interval, all in-flight requests
 REFUSALS_MAX: Final = 16  # limit on the attempts of a request that backends keep refusing
 REPLAY_BYTES_MAX: Final = 64 * 1024
 SAME_BACKEND_DELAY_S: Final[tuple[float, ...]] = (0.025, 0.25)
-RETRY_STEP_S: Final = (
-    0.025  # Delayed requests are retried at multiples of this, so that they share a wake-up.
-)
+# Delayed requests are retried at multiples of this, so that they share a wake-up.
+RETRY_STEP_S: Final = 0.025
 
 
 class Failure(Enum):

@@ -13,7 +13,7 @@ from heapq import heapify, heapreplace
 from math import gcd
 from typing import TYPE_CHECKING, Final, Generic
 
-from lb.balance.balancer import Balancer, C, candidate_id, first_untried
+from lb.balance.balancer import Balancer, C, candidate_id
 
 if TYPE_CHECKING:
     import random
@@ -100,10 +100,7 @@ class RoundRobin(Balancer[C]):
             if candidate not in tried:
                 return candidate
         self._other_at = (self._other_at + 1) % len(self._candidates)
-        other = first_untried(self._candidates, self._other_at, tried)
-        if other is None and self._backup_balancer is not None:
-            return self._backup_balancer.pick(tried, key, now)
-        return other
+        return self._first_untried_or_backup(self._candidates, self._other_at, tried, key, now)
 
 
 # --- Precomputed schedule ---------------------------------------------------------------------

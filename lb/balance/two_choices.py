@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
-from lb.balance.balancer import Balancer, C, cumulative_weight_fractions, first_untried
+from lb.balance.balancer import Balancer, C, cumulative_weight_fractions
 
 if TYPE_CHECKING:
     import random
@@ -55,7 +55,7 @@ class TwoChoices(Balancer[C]):
         if first in tried:
             first = second
             if first in tried:
-                return self._pick_untried(other, tried, key, now)
+                return self._first_untried_or_backup(candidates, other, tried, key, now)
         elif self._is_better(second, first) and second not in tried:
             return second
         return first
@@ -75,9 +75,3 @@ class TwoChoices(Balancer[C]):
         if index == excluded or index == len(edges):  # rare floating-point rounding error
             return excluded - 1 if excluded else 1
         return index
-
-    def _pick_untried(self, index: int, tried: Container[C], key: bytes, now: float) -> C | None:
-        other = first_untried(self._candidates, index, tried)
-        if other is None and self._backup_balancer is not None:
-            return self._backup_balancer.pick(tried, key, now)
-        return other

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from lb.balance.outlier import SavedEjections
+from lb.balance.outlier import Ejections
 from lb.certificates import store as certificates
 from lb.control.active_config import PART, ActiveConfig
 from lb.control.components import (
@@ -68,7 +68,7 @@ def restore_acme(acme: AcmeComponents, saved: ConfigSnapshot) -> None:
 
 def restore_backends(backends: BackendComponents, saved: ConfigSnapshot) -> None:
     """Continue with the previous controller's ejections, overrides, health and DNS results."""
-    ejections = from_json(dict[str, SavedEjections], orjson.loads(saved.parts[OUTLIERS_PART]))
+    ejections = from_json(dict[str, Ejections], orjson.loads(saved.parts[OUTLIERS_PART]))
     backends.ejections.restore(ejections)
     backends.overrides.restore(orjson.loads(saved.parts[FORCED_PART]))
     backends.prober.restore(orjson.loads(saved.parts[CHECKS_PART]))

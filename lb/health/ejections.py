@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from operator import is_not
 from typing import Final
 
-from lb.balance.outlier import Ejected, Ejection, Ejections, SavedEjections
+from lb.balance.outlier import Ejected, Ejection, Ejections
 from lb.ipc.backend_endpoints import (
     KUBERNETES,
     BackendSettingsRow,
@@ -87,20 +87,13 @@ class OutlierEjector:
             rng=self._rng,
         )
         where, reason = f"{upstream}/{address}", CAUSES.get(cause, cause)
+        extra = {"upstream": upstream, "backend": address}
         if isinstance(result, str):
-            self._warn_not_ejected(
-                (upstream, address), f"{where} is not ejected although {reason}: {result}", now
-            )
+            if self._log_throttle.allow(now, (upstream, address)):  # It may fail for hours.
+                log.warning("%s", f"{where} is not ejected although {reason}: {result}", extra=extra)
         elif result is not before:
-            seconds = result.until - now
-            log.warning(
-                "%s is ejected for %.0f s (%s): %s",
-                where,
-                seconds,
-                format_ejection_count(result.count),
-                reason,
-                extra={"upstream": upstream, "backend": address},
-            )
+            seconds, count = result.until - now, format_ejection_count(result.count)
+            log.warning("%s is ejected for %.0f s (%s): %s", where, seconds, count, reason, extra=extra)
             self._last_health[upstream, address] = endpoint_health(upstream, address, sources)
             self._publish()
 
@@ -138,13 +131,13 @@ class OutlierEjector:
         if changed:
             self._publish()
 
-    def save(self) -> dict[str, SavedEjections]:
-        """Return the state for the next controller."""
-        return {name: each.save() for name, each in self._upstreams.items()}
+    def save(self) -> Mapping[str, Ejections]:
+        """Return the state for the next controller. Serialise it at once, because it is not a copy."""
+        return self._upstreams
 
-    def restore(self, data: Mapping[str, SavedEjections]) -> None:
+    def restore(self, data: Mapping[str, Ejections]) -> None:
         """Restore the state saved by the previous controller."""
-        self._upstreams = {name: Ejections.from_saved(each) for name, each in data.items()}
+        self._upstreams = dict(data)
         self.ejections = self._active_ejections()
         for name, ejections in self.ejections.items():
             # The earlier health status is unknown. Assume healthy, so that only an observed
@@ -191,11 +184,6 @@ class OutlierEjector:
 
     def _active_ejections(self) -> dict[str, dict[str, Ejection]]:
         return {name: dict(each.active) for name, each in self._upstreams.items() if each.active}
-
-    def _warn_not_ejected(self, key: tuple[str, str], message: str, now: float) -> None:
-        """Log that an endpoint is not ejected, rate-limited because it may fail for hours."""
-        if self._log_throttle.allow(now, key):
-            log.warning("%s", message, extra={"upstream": key[0], "backend": key[1]})
 
 
 def ejection_pools(upstream: str, sources: SnapshotInputs) -> dict[str, dict[str, bool]]:

@@ -54,9 +54,7 @@ class ProbeResponse:
 
 
 async def send_request(
-    connection: ProbeConnection,
-    headers: list[tuple[bytes, bytes]],
-    body: bytes | None = None,
+    connection: ProbeConnection, headers: list[tuple[bytes, bytes]], body: bytes | None = None
 ) -> ProbeResponse:
     """Send one request on a new connection and read the response. May raise ProbeError."""
     engine = new_upstream_connection()

@@ -298,12 +298,9 @@ def _redirects_to_https(status: int, location: str, path: str) -> bool:
     Django and Rails redirect every plain HTTP request in this way, before they touch the page or
     the database. Such a backend would otherwise pass its check however broken it is.
     """
-    if not 300 <= status <= 399:
+    if not 300 <= status <= 399 or not location.lower().startswith("https://"):
         return False
-    return (
-        location.lower().startswith("https://")
-        and "/" + location[len("https://") :].partition("/")[2] == path
-    )
+    return "/" + location[len("https://") :].partition("/")[2] == path
 
 
 def _describe_redirect(response: http1_probe.Http1Response) -> str:
@@ -343,9 +340,8 @@ async def _probe_http2(target: ProbeTarget, *, over_tls: bool = False) -> ProbeR
         if is_grpc:
             request = http2_probe.encode_grpc_check(check.service or "")
             response = await http2_probe.send_request(connection, headers, request)
-            problem = http2_probe.grpc_health_failure_reason(response) + _host_header_mismatch_hint(
-                target, response.status
-            )
+            problem = http2_probe.grpc_health_failure_reason(response)
+            problem += _host_header_mismatch_hint(target, response.status)
             return _unexpected_response(problem, response.status) if problem else ProbeResult(True, "serving")
         response = await http2_probe.send_request(connection, headers)
     is_redirect = _redirects_to_https(response.status, response.headers.get("location", ""), path.decode())
@@ -353,9 +349,8 @@ async def _probe_http2(target: ProbeTarget, *, over_tls: bool = False) -> ProbeR
         return await _probe_http2(target, over_tls=True)
     if not _is_expected(check, response.status):
         reason = f"status {response.status}, expected {check.expect}"
-        return _unexpected_response(
-            reason + _host_header_mismatch_hint(target, response.status), response.status
-        )
+        reason += _host_header_mismatch_hint(target, response.status)
+        return _unexpected_response(reason, response.status)
     if check.body is not None and check.body.encode() not in response.body:
         return _unexpected_response(f"the body does not contain {check.body!r}", response.status)
     return ProbeResult(True, f"status {response.status}")

@@ -11,14 +11,7 @@ from lb.config.sections.schema import Config, Upstream
 from lb.health.probe import ProbeTarget
 from lb.ipc.backend_endpoints import backend_addresses, backend_hostname, backend_rows
 from lb.ipc.config_snapshot import SnapshotInputs
-from lb.model import (
-    HTTPS,
-    SNI_FROM_HOST,
-    State,
-    endpoint_authority,
-    endpoint_server_name,
-    sni_from_host,
-)
+from lb.model import HTTPS, SNI_FROM_HOST, State, endpoint_authority, endpoint_server_name, sni_from_host
 from lb.net.proxy_protocol import encode_proxy_header
 from lb.net.tls import HTTP2
 from lb.registry.deploy_changes import new_backends
@@ -189,10 +182,8 @@ def _backends_to_check(name: str, sources: SnapshotInputs, entry: UpstreamEntry 
     new = _addresses_being_deployed(sources.registry.deploys.get(name), entry)
     for row in backend_rows(name, sources.config.upstream[name], entry):
         # Include draining and disabled backends, so their health is known when they are re-enabled.
-        addresses, in_service = (
-            sources.allowed_endpoints(name, row),
-            row.state == State.ACTIVE and row.weight > 0,
-        )
+        addresses = sources.allowed_endpoints(name, row)
+        in_service = row.state == State.ACTIVE and row.weight > 0
         is_new = any(each.removeprefix(HTTPS) in new for each in addresses)
         yield _Checked(backend_hostname(row.address), addresses, in_service, row.serves, row.token, is_new)
     for address, host in sources.departed.get(name, ()):

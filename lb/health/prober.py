@@ -30,9 +30,7 @@ from lb.health.redis_probe import SERVER_FULL
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
 from lb.ipc.backend_endpoints import token_owner
 from lb.ipc.config_snapshot import HealthStatuses
-from lb.model import (
-    Health,
-)
+from lb.model import Health
 from lb.support.fair_limiter import FairLimiter, Owner, Rank
 from lb.support.fast_dataclass import dataclass
 from lb.support.log_throttle import LogThrottle
@@ -278,7 +276,7 @@ class Prober:
             uses = Counter(map(attrgetter("address", "token"), given.values()))
             self._locks = {key: self._locks.get(key) or asyncio.Lock() for key, n in uses.items() if n > 1}
             if any(each.check.type == "redis" for each in (*added.values(), *removed)):
-                self._update_redis_masters({key: each.target for key, each in self._states.items()})
+                self._update_redis_masters()
             self._publish_health_statuses((*gone, *added))
 
     def set_primaries(self, primaries: Mapping[str, str]) -> None:
@@ -294,10 +292,10 @@ class Prober:
 
     # Internals
 
-    def _update_redis_masters(self, targets: Mapping[Key, ProbeTarget]) -> None:
+    def _update_redis_masters(self) -> None:
         endpoints: dict[str, list[str]] = {}
-        for (upstream, endpoint), target in targets.items():
-            if target.check.type == "redis":
+        for (upstream, endpoint), watch in self._states.items():
+            if watch.target.check.type == "redis":
                 endpoints.setdefault(upstream, []).append(endpoint)
         self._redis = {upstream: self._redis.get(upstream) or RedisMasters() for upstream in endpoints}
         for upstream, masters in self._redis.items():
@@ -335,9 +333,8 @@ class Prober:
     def _start_probing(self, key: Key, watch: _ProbeState) -> None:
         """Start probing: immediately if the status is unknown, otherwise after a random delay."""
         self._states[key] = watch
-        self._spawn_task(
-            watch, self._rng.uniform(0.0, RESTORE_JITTER_S) if watch.health.is_status_known else 0.0
-        )
+        delay = self._rng.uniform(0.0, RESTORE_JITTER_S) if watch.health.is_status_known else 0.0
+        self._spawn_task(watch, delay)
 
     def _spawn_task(self, watch: _ProbeState, delay: float) -> None:
         watch.task = self._loop.create_task(self._probe_loop(watch, delay))

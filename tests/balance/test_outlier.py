@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 
+import orjson
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,6 +21,7 @@ from lb.balance.outlier import (
     record_failure_is_outlier,
 )
 from lb.model import Outlier
+from lb.support.typed_json import from_json
 
 RULE = Outlier(errors=3, within=10.0, eject=10.0, ejected_max=0.5)
 NO_JITTER = random.Random()
@@ -124,7 +126,7 @@ def test_ejections_survive_serialization() -> None:
     eject(ejections, 0.0)
     ejections.uneject("a", 10.0)
     eject(ejections, 11.0)
-    again = Ejections.from_saved(ejections.save())
+    again = from_json(Ejections, orjson.loads(orjson.dumps(ejections)))
     assert again.active == ejections.active
     again.uneject("a", 31.0)
     assert eject(again, 32.0).count == 3

@@ -8,7 +8,7 @@ from dataclasses import replace
 import orjson
 import pytest
 
-from lb.balance.outlier import SavedEjections
+from lb.balance.outlier import Ejections
 from lb.config.sections.schema import Config
 from lb.health import ejections
 from lb.health.ejections import OutlierEjector, ejection_pools
@@ -131,7 +131,7 @@ def test_ejections_survive_a_controller_restart(instance: Instance) -> None:
     instance.outliers.on_outlier(1, "app", ONE, "status")
     after = Instance()
     after.outliers.restore(
-        from_json(dict[str, SavedEjections], orjson.loads(orjson.dumps(instance.outliers.save())))
+        from_json(dict[str, Ejections], orjson.loads(orjson.dumps(instance.outliers.save())))
     )
     assert after.outliers.ejections == instance.outliers.ejections
     after.check(ONE, Health.HEALTHY)
