@@ -3,28 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from lb.certificates.ca_requests import fetch_advice
-from lb.certificates.holds import (
-    RENEWAL_INFO,
-    Holds,
-)
-from lb.certificates.managed import (
-    ManagedCertificates,
-    chain_text,
-)
-from lb.certificates.order.order_process import (
-    OrderProcess,
-)
-from lb.certificates.schedule import (
-    ARI_ERROR_INTERVAL_S,
-    ARI_INTERVAL_S,
-    RenewalInfo,
-)
+from lb.certificates.holds import RENEWAL_INFO
+from lb.certificates.managed import ManagedCertificates, chain_text
+from lb.certificates.order.order_process import OrderProcess
+from lb.certificates.schedule import ARI_ERROR_INTERVAL_S, ARI_INTERVAL_S, RenewalInfo
 from lb.config.files.certificates import CertKeyPair
-from lb.config.sections.schema import Config
 from lb.support.aligned_timers import sleep_aligned
 
 ARI_POLL_S: Final = 3.0
@@ -36,21 +22,11 @@ ARI_RENEWAL_GAP_S: Final = 6 * 3600.0
 
 
 class RenewalAdvice:
-    """Fetches and holds the CA's advice for each served certificate. `wall` returns Unix time."""
+    """Fetches and holds the CA's advice for each served certificate."""
 
-    def __init__(
-        self,
-        managed: ManagedCertificates,
-        holds: Holds,
-        orders: OrderProcess,
-        config: Callable[[], Config],
-        wall: Callable[[], float],
-    ) -> None:
-        self._managed = managed
-        self._holds = holds
+    def __init__(self, managed: ManagedCertificates, orders: OrderProcess) -> None:
+        self._managed, self._holds, self._wall_clock = managed, managed.holds, managed.wall_clock
         self._orders = orders
-        self._config = config
-        self._wall_clock = wall
         self._clock = asyncio.get_running_loop().time
         self._renewal_info: dict[str, RenewalInfo] = {}
 
@@ -63,9 +39,9 @@ class RenewalAdvice:
 
     async def refresh(self) -> bool:
         """If any advice is missing or stale, fetch it with all that is nearly stale, and return True."""
-        await self._managed.load_holds(self._holds)
+        await self._managed.load_holds()
         now = self._wall_clock()
-        if self._holds.longest(self._config().acme.directory, [RENEWAL_INFO], now):
+        if self._holds.longest(self._managed.acme.directory, [RENEWAL_INFO], now):
             return False
         pairs = {
             name: pair
@@ -80,7 +56,7 @@ class RenewalAdvice:
         names = [name for name in pairs if name not in known or known[name].is_stale(now, ARI_BATCH_FRACTION)]
         chains = {name: chain_text(pairs[name]) for name in names[:ARI_BATCH_MAX]}
         results = await fetch_advice(
-            self._orders.run, self._holds, self._config().acme, chains, self._wall_clock
+            self._orders.run, self._holds, self._managed.acme, chains, self._wall_clock
         )
         now = self._wall_clock()
         for name, result in results.items():

@@ -10,16 +10,11 @@ from typing import Final
 
 from pydantic import NonNegativeInt
 
-from lb.certificates.holds import (
-    Holds,
-)
-from lb.certificates.schedule import (
-    Validity,
-    needs_renewal,
-)
+from lb.certificates.holds import Holds
+from lb.certificates.schedule import Validity, needs_renewal
 from lb.certificates.store import CertificateStore
 from lb.config.files.certificates import CertKeyPair
-from lb.config.sections.acme import AcmeDns
+from lb.config.sections.acme import Acme, AcmeDns
 from lb.config.sections.schema import Config
 from lb.ipc.worker_config import acme_cert_paths
 from lb.storage.atomic_file import AtomicFileIo
@@ -82,6 +77,7 @@ class ManagedCertificates:
     The certificates that the active config requests from the CA, by hostname. `wall` returns Unix time.
 
     Attributes:
+        holds: The holds on requests to the CA, which runtime host names share.
         failures: The last failure of each hostname whose last order has failed.
         waiting_since: When each hostname began to wait for other members (loop clock).
         renewed_at: When each certificate was last replaced (loop clock).
@@ -90,15 +86,21 @@ class ManagedCertificates:
     def __init__(
         self, certificates: CertificateStore, config: Callable[[], Config], wall: Callable[[], float]
     ) -> None:
-        self._certificates = certificates
+        self.store = certificates
         self._config = config
-        self._wall_clock = wall
+        self.wall_clock = wall
         self._clock = asyncio.get_running_loop().time
         self._files_config: Config | None = None
         self._files_cache: dict[str, tuple[str, str]] = {}
+        self.holds = Holds()
         self.failures: dict[str, OrderFailure] = {}
         self.waiting_since: dict[str, float] = {}
         self.renewed_at: dict[str, float] = {}
+
+    @property
+    def acme(self) -> Acme:
+        """The `[acme]` section of the active config."""
+        return self._config().acme
 
     def paths(self) -> dict[str, tuple[str, str]]:
         """Return the certificate path and the key path for each ACME hostname."""
@@ -112,26 +114,26 @@ class ManagedCertificates:
 
     def served(self, name: str) -> CertKeyPair | None:
         """Return the certificate served for a hostname, if the configured CA issued it."""
-        files, ca = self.paths().get(name), self._config().acme.directory
-        pair = self._certificates.served_cert(files) if files else None
+        files, ca = self.paths().get(name), self.acme.directory
+        pair = self.store.served_cert(files) if files else None
         return pair if pair and pair.pem.startswith(ca_url_comment_line(ca)) else None
 
     def usable(self, name: str) -> CertKeyPair | None:
         """Return the served certificate, or None if its files have been removed or are unusable."""
         files = self.paths().get(name)
-        return None if files and self._certificates.has_file_error(files) else self.served(name)
+        return None if files and self.store.has_file_error(files) else self.served(name)
 
     async def install(self, name: str, pem: bytes) -> bool:
         """Store and serve a certificate and its key. Return False if an order is still needed."""
-        files, ca = self.paths().get(name), self._config().acme.directory
+        files, ca = self.paths().get(name), self.acme.directory
         if files is None or not pem.startswith(ca_url_comment_line(ca)):
             return False
         previous = self.served(name)
         await asyncio.to_thread(_write_cert_and_key, *files, pem)
-        await self._certificates.poll_pair(files)
+        await self.store.poll_pair(files)
         loaded = self.usable(name)
         # A certificate that is not valid yet does not replace a valid one.
-        if loaded == previous or needs_renewal(loaded, self._wall_clock()):
+        if loaded == previous or needs_renewal(loaded, self.wall_clock()):
             return False
         if previous is not None:
             recent = {key: at for key, at in self.renewed_at.items() if key in self.paths()}
@@ -142,8 +144,7 @@ class ManagedCertificates:
     def last_failure(self, name: str) -> OrderFailure | None:
         """Return the hostname's last failure at the configured CA, if any."""
         failure = self.failures.get(name)
-        directory = self._config().acme.directory
-        return failure if failure is not None and failure.ca == directory else None
+        return failure if failure is not None and failure.ca == self.acme.directory else None
 
     def record_outcome(self, name: str, failure: OrderFailure | None) -> None:
         """Record the outcome of the last order (None for success) and expose it in the status."""
@@ -151,19 +152,19 @@ class ManagedCertificates:
         self.waiting_since.pop(name, None)
         failures = {**self.failures, name: failure}
         self.failures = {key: each for key, each in failures.items() if each and key in files}
-        self._certificates.failed = {files[key]: each.reason for key, each in self.failures.items()}
+        self.store.failed = {files[key]: each.reason for key, each in self.failures.items()}
 
-    async def load_holds(self, holds: Holds) -> None:
+    async def load_holds(self) -> None:
         """Read the holds of the previous process, once the config has an ACME hostname."""
         if files := next(iter(self.paths().values()), None):
-            await holds.load(os.path.dirname(files[0]), self._wall_clock())
+            await self.holds.load(os.path.dirname(files[0]), self.wall_clock())
 
     async def pause_while_idle(self, interval_s: float) -> None:
         """Wait one interval per `NAMES_PER_POLL` hostnames, or until a certificate or the config changes."""
-        seen = self._certificates.current
+        seen = self.store.current
         for _ in range(1 + len(self.paths()) // NAMES_PER_POLL):
             await sleep_aligned(interval_s)
-            if self._certificates.current is not seen:
+            if self.store.current is not seen:
                 return
 
 

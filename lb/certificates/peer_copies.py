@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
 from lb.certificates.account import AcmeAccount
-from lb.certificates.holds import (
-    Hold,
-    Holds,
-)
-from lb.certificates.managed import (
-    ManagedCertificates,
-    OrderFailure,
-)
-from lb.certificates.store import CertificateStore
+from lb.certificates.holds import Hold
+from lb.certificates.managed import ManagedCertificates, OrderFailure
 from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import Call
 from lb.config.files.certificates import CertKeyPair
-from lb.config.sections.schema import Config
 from lb.support.fast_dataclass import dataclass
 
 log = logging.getLogger(__name__)
@@ -74,35 +66,23 @@ class CopyResult:
 
 
 class PeerCopies:
-    """Answers the other members' queries for a certificate, and queries them. `wall` returns Unix time."""
+    """Answers the other members' queries for a certificate, and queries them."""
 
-    def __init__(
-        self,
-        cluster: ClusterMember,
-        certificates: CertificateStore,
-        managed: ManagedCertificates,
-        holds: Holds,
-        config: Callable[[], Config],
-        wall: Callable[[], float],
-    ) -> None:
+    def __init__(self, cluster: ClusterMember, managed: ManagedCertificates) -> None:
+        self._managed, self._holds, self._wall_clock = managed, managed.holds, managed.wall_clock
         self._cluster = cluster
-        self._certificates = certificates
-        self._managed = managed
-        self._holds = holds
-        self._config = config
-        self._wall_clock = wall
 
     async def share_certificate(self, request: GetCertificate) -> SharedCertificate:
         """
         Handle a peer's query: return a hostname's certificate and key (encrypted) and refusal.
         """
-        name, account = request.hostname, self._certificates.account
+        name, account = request.hostname, self._managed.store.account
         if account is None or name not in self._managed.paths():
             return SharedCertificate()
         pair, failure = self._managed.served(name), self._managed.last_failure(name)
         return SharedCertificate(
             challenge=self._managed.challenge_type(name),
-            profile=self._config().acme.profile,
+            profile=self._managed.acme.profile,
             refusal=replace(failure, transient=0) if failure and failure.refused else None,
             not_before=pair.not_before if pair else 0.0,
             not_after=pair.not_after if pair else 0.0,
@@ -135,7 +115,7 @@ class PeerCopies:
         """Apply a member's backoff, unless its order differed from the one that this instance would place."""
         if (failure := response.refusal) is None:
             return
-        acme, known = self._config().acme, self._managed.last_failure(name)
+        acme, known = self._managed.acme, self._managed.last_failure(name)
         refused_order = failure.ca, response.challenge, response.profile
         own_order = acme.directory, self._managed.challenge_type(name), acme.profile
         if refused_order == own_order and (known is None or failure.at > known.at):

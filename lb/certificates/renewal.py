@@ -26,16 +26,13 @@ from uuid import uuid4
 import orjson
 
 from lb.certificates.account import AcmeAccount
-from lb.certificates.advice import (
-    RenewalAdvice,
-)
+from lb.certificates.advice import RenewalAdvice
 from lb.certificates.ca_requests import order_request
 from lb.certificates.holds import (
     ACCOUNT,
     CACHE_MARGIN_S,
     CACHE_WAIT_MAX_S,
     Hold,
-    Holds,
     name_subject,
     record_subject,
 )
@@ -57,12 +54,8 @@ from lb.certificates.order.order_process import (
     RateLimitedError,
     TransientError,
 )
-from lb.certificates.peer_copies import (
-    PeerCopies,
-)
-from lb.certificates.schedule import (
-    needs_renewal,
-)
+from lb.certificates.peer_copies import PeerCopies
+from lb.certificates.schedule import needs_renewal
 from lb.certificates.store import CertificateStore
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS
 from lb.cluster.member import ClusterMember
@@ -161,11 +154,11 @@ class AcmeManager:
         self._ready = ready
         self._wall_clock = wall
         self._clock = asyncio.get_running_loop().time
-        self.holds = Holds()
         self.orders = OrderProcess()
         self._managed = ManagedCertificates(certificates, config, wall)
-        self.advice = RenewalAdvice(self._managed, self.holds, self.orders, config, wall)
-        self.copies = PeerCopies(cluster, certificates, self._managed, self.holds, config, wall)
+        self.holds = self._managed.holds
+        self.advice = RenewalAdvice(self._managed, self.orders)
+        self.copies = PeerCopies(cluster, self._managed)
         self._deferred: dict[str, str] = {}  # The challenge record that each hostname has had to wait for.
         self._last_check: dict[str, float] = {}  # When each hostname was last checked (loop clock).
         self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
@@ -197,15 +190,12 @@ class AcmeManager:
             # The CA has not counted local errors, such as a wrong DNS key, so retry them now. A
             # refusal may have been for the previous profile or challenge type.
             has_new_profile = previous[0] != config.acme.profile
-            for name in [
-                name
-                for name, each in self._managed.failures.items()
-                if has_new_profile
-                or challenge_type(name, previous[1], previous_names) != self._managed.challenge_type(name)
-                or (not each.refused and previous != self._order_settings)
-            ]:
-                self._managed.record_outcome(name, None)
-                self._next_check.pop(name, None)
+            for name, each in list(self._managed.failures.items()):
+                challenge = challenge_type(name, previous[1], previous_names)
+                is_new_order = has_new_profile or challenge != self._managed.challenge_type(name)
+                if is_new_order or (not each.refused and previous != self._order_settings):
+                    self._managed.record_outcome(name, None)
+                    self._next_check.pop(name, None)
         for name, each in self._managed.failures.items():
             self._managed.failures[name] = replace(each, count=min(each.count, RELOAD_FAILURES_MAX))
 
@@ -214,7 +204,7 @@ class AcmeManager:
         running: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
-                await self._managed.load_holds(self.holds)
+                await self._managed.load_holds()
                 now = self._clock()
                 self._next_check = {name: until for name, until in self._next_check.items() if until > now}
                 due = self._due_hostnames()
@@ -232,15 +222,11 @@ class AcmeManager:
         """Return whether a hostname can be processed at the same time as those that are `running`."""
         if name in running or name not in self._managed.paths():
             return False
-        if self._managed.challenge_type(name) == DNS_01 and DNS_01 in map(
-            self._managed.challenge_type, running
-        ):
+        type_of, failures = self._managed.challenge_type, self._managed.failures
+        if type_of(name) == DNS_01 and DNS_01 in map(type_of, running):
             return False  # Any two hostnames may turn out to have the same challenge record.
         # Hostnames that point elsewhere can take long to fail, so they must leave room for the others.
-        return (
-            name not in self._managed.failures
-            or sum(each in self._managed.failures for each in running) < RETRIES_MAX
-        )
+        return name not in failures or sum(each in failures for each in running) < RETRIES_MAX
 
     async def _process_hostname(self, name: str, running: dict[str, asyncio.Task[None]]) -> None:
         ca, account = self._config().acme.directory, self._certificates.account

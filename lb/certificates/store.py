@@ -88,6 +88,11 @@ class _CertEntry:
     retry_at: float = inf  # When to read the files again even if unchanged, in Unix time.
     log_throttle: LogThrottle = field(default_factory=lambda: LogThrottle(WARN_INTERVAL_S))
 
+    @property
+    def pair(self) -> CertKeyPair | None:
+        """`value`, unless that is a CA bundle."""
+        return self.value if isinstance(self.value, CertKeyPair) else None
+
 
 @dataclass(frozen=True, slots=True)
 class _SavedEntry:
@@ -292,11 +297,8 @@ class CertificateStore:
                 continue
             changed |= await self._reload_entry(key, entry, stamp, protected)
             self._unsettled.add(key)
-        self._unsettled = {
-            key
-            for key in self._unsettled
-            if key in self._entries and self._entries[key].bad_since is not None
-        }
+        remaining = [key for key in self._unsettled if key in self._entries]
+        self._unsettled = {key for key in remaining if self._entries[key].bad_since is not None}
         if not changed and not self._is_steady():
             changed = self.current.out_of_date != self._certs_outside_validity_period()
             self._start_steady_period()
@@ -309,7 +311,7 @@ class CertificateStore:
 
     def _start_steady_period(self) -> None:
         now = self._wall_clock()
-        pairs = [each.value for each in self._entries.values() if isinstance(each.value, CertKeyPair)]
+        pairs = [each.pair for each in self._entries.values() if each.pair]
         times = [at for each in pairs for at in (each.not_before, _first_warning_at(each), each.not_after)]
         times += [each.retry_at for each in self._entries.values()]
         start = max((at for at in times if at <= now), default=-inf)
@@ -364,7 +366,7 @@ class CertificateStore:
         if len(key) == 1:
             return _CertEntry(read_ca_bundle(key[0], protected), stamp)
         found, now = read_cert_and_key(key[0], key[1], checked, protected), self._wall_clock()
-        if isinstance(before.value, CertKeyPair) and _is_in_validity_period(before.value, now):
+        if before.pair and _is_in_validity_period(before.pair, now):
             if found.not_after <= now:
                 raise CertValidityError(
                     f"{key[0]} expired at {format_utc_minute(found.not_after)}", "renew the certificate"
@@ -382,12 +384,12 @@ class CertificateStore:
 
     def _expiry_warning(self, key: Key, entry: _CertEntry) -> str | None:
         """Return a warning if a certificate expires soon, has expired or is not yet valid."""
-        now, pair = self._wall_clock(), entry.value
-        if isinstance(pair, CertKeyPair) and pair.not_before > now:
+        now, pair = self._wall_clock(), entry.pair
+        if pair and pair.not_before > now:
             return (
                 f"{key[0]} is not valid before {format_utc_minute(pair.not_before)}: check the system clock"
             )
-        if not isinstance(pair, CertKeyPair) or now <= _first_warning_at(pair):
+        if pair is None or now <= _first_warning_at(pair):
             return None
         if pair.not_after <= now:
             return f"{key[0]} expired at {format_utc_minute(pair.not_after)}: renew it"
@@ -399,10 +401,8 @@ class CertificateStore:
         self._serialized = self._serialize_entries()
         pairs, bundles, parts = {}, {}, {}
         for key, entry in self._entries.items():
-            if self._is_controller_only(key):
-                continue
             value = entry.value
-            if value is None:
+            if value is None or self._is_controller_only(key):
                 continue
             parts[TLS + value.digest] = value.pem
             if isinstance(value, CertKeyPair):
@@ -422,7 +422,7 @@ class CertificateStore:
         return frozenset(
             key
             for key, entry in self._entries.items()
-            if isinstance(entry.value, CertKeyPair) and not _is_in_validity_period(entry.value, now)
+            if entry.pair and not _is_in_validity_period(entry.pair, now)
         )
 
     def _is_controller_only(self, key: Key) -> bool:
@@ -434,7 +434,7 @@ class CertificateStore:
     def served_cert(self, key: Key) -> CertKeyPair | None:
         """Return the certificate being served, regardless of what is on disk now."""
         entry = self._entries.get(key)
-        return entry.value if entry is not None and isinstance(entry.value, CertKeyPair) else None
+        return entry.pair if entry is not None else None
 
     def has_file_error(self, key: Key) -> bool:
         """Return whether the files are missing or unusable, so that any copy is only in memory."""
@@ -476,9 +476,9 @@ class CertificateStore:
             {
                 "used_by": users,
                 "cert": key[0],
-                "names": list(entry.value.names) if isinstance(entry.value, CertKeyPair) else [],
-                "valid_from": entry.value.not_before if isinstance(entry.value, CertKeyPair) else None,
-                "expires": entry.value.not_after if isinstance(entry.value, CertKeyPair) else None,
+                "names": list(entry.pair.names) if entry.pair else [],
+                "valid_from": entry.pair.not_before if entry.pair else None,
+                "expires": entry.pair.not_after if entry.pair else None,
                 "error": error,
                 "problem": f"{error}: {_describe_cert_still_in_use(entry)}"
                 if error
@@ -555,9 +555,7 @@ def _pending_warning(key: Key, entry: _CertEntry) -> str | None:
 def _describe_cert_still_in_use(entry: _CertEntry) -> str:
     if entry.value is None:
         return "no previous version is available to use instead"
-    until = (
-        f" until {format_utc_minute(entry.value.not_after)}" if isinstance(entry.value, CertKeyPair) else ""
-    )
+    until = f" until {format_utc_minute(entry.pair.not_after)}" if entry.pair else ""
     return f"the previous version stays in use{until}"
 
 

@@ -96,11 +96,7 @@ class AdminEndpointTracker:
         self._relay_addresses: tuple[Config | None, tuple[str, ...]] = None, ()  # Cached for this config.
         # Cache: the raw inputs, the addresses derived from them, and the resulting
         # `AdminEndpoints`.
-        self._cache: tuple[tuple[object, ...], object, AdminEndpoints] = (
-            (None, None, None, None),
-            None,
-            AdminEndpoints(),
-        )
+        self._cache: tuple[tuple[object, ...], object, AdminEndpoints] = (None,) * 4, None, AdminEndpoints()
 
     def own_admin_addresses(self) -> list[str]:
         """Return this instance's admin addresses, as reported to the other members."""

@@ -139,11 +139,10 @@ def _parse_label_set(
             f'the label {backup_label} is "{labels[backup_label]}"', 'set it to "true" or "false"'
         )
     weight = _integer_label(labels, weight_label, 0, WEIGHT_MAX) if weight_label in labels else 1
-    port = (
-        _integer_label(labels, port_label, 1, PORT_MAX)
-        if port_label in labels
-        else _only_port(details, port_label)
-    )
+    if port_label in labels:
+        port = _integer_label(labels, port_label, 1, PORT_MAX)
+    else:
+        port = _only_port(details, port_label)
     addresses = _addresses(_network_details(details, owner), port, network, labels.get(network), policy)
     return LabelledBackend(
         prefix, labels[upstream], addresses, weight, backup == "true", release=labels.get(release_label, "")

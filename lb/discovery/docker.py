@@ -217,17 +217,15 @@ class ContainerTracker:
         for container_id, container in self._containers.items():
             name = f"{agent}-{container_id[:SHORT_ID_LENGTH]}"
             if container is None:
+                # A slow response from Docker must not remove a backend.
                 if container_id not in self._unlisted and not self.has_exited(container_id):
-                    unknown.add(
-                        container_id[:SHORT_ID_LENGTH]
-                    )  # A slow response from Docker must not remove a backend.
+                    unknown.add(container_id[:SHORT_ID_LENGTH])
             elif state := self._unavailable_state(container_id, container):
                 plan.waiting.append((container.name, state))
             else:
                 for backend in container.backends:
-                    _plan_backend(
-                        plan, container, name, _check_host(backend, upstreams, divided), upstreams, registered
-                    )
+                    checked = _check_host(backend, upstreams, divided)
+                    _plan_backend(plan, container, name, checked, upstreams, registered)
         plan.add = [key for key, backend in plan.wanted.items() if registered.get(key) != backend.address]
         plan.remove = [
             key for key in registered if key not in plan.wanted and unknown.isdisjoint(key[1].split("-"))

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from lb.config.sections.admin import SCOPE_KEYS, Token
 from lb.config.sections.plugin_sections import iter_plugin_entries
-from lb.config.sections.schema import Config, Upstream
+from lb.config.sections.schema import Config
 from lb.config.sections.store import parse_store_url
 from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.discovery.admin_address_guard import ReportedAddresses, member_endpoints
@@ -303,7 +303,7 @@ class EndpointGuard:
                 collector = _Collector(uses, inputs, self.aliases, self._member_hosts)
                 if earlier is not None and earlier.source[1:] == source[1:]:
                     collector.earlier = earlier
-                _collect_upstream(collector, name, section, entry, facts)
+                _collect_upstream(collector, name, entry, facts)
             found[name] = uses
         return found
 
@@ -419,12 +419,9 @@ class EndpointGuard:
 
 
 def _collect_upstream(
-    collector: _Collector,
-    name: str,
-    section: Upstream | None,
-    entry: UpstreamEntry | None,
-    facts: _ConfigFacts,
+    collector: _Collector, name: str, entry: UpstreamEntry | None, facts: _ConfigFacts
 ) -> None:
+    section = facts.config.upstream.get(name)
     # The file counts even if the registry has not caught up, or a backend was removed at runtime.
     reserved = [each.address for each in (section and section.backends) or ()]
     scopes, health_port = facts.scopes(name), _health_port(facts.config, name)

@@ -262,13 +262,13 @@ class KubernetesClient:
             # Yield after every list, even if unchanged, so the caller sees that lookups succeed.
             last: DnsAnswer | None = None
             async with self._new_session() as session:
-                slices, version = await self._list_slices(session, service)
+                slices, version = await _list_slices(session, service)
                 if not slices:
-                    spec = await self._fetch_service_spec(session, service)
+                    spec = await _fetch_service_spec(session, service)
                     raise NoSuchNameError(0, _explain_no_slices(service, spec))
                 spec, port_names = None, None
                 changed = asyncio.Event()
-                watch = self._watch_slices(session, service, version, slices, changed)
+                watch = _watch_slices(session, service, version, slices, changed)
                 watching = asyncio.get_running_loop().create_task(watch)
                 try:
                     while slices and not watching.done():
@@ -277,7 +277,7 @@ class KubernetesClient:
                         if (names := _port_names(*current)) != port_names:  # The Service may have changed.
                             port_names, spec = names, None
                             if service.port not in names and (not service.port or service.port.isdigit()):
-                                spec = await self._fetch_service_spec(session, service)
+                                spec = await _fetch_service_spec(session, service)
                         if (now := select_serving_endpoints(current, service.port, spec)) != last:
                             last = now
                             yield now
@@ -310,62 +310,58 @@ class KubernetesClient:
             read_bufsize=EVENT_BYTES_MAX // 2,  # aiohttp allows lines of twice this size.
         )
 
-    async def _list_slices(
-        self, session: aiohttp.ClientSession, service: Service
-    ) -> tuple[dict[str, Slice], str]:
-        """Return a service's slices by name, and the resourceVersion at which to start a watch."""
-        status, data, body = await _get_json(session, **_endpoint_slice_request_args(service))
-        if status != HTTPStatus.OK:
-            raise LookupFailedError(0, _format_api_error(status, service, body))
-        try:
-            slices = {name: each for each in data["items"] or () if (name := _slice_name(each))}
-            return slices, data["metadata"]["resourceVersion"]
-        except (KeyError, TypeError):
-            raise LookupFailedError(0, BAD_RESPONSE) from None
 
-    async def _fetch_service_spec(self, session: aiohttp.ClientSession, service: Service) -> Spec | None:
-        """
-        Return a Service's spec, or None if it does not exist or the Role does not allow reading it.
+async def _list_slices(session: aiohttp.ClientSession, service: Service) -> tuple[dict[str, Slice], str]:
+    """Return a service's slices by name, and the resourceVersion at which to start a watch."""
+    status, data, body = await _get_json(session, **_endpoint_slice_request_args(service))
+    if status != HTTPStatus.OK:
+        raise LookupFailedError(0, _format_api_error(status, service, body))
+    try:
+        slices = {name: each for each in data["items"] or () if (name := _slice_name(each))}
+        return slices, data["metadata"]["resourceVersion"]
+    except (KeyError, TypeError):
+        raise LookupFailedError(0, BAD_RESPONSE) from None
 
-        Raises:
-            LookupFailedError: The request failed for another reason. Returning None instead could
-                move traffic to a different port during an outage.
-        """
-        path = f"api/v1/namespaces/{service.namespace}/services/{service.name}"
-        status, data, body = await _get_json(session, url=path)
-        if status not in (HTTPStatus.OK, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
-            raise LookupFailedError(0, _format_api_error(status, service, body))
-        spec = data.get("spec") if isinstance(data, dict) else None
-        return spec if isinstance(spec, dict) else None
 
-    async def _watch_slices(
-        self,
-        session: aiohttp.ClientSession,
-        service: Service,
-        version: str,
-        slices: dict[str, Slice],
-        changed: asyncio.Event,
-    ) -> None:
-        """Update `slices` until the watch ends. Set `changed` after each event and at the end."""
-        watch = {"watch": "1", "resourceVersion": version, "timeoutSeconds": str(WATCH_TIMEOUT_S)}
-        timeout = aiohttp.ClientTimeout(total=None, sock_read=READ_TIMEOUT_S)
-        try:
-            async with session.get(
-                **_endpoint_slice_request_args(service, watch), timeout=timeout
-            ) as response:
-                while line := await response.content.readline():
-                    if not apply_watch_event(orjson.loads(line), slices):
-                        break
-                    changed.set()
-        except ValueError as error:
-            if not isinstance(error, orjson.JSONDecodeError):  # A partial line means a disconnect.
-                raise LookupFailedError(
-                    0, f"a watch event is larger than {EVENT_BYTES_MAX >> 20} MiB"
-                ) from None
-        except (aiohttp.ClientError, OSError):
-            pass  # The next list request shows whether this was more than a closed connection.
-        finally:
-            changed.set()
+async def _fetch_service_spec(session: aiohttp.ClientSession, service: Service) -> Spec | None:
+    """
+    Return a Service's spec, or None if it does not exist or the Role does not allow reading it.
+
+    Raises:
+        LookupFailedError: The request failed for another reason. Returning None instead could
+            move traffic to a different port during an outage.
+    """
+    path = f"api/v1/namespaces/{service.namespace}/services/{service.name}"
+    status, data, body = await _get_json(session, url=path)
+    if status not in (HTTPStatus.OK, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+        raise LookupFailedError(0, _format_api_error(status, service, body))
+    spec = data.get("spec") if isinstance(data, dict) else None
+    return spec if isinstance(spec, dict) else None
+
+
+async def _watch_slices(
+    session: aiohttp.ClientSession,
+    service: Service,
+    version: str,
+    slices: dict[str, Slice],
+    changed: asyncio.Event,
+) -> None:
+    """Update `slices` until the watch ends. Set `changed` after each event and at the end."""
+    watch = {"watch": "1", "resourceVersion": version, "timeoutSeconds": str(WATCH_TIMEOUT_S)}
+    timeout = aiohttp.ClientTimeout(total=None, sock_read=READ_TIMEOUT_S)
+    try:
+        async with session.get(**_endpoint_slice_request_args(service, watch), timeout=timeout) as response:
+            while line := await response.content.readline():
+                if not apply_watch_event(orjson.loads(line), slices):
+                    break
+                changed.set()
+    except ValueError as error:
+        if not isinstance(error, orjson.JSONDecodeError):  # A partial line means a disconnect.
+            raise LookupFailedError(0, f"a watch event is larger than {EVENT_BYTES_MAX >> 20} MiB") from None
+    except (aiohttp.ClientError, OSError):
+        pass  # The next list request shows whether this was more than a closed connection.
+    finally:
+        changed.set()
 
 
 async def _get_json(session: aiohttp.ClientSession, **request: Any) -> tuple[int, Any, bytes]:

@@ -32,7 +32,6 @@ from lb.ipc.backend_endpoints import (
     ADDRESS_CACHE_SIZE,
     KUBERNETES,
     Resolved,
-    Weights,
     is_service_address,
     needs_resolving,
 )
@@ -69,6 +68,10 @@ class Resolver:
     `on_change` is called whenever `resolved` or `standby` is replaced by a new mapping.
 
     Attributes:
+        resolved: The endpoints of each backend address. A new object after each change.
+        standby: The `DnsAnswer.standby` of each backend address that has any, or that is known to have no
+            endpoints. If an address is neither here nor in `resolved`, its endpoints are unknown.
+        weights: The SRV weights of each address's endpoints. See `DnsAnswer`.
         unused: Returns the addresses for which there is no room; see `EndpointBudget`. They are missing
             from `resolved`, and only their `size` is kept.
         sizes_version: A new object whenever a `size` has changed.
@@ -109,35 +112,16 @@ class Resolver:
         self._notify_timer: asyncio.TimerHandle | None = None
         self._notify_at = 0.0  # When that timer is due (loop clock).
         self._last_notify = 0.0, 0.0  # When the last notification ended, and how long it took.
-        self._resolved: dict[str, tuple[str, ...]] = {}
-        self._standby: dict[str, tuple[str, ...]] = {}
+        self.resolved: Resolved = {}
+        self.standby: Resolved = {}
         self._standby_by_host: dict[str, tuple[str, ...]] = {}  # Has each host with a definite answer.
-        self._weights: dict[str, Mapping[str, float]] = {}
+        self.weights: dict[str, Mapping[str, float]] = {}
         self._has_new_weights = False  # They need a notification even if the addresses are unchanged.
         # By host: the number of consecutive "no such name" results, and the time of the first.
         self._nxdomain: dict[str, tuple[int, float]] = {}
         self._unused: dict[str, str] = {}  # By host: a message listing the ignored addresses.
         self._warned: set[str] = set()  # Hosts whose ignored addresses have been logged.
         self.errors: dict[str, str] = {}  # By host: why the last lookup failed.
-
-    @property
-    def resolved(self) -> Resolved:
-        """The endpoints of each backend address. A new object after each change."""
-        return self._resolved
-
-    @property
-    def standby(self) -> Resolved:
-        """
-        The `DnsAnswer.standby` of each backend address that has any, or that is known to have no endpoints.
-
-        If an address is neither here nor in `resolved`, its endpoints are unknown.
-        """
-        return self._standby
-
-    @property
-    def weights(self) -> Weights:
-        """The SRV weights of each address's endpoints. See `DnsAnswer`."""
-        return self._weights
 
     def size(self, address: str) -> int:
         """Return how many endpoints, including those on standby, a backend's name had at its last lookup."""
@@ -170,9 +154,8 @@ class Resolver:
         self._wanted = frozenset(addresses)
         by_host: dict[str, set[Owner]] = {}
         for address in self._wanted:
-            by_host.setdefault(_name_to_look_up(address), set()).update(
-                (owners or {}).get(address, [OPERATOR])
-            )
+            users = (owners or {}).get(address, [OPERATOR])
+            by_host.setdefault(_name_to_look_up(address), set()).update(users)
         before, self._owners = self._owners, {host: _joint_owner(each) for host, each in by_host.items()}
         for host in self._tasks.keys() & self._owners.keys():
             if host in before and before[host] != self._owners[host]:
@@ -270,7 +253,7 @@ class Resolver:
     def _forget_addresses(self, host: str) -> None:
         self._addresses.pop(host, None)
         self._unconfirmed.pop(host, None)
-        self._weights.pop(host, None)
+        self.weights.pop(host, None)
         self._standby_by_host.pop(host, None)
 
     async def _lookup_loop(self, host: str) -> None:
@@ -317,8 +300,8 @@ class Resolver:
         self._standby_by_host[host] = found.standby
         self._set_size(host, max(len(self._addresses[host]), len(found.weights)) + len(found.standby))
         self._record_excluded_endpoints(host, (*found.unresolved, *unused), found.inactive)
-        if found.weights != self._weights.get(host, {}):
-            self._weights = {**self._weights, host: found.weights}
+        if found.weights != self.weights.get(host, {}):
+            self.weights = {**self.weights, host: found.weights}
             self._has_new_weights = True
         self._nxdomain.pop(host, None)
 
@@ -326,9 +309,8 @@ class Resolver:
         """Schedule a notification for a finished lookup, batched with others that finish soon."""
         self._untried.discard(host)
         ended_at, seconds = self._last_notify
-        at = ended_at + seconds * (
-            TOKEN_PAUSE_FACTOR if self._owner(host).rank is Rank.TOKEN else PAUSE_FACTOR
-        )
+        factor = TOKEN_PAUSE_FACTOR if self._owner(host).rank is Rank.TOKEN else PAUSE_FACTOR
+        at = ended_at + seconds * factor
         if self._notify_timer is not None:
             if self._notify_at <= at:
                 return
@@ -409,8 +391,8 @@ class Resolver:
             others = self._standby_by_host.get(host)
             if others or (others is not None and not answer):
                 standby[address] = others
-        if resolved != self._resolved or standby != self._standby or self._has_new_weights:
-            self._resolved, self._standby, self._has_new_weights = resolved, standby, False
+        if resolved != self.resolved or standby != self.standby or self._has_new_weights:
+            self.resolved, self.standby, self._has_new_weights = resolved, standby, False
             self._on_change()
 
 

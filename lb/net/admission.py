@@ -51,12 +51,6 @@ class PerNetworkQueue(Generic[EntryT]):
         network = next(iter(self._by_count[self._max_count]))
         return next(iter(self._entries[network]))
 
-    def pop(self) -> EntryT:
-        """Remove and return the next entry to evict."""
-        entry = self.eviction_candidate()
-        self.remove(entry, next(iter(self._by_count[self._max_count])))
-        return entry
-
     def next_round_robin(self) -> EntryT:
         """
         Return the oldest entry of the next network in round-robin order, and advance the turn.
@@ -81,10 +75,7 @@ class AdmissionQueue(Generic[EntryT]):
 
     def __init__(self, capacity: int) -> None:
         self.capacity: Final = capacity
-        self._queues: tuple[PerNetworkQueue[EntryT], PerNetworkQueue[EntryT]] = (
-            PerNetworkQueue(),
-            PerNetworkQueue(),
-        )  # Unknown, then known.
+        self._queues = PerNetworkQueue[EntryT](), PerNetworkQueue[EntryT]()  # Unknown, then known.
         self._entries: dict[EntryT, tuple[str, bool]] = {}
         self._busy: set[EntryT] = set()
 

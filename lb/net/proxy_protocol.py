@@ -157,13 +157,9 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
     if found is None:
         raise ProxyHeaderError("malformed PROXY line")
     family = 4 if found[1] == b"TCP4" else 6
-    return ProxyHeader(
-        ProxyAddresses(
-            (_parse_address(found[2], family), _parse_port(found[4])),
-            (_parse_address(found[3], family), _parse_port(found[5])),
-        ),
-        size,
-    )
+    source = _parse_address(found[2], family), _parse_port(found[4])
+    target = _parse_address(found[3], family), _parse_port(found[5])
+    return ProxyHeader(ProxyAddresses(source, target), size)
 
 
 def _parse_v2(data: bytes) -> ProxyHeader | None:
@@ -228,8 +224,5 @@ def _parse_port(digits: bytes) -> int:
 
 
 def _as_ipv6(address: IPv4Address | IPv6Address) -> IPv6Address:
-    return (
-        IPv6Address(b"\0" * 10 + b"\xff\xff" + address.packed)
-        if address.version == 4
-        else (IPv6Address(address.packed))
-    )
+    prefix = b"\0" * 10 + b"\xff\xff" if address.version == 4 else b""
+    return IPv6Address(prefix + address.packed)

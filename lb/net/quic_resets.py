@@ -42,6 +42,5 @@ class StatelessResets:
 
         Each address has its own tokens, because its socket does not know the connections of the others.
         """
-        return hmac.digest(self.key, f"{local[0]} {local[1]} ".encode() + connection_id, "sha256")[
-            :TOKEN_BYTES
-        ]
+        message = f"{local[0]} {local[1]} ".encode() + connection_id
+        return hmac.digest(self.key, message, "sha256")[:TOKEN_BYTES]

@@ -23,13 +23,7 @@ from urllib.parse import urlsplit
 from acme import challenges, client, errors, messages
 from acme.crypto_util import make_csr
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    load_pem_private_key,
-)
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from josepy.b64 import b64encode
 from josepy.errors import DeserializationError
 from josepy.json_util import field
@@ -46,6 +40,7 @@ from lb.certificates.order.dns_providers import DnsChallengeError, root_cause, s
 from lb.certificates.order.rate_limits import limit_scope, retry_after_s
 from lb.certificates.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
+from lb.net.x509_builder import cert_to_pem, generate_key, key_to_pem
 
 ORDER_TIMEOUT_S: Final = 150
 RESPONSE_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
@@ -342,9 +337,7 @@ def order_certificate(
     ca, net, signer = (session or CaSession()).open(request)
     if request.replaces and hasattr(ca.directory, "renewalInfo"):
         ca.replaces = ari_identifier(request.replaces)
-    key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
-        Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
-    )
+    key = key_to_pem(generate_key())
     placed = ca.new_order(make_csr(key, [request.name]), request.profile)
     net.patience_s = ORDER_LIMIT_WAIT_MAX_S
     try:
@@ -463,7 +456,7 @@ def _validate_chain(chain: str, key: bytes, name: str) -> str:
         raise errors.Error("the CA returned a certificate for a different hostname")
     if found[0].public_key() != load_pem_private_key(key, None).public_key():
         raise errors.Error("the CA returned a certificate for a different key")
-    return "".join(each.public_bytes(Encoding.PEM).decode() for each in found)
+    return b"".join(map(cert_to_pem, found)).decode()
 
 
 def _register_account(ca: client.ClientV2, signer: JWKEC, request: msg.OrderRequest) -> None:
