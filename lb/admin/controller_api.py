@@ -115,17 +115,14 @@ class RolloutApi(Protocol):
         """
         Propose a config to all reachable instances, and return the rollout once it is decided.
         """
-        ...
 
     async def end(self, id_: int, how: str, by: Actor, key: str) -> Rollout:
         """Finish a rollout. `how` is `confirm`, `rollback` or `release`."""
-        ...
 
     async def member_states(self, seconds: float = 0.0) -> dict[str, api.MemberRollout]:
         """
         Return the rollout that each instance runs, waiting up to `seconds` for them to apply it.
         """
-        ...
 
 
 class ControllerApi(Protocol):
@@ -149,21 +146,17 @@ class ControllerApi(Protocol):
     @property
     def snapshot(self) -> ConfigSnapshot:
         """The newest worker config snapshot, which the workers may not have applied yet."""
-        ...
 
     def snapshot_at(self, at: float) -> ConfigSnapshot:
         """
         Return the snapshot that was active at Unix time `at`, or else the oldest retained one.
         """
-        ...
 
     async def query_workers(self, query: WorkerQuery[Row]) -> list[Row]:
         """Send a query to all workers, and return their combined results."""
-        ...
 
     def heavy_clients(self) -> list[str]:
         """Return the addresses or networks that overload any worker, heaviest first."""
-        ...
 
     async def purge_locally(self, scopes: list[tuple[str, str, str, str]], seconds: float) -> bool:
         """
@@ -171,43 +164,34 @@ class ControllerApi(Protocol):
 
         Return whether all workers have applied the purge within `seconds`.
         """
-        ...
 
     def status(self) -> InstanceStatus: ...
 
     def changes(self, since: float, rows: int, kind: str = "") -> list[api.Change]:
         """Return at most `rows` changes since Unix time `since`; see `control.change_history`."""
-        ...
 
     def check_status(self, upstream: str, endpoint: str) -> CheckStatus | None:
         """Return the health check state for an endpoint ID, or None if it is not checked."""
-        ...
 
     def ejected(self) -> Ejected:
         """Return the endpoints ejected by outlier detection, by upstream and endpoint ID."""
-        ...
 
     def primaries(self) -> Mapping[str, PrimaryState]:
         """Return the state of each upstream that has `primary`."""
-        ...
 
     def forced(self) -> Forced:
         """Return the backends that are forced up or down on this instance only."""
-        ...
 
     def force(self, upstream: str, key: str, to: str, why: str) -> None:
         """
         Force a backend `up` or `down` on this instance, or reset it to `auto`. `why` is logged.
         """
-        ...
 
     def abort_requests(self, upstream: str, key: str) -> None:
         """Make this instance's workers abort in-flight requests to a removed backend."""
-        ...
 
     def dns_problem(self, address: str) -> str | None:
         """Return why a host name's addresses are missing, stale or partly unused, or else None."""
-        ...
 
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         """
@@ -215,41 +199,33 @@ class ControllerApi(Protocol):
 
         A backend that is not added yet has revision 0. Only the event loop's thread may ask about one.
         """
-        ...
 
     @property
     def endpoint_budget(self) -> EndpointBudget: ...
 
     def limiters(self) -> list[FairLimiter]:
         """Return the limiters of the controller's shared resources, except the admin API's own."""
-        ...
 
     def resolved(self) -> Resolved:
         """Return the resolved endpoint addresses of each backend that has a host name."""
-        ...
 
     def read_counters(self) -> MetricsSnapshot:
         """
         Return all workers' counters. There may be very many, so process them with
         `compute_from_counters_in_thread`.
         """
-        ...
 
     def not_ready_reason(self) -> str:
         """Return why this instance is not ready for traffic, or "" if it is ready."""
-        ...
 
     def record_ready_probe(self) -> None:
         """Record a readiness probe, so that a shutdown waits for `instance.shutdown_delay`."""
-        ...
 
     def routed_revision(self) -> int:
         """Return the newest revision that every worker of this instance has applied."""
-        ...
 
     async def wait_routed(self, revision: int, seconds: float) -> bool:
         """Wait until `routed_revision` reaches `revision`. Return False on timeout."""
-        ...
 
     async def reload(
         self, by: Actor, *, dry_run: bool, force: bool, undo: bool = False, reapply: bool = False
@@ -264,11 +240,9 @@ class ControllerApi(Protocol):
             ConfigErrors: The config file is invalid.
             AccordError: A valid config could not be applied.
         """
-        ...
 
     async def stop(self, drain: float | None) -> None:
         """Request a graceful shutdown. `drain`, in seconds, overrides `instance.drain_timeout`."""
-        ...
 
     async def upgrade(self) -> int:
         """
@@ -277,7 +251,13 @@ class ControllerApi(Protocol):
         Raises:
             OperatorError: The upgrade failed, and nothing has changed.
         """
-        ...
+
+
+class InstanceHandlers:
+    """The base class of a group of handlers that needs only the controller."""
+
+    def __init__(self, instance: ControllerApi) -> None:
+        self._instance = instance
 
 
 async def compute_from_counters_in_thread(work: Callable[[MetricsSnapshot], T], instance: ControllerApi) -> T:

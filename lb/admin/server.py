@@ -11,7 +11,6 @@ data path must be small and fast.
 
 from __future__ import annotations
 
-import functools
 import socket
 from typing import Any, Final
 
@@ -24,7 +23,7 @@ from lb.admin.endpoints.agents import AgentHandlers
 from lb.admin.endpoints.backends import BackendHandlers
 from lb.admin.endpoints.cache import CacheHandlers
 from lb.admin.endpoints.certificate_backup import CertificateBackupHandlers
-from lb.admin.endpoints.client_blocks import BlockHandlers, ClientHandlers
+from lb.admin.endpoints.client_blocks import ClientHandlers
 from lb.admin.endpoints.cluster import ClusterHandlers
 from lb.admin.endpoints.dashboard import Dashboard
 from lb.admin.endpoints.deploys import DeployHandlers
@@ -36,7 +35,7 @@ from lb.admin.endpoints.maintenance import MaintenanceHandlers
 from lb.admin.endpoints.metrics import ProbeAndMetricsHandlers
 from lb.admin.endpoints.overview import OverviewHandlers
 from lb.admin.endpoints.primaries import PrimaryHandlers
-from lb.admin.endpoints.reads import PluginHandlers, ReadHandlers
+from lb.admin.endpoints.reads import ReadHandlers
 from lb.admin.endpoints.request_history import RecentRequestHandlers
 from lb.admin.endpoints.request_lists import RequestListHandlers
 from lb.admin.endpoints.rollouts import RolloutHandlers
@@ -52,7 +51,6 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.peers.cluster_figures import ClusterFigures
-from lb.admin.peers.peer_calls import backend_statuses_by_member
 from lb.admin.stats.alarms import AlarmMonitor
 from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.stats.traffic_rates import TrafficHistory
@@ -110,13 +108,14 @@ class AdminServer(Server):
         self.overview = OverviewHandlers(instance, self.figures, self.alarms)
         self.requests = RecentRequestHandlers(instance)
         self.request_lists = RequestListHandlers(instance, self.figures.selection)
-        self.clients = ClientHandlers(instance)
+        writes = RegistryWriter(instance, self._recent)
+        self.clients = ClientHandlers(instance, writes)
         self._samplers: RestartingTasks | None = None
         # The caller must subscribe this to applied log entries.
         self.events = EventHandlers(instance, self._access.is_still_authorized)
         self._locks = LockHandlers(instance)
         self.alarms.admin_limiters += self._access.slots.limiter, self.events.limiter, self._locks.limiter
-        super().__init__(self._build_app(), tls)
+        super().__init__(self._build_app(writes), tls)
 
     async def start(self, sock: socket.socket) -> None:
         """Start the background samplers, and serve on a TCP or Unix socket."""
@@ -136,7 +135,7 @@ class AdminServer(Server):
         self._locks.stop()
         await super().stop()
 
-    def _build_app(self) -> web.Application:
+    def _build_app(self, writes: RegistryWriter) -> web.Application:
         instance = self._instance
         app = web.Application(
             client_max_size=BODY_BYTES_MAX,
@@ -148,9 +147,6 @@ class AdminServer(Server):
             ],
         )
         app.on_response_prepare.append(revision_header_hook(instance))
-        view = functools.partial(backend_statuses_by_member, instance)
-        reads = ReadHandlers(instance, self.figures.fresh_stats, self.alarms, view)
-        writes = RegistryWriter(instance, self._recent)
         handlers = (
             self._access,
             self.overview,
@@ -159,11 +155,9 @@ class AdminServer(Server):
             self.clients,
             self.requests,
             self.request_lists,
-            reads,
+            ReadHandlers(instance, self.figures.fresh_stats, self.alarms),
             BackendHandlers(instance, writes),
             ActionHandlers(instance),
-            PluginHandlers(instance),
-            BlockHandlers(writes),
             CacheHandlers(instance, writes),
             AgentHandlers(instance),
             MaintenanceHandlers(instance, writes),

@@ -7,10 +7,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Final, cast
 
+from aiohttp import web
+
 from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
+from lb.admin.framework.middleware import query_flag
 from lb.admin.stats.backend_status import DRAINED, StatusReader, primary_dict
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.cluster.log.status import ClusterStatus
@@ -18,6 +21,7 @@ from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.registry.deploys import Deploy
 from lb.registry.serialize import to_full_dict
+from lb.registry.state import Registry
 from lb.registry.values import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry
 from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
@@ -54,6 +58,13 @@ async def linearize_read(instance: ControllerApi) -> None:
         ) from None
 
 
+async def read_registry(instance: ControllerApi, request: web.Request) -> Registry:
+    """Return the registry. If the request has `?consistent`, first wait as in `linearize_read`."""
+    if query_flag(request, "consistent"):
+        await linearize_read(instance)
+    return instance.store.registry
+
+
 def confirmation_dict(instance: ControllerApi, answers: Mapping[str, bool] | None = None) -> api.Confirmation:
     """
     Return the members that have not confirmed a change. See `ClusterMember.unconfirmed` for `answers`.
@@ -68,7 +79,7 @@ def confirmation_dict(instance: ControllerApi, answers: Mapping[str, bool] | Non
 
 def upstream_names(instance: ControllerApi) -> list[str]:
     """Return all upstream names: the config's in order, then those only in the registry."""
-    return list({**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registry_upstreams(instance))})
+    return list(dict.fromkeys((*instance.config.upstream, *instance.store.registry.upstreams)))
 
 
 def recent_deploys(instance: ControllerApi) -> list[api.DeploySummary]:
@@ -94,7 +105,7 @@ def deploy_summary_dict(upstream: str, deploy: Deploy) -> api.DeploySummary:
 
 def require_upstream(instance: ControllerApi, name: str) -> str:
     """Return `name`, or raise a `not-found` problem if there is no such upstream."""
-    if name not in instance.config.upstream and name not in _registry_upstreams(instance):
+    if name not in instance.config.upstream and name not in instance.store.registry.upstreams:
         raise ApiProblem(
             "not-found", f'there is no upstream "{name}"', "list the upstreams with `lb upstream list`"
         )
@@ -107,7 +118,7 @@ def upstream_entry(instance: ControllerApi, name: str) -> UpstreamEntry:
 
     A caller in a thread may pass an upstream that was just removed. Its entry has no backends.
     """
-    entry = _registry_upstreams(instance).get(name)
+    entry = instance.store.registry.upstreams.get(name)
     if entry is not None:
         return entry
     unknown, configured = (ChangeStamp(Actor(source="file"), 0, 0.0), instance.config.upstream.get(name))
@@ -147,10 +158,6 @@ def canonical_backend_key(text: str) -> str:
         return text
 
 
-def _registry_upstreams(instance: ControllerApi) -> Mapping[str, UpstreamEntry]:
-    return instance.store.registry.upstreams
-
-
 def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api.InstanceSummary:
     """Return the instance status, without the cluster and the traffic statistics."""
     status = instance.status()
@@ -176,16 +183,7 @@ def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api
             "reloaded_at": status.reloaded,
             "local_file_differs": status.local_file_differs,
         },
-        "workers": [
-            {
-                "slot": worker.slot,
-                "pid": worker.pid,
-                "up": worker.up,
-                "snapshot": worker.snapshot,
-                "restarts": worker.restarts,
-            }
-            for worker in status.workers
-        ],
+        "workers": [cast("api.Worker", asdict(each)) for each in status.workers],
         "member_problems": cluster.other_instances_problems(status.name),
         "forced": [
             {"upstream": upstream, "backend": key, "to": to}

@@ -10,22 +10,23 @@ from typing import Any, Final, cast
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import CALLER, caller_name, caller_source, is_anonymous
 from lb.admin.auth.host_access import authorize_host_labels
 from lb.admin.auth.register_token import registration_dict
 from lb.admin.auth.untrusted_writes import check_anonymous_write
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
-from lb.admin.framework.middleware import JsonResponse, idempotency_key, query_flag, respond
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    idempotency_key,
+    invalid_parameter_error,
+    is_integer_up_to,
+    query_flag,
+    respond,
+)
 from lb.admin.peers.peer_calls import wait_all_members_applied
 from lb.admin.stats.recent_stats import RecentStats, TrafficStats
-from lb.admin.views import (
-    backend_dict,
-    confirmation_dict,
-    linearize_read,
-    upstream_dict,
-    upstream_entry,
-)
+from lb.admin.views import backend_dict, confirmation_dict, linearize_read, upstream_dict, upstream_entry
 from lb.cluster.log.proposal_checks import refuse_invalid_command, try_on_copy
 from lb.cluster.log.registry_store import RefusedError, UnknownOutcome
 from lb.config.values.addresses import BadAddressError, parse_backend_address
@@ -175,9 +176,9 @@ class RegistryWriter:
         return respond(data)
 
     def _check_wait(self, request: web.Request) -> None:
-        wait = request.query.get("wait")
-        if wait not in (None, "all"):
-            raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
+        wait = request.query.get("wait", "all")
+        if wait != "all":
+            raise invalid_parameter_error("wait", wait, "use ?wait=all")
 
     def _check_request(self, request: web.Request, command: Command) -> None:
         if is_anonymous(request):
@@ -218,9 +219,8 @@ class RegistryWriter:
             data["backend"] = own = registration_dict(reply.backend)
             data["routed"] &= not own["reason"]
         elif reply.backend is not None:
-            data["backend"] = backend_dict(
-                instance, await self._cached_counters(), command.upstream, reply.backend
-            )
+            reading = await self._cached_counters()
+            data["backend"] = backend_dict(instance, reading, command.upstream, reply.backend)
         elif isinstance(command, PatchUpstream):
             name, reading = command.upstream, await self._cached_counters()
             data["upstream"] = upstream_dict(instance, reading, name, upstream_entry(instance, name))
@@ -272,6 +272,14 @@ class RegistryWriter:
         await instance.cluster.member.wait_until(can_proceed, UPSTREAM_TIMEOUT_S)
 
 
+class WriteHandlers:
+    """The base class of a group of handlers that changes the registry."""
+
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
+        self._instance = instance
+        self._writes = writes
+
+
 def visible_confirmation(request: web.Request, members: api.Confirmation) -> api.VisibleConfirmation:
     """Return `members` as the caller may see them: the role `register` must not learn their names."""
     if request[CALLER].role != "register":
@@ -312,11 +320,11 @@ def raise_if_refused(reply: Reply, **more: Any) -> None:
 def parse_address(text: object) -> str:
     """Return the canonical form of a backend address, or raise a `bad-request` problem."""
     if not isinstance(text, str):
-        raise ApiProblem("bad-request", "an address must be a string", 'for example "10.0.0.5:80"')
+        raise BadRequest("an address must be a string", 'for example "10.0.0.5:80"')
     try:
         return str(parse_backend_address(text))
     except BadAddressError as error:
-        raise ApiProblem("bad-request", str(error), error.hint) from None
+        raise BadRequest(str(error), error.hint) from None
 
 
 def parse_if_match(header: str | None) -> IfMatch:
@@ -326,8 +334,4 @@ def parse_if_match(header: str | None) -> IfMatch:
     if header.strip() == "*":
         return "*"
     tags = [tag.strip().removeprefix("W/").strip('"') for tag in header.split(",")]
-    return tuple(
-        int(tag)
-        for tag in tags
-        if tag.isascii() and tag.isdigit() and len(tag) < 20 and int(tag) <= INTEGER_MAX
-    )
+    return tuple(int(tag) for tag in tags if is_integer_up_to(tag, INTEGER_MAX))

@@ -119,8 +119,8 @@ class SiteMaintenance(TypedDict):
     changed: ChangeStamp
 
 
-class TrafficProblems(TypedDict):
-    """Problems of about the last 30 seconds that health checks do not reveal."""
+class WorkerProblems(TypedDict):
+    """Recent problems of the workers themselves."""
 
     accept_paused: int
     connections_refused: int
@@ -128,6 +128,11 @@ class TrafficProblems(TypedDict):
     requests_shed: int
     log_lines_dropped: int
     plugins_disabled: list[str]
+
+
+class TrafficProblems(WorkerProblems):
+    """Problems of about the last 30 seconds that health checks do not reveal."""
+
     recent_requests: int
     recent_errors: int
     failures: str

@@ -93,3 +93,10 @@ class ApiProblem(AccordError):  # noqa: N818  # "Problem" is RFC 9457's term.
             "hint": self.hint,
             **self.extensions,
         }
+
+
+class BadRequest(ApiProblem):
+    """The `bad-request` problem: the form of a request is invalid."""
+
+    def __init__(self, detail: str, hint: str = "") -> None:
+        super().__init__("bad-request", detail, hint)

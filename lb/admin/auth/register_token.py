@@ -30,6 +30,14 @@ def insufficient_role_error(detail: str, hint: str) -> ApiProblem:
     return ApiProblem("insufficient-role", detail, hint)
 
 
+def force_refused_error(caller: Caller) -> ApiProblem:
+    """Return the 403 for a caller whose role must not use `?force`."""
+    return insufficient_role_error(
+        f'a token with the role "{caller.role}" must not use --force or ?force',
+        'omit it, or use a token with the role "write"',
+    )
+
+
 def check_upstream_scope(request: web.Request, caller: Caller) -> None:
     """Reject another upstream or `?force`, for a token that is limited to some upstreams."""
     upstream = request.match_info["upstream"]
@@ -39,10 +47,7 @@ def check_upstream_scope(request: web.Request, caller: Caller) -> None:
             f"allowed upstreams: {', '.join(caller.upstreams) or 'none'}",
         )
     if query_flag(request, "force"):
-        raise insufficient_role_error(
-            f'a token with the role "{caller.role}" must not use --force or ?force',
-            'omit it, or use a token with the role "write"',
-        )
+        raise force_refused_error(caller)
 
 
 def check_register_token_scope(request: web.Request, caller: Caller, registry: Registry) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from aiohttp import web
 
-from lb.admin.framework.connections import CONNECTIONS_MAX, AdminConnection
+from lb.admin.framework.connections import CONNECTIONS_MAX, connection_of
 from lb.admin.framework.middleware import BODY_BYTES_MAX
 from lb.admin.framework.operation_decorator import EVENTS, Operation
 from lb.support.fair_limiter import CURRENT_OWNER, FairLimiter, Owner, Rank
@@ -41,8 +41,7 @@ class RequestSlots:
     @asynccontextmanager
     async def serving(self, request: web.Request, owner: Owner) -> AsyncIterator[None]:
         """Serve a request for `owner` in the block. Raise `LimitReachedError` if its turn does not come."""
-        connection = request.protocol
-        assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
+        connection = connection_of(request)
         with ExitStack() as stack:
             if owner.rank is Rank.TOKEN and (cost := _cost_of(request)):
                 is_large = _body_size(request) > LARGE_BODY_BYTES

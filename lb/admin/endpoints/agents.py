@@ -14,8 +14,8 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.auth.access import CALLER
 from lb.admin.auth.register_token import registration_dict
-from lb.admin.controller_api import ControllerApi
-from lb.admin.framework.middleware import JsonResponse, read_json_body, reject_unknown_fields, respond
+from lb.admin.controller_api import InstanceHandlers
+from lb.admin.framework.middleware import JsonResponse, read_fields, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.views import linearize_read
 from lb.admin.writes import request_actor
@@ -29,11 +29,8 @@ from lb.registry.values import BackendEntry
 CONCURRENT_RENEWALS_MAX = 32  # Per request. A follower sends each renewal to the leader as one call.
 
 
-class AgentHandlers:
+class AgentHandlers(InstanceHandlers):
     """Handlers for `/v1/agents`. A register token sees only its own upstreams and host names."""
-
-    def __init__(self, instance: ControllerApi) -> None:
-        self._instance = instance
 
     @Operation("GET", "/v1/agents/{agent}", Permission.REGISTER, cost=8)
     async def show(self, request: web.Request) -> JsonResponse[api.Agent]:
@@ -44,7 +41,7 @@ class AgentHandlers:
     @Operation("POST", "/v1/agents/{agent}/renew", Permission.REGISTER, cost=8)
     async def renew(self, request: web.Request) -> JsonResponse[api.Agent]:
         """Renew and list the leased backends whose label `agent` has this value."""
-        reject_unknown_fields(await read_json_body(request))
+        await read_fields(request)
         # An agent registers a missing backend again, so a stale list could undo an operator's change.
         await linearize_read(self._instance)
         by = request_actor(request, self._instance)

@@ -11,7 +11,7 @@ from typing import Any
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import CALLER
 from lb.admin.auth.register_token import (
     check_register_token_scope,
@@ -19,22 +19,18 @@ from lb.admin.auth.register_token import (
     is_lease_renewal,
     may_renew_lease,
 )
-from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import (
     JsonResponse,
     parse_seconds,
     query_flag,
+    read_fields,
     read_json_body,
-    reject_unknown_fields,
     respond,
 )
 from lb.admin.framework.operation_decorator import BACKEND, UPSTREAM, WRITE_PARAMS, Operation, Permission
 from lb.admin.peers.peer_calls import abort_backend_requests_cluster_wide, members_using_upstream
-from lb.admin.views import (
-    canonical_backend_key,
-    require_upstream,
-)
-from lb.admin.writes import RegistryWriter, parse_address, request_actor
+from lb.admin.views import canonical_backend_key, require_upstream
+from lb.admin.writes import WriteHandlers, parse_address, request_actor
 from lb.cluster.membership.calls import RenewBackendLease
 from lb.config.values.value_types import NAME, whole_float_to_int
 from lb.model import State
@@ -58,12 +54,8 @@ FIELDS = ("address", "name", "weight", "state", "backup", "labels", "ttl")
 STATES = tuple(state.value for state in State)
 
 
-class BackendHandlers:
+class BackendHandlers(WriteHandlers):
     """The endpoints that add, change and remove backends and upstreams."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation(
         "PUT",
@@ -87,9 +79,7 @@ class BackendHandlers:
             networks = caller.networks
         none_match = request.headers.get("If-None-Match")
         if none_match not in (None, "*"):
-            raise ApiProblem(
-                "bad-request", "If-None-Match must be *, which creates the backend only if it does not exist"
-            )
+            raise BadRequest("If-None-Match must be *, which creates the backend only if it does not exist")
         common = self._writes.common_command_fields(request)
         if caller.role == "register" and fields.address is None:
             common["by"] = _renewal_actor(common["by"], key)
@@ -116,21 +106,17 @@ class BackendHandlers:
         key = self._backend_key_from_path(request)
         fields = parse_backend_fields(await read_json_body(request), key)
         duration = parse_seconds(request.query.get("for"), "for")
-        return await self._writes.write(
-            request,
-            PatchBackend(
-                key=key, fields=fields, duration_s=duration, **self._writes.common_command_fields(request)
-            ),
-        )
+        common = self._writes.common_command_fields(request)
+        command = PatchBackend(key=key, fields=fields, duration_s=duration, **common)
+        return await self._writes.write(request, command)
 
     @Operation("DELETE", BACKEND, Permission.REGISTER, params=f"{WRITE_PARAMS} now")
     async def delete_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Remove a backend; its in-flight requests finish unless `now` is set."""
         key = self._backend_key_from_path(request)
         now = query_flag(request, "now")
-        response = await self._writes.write(
-            request, RemoveBackend(key=key, **self._writes.common_command_fields(request))
-        )
+        command = RemoveBackend(key=key, **self._writes.common_command_fields(request))
+        response = await self._writes.write(request, command)
         if now:
             await abort_backend_requests_cluster_wide(self._instance, request.match_info["upstream"], key)
         return response
@@ -138,11 +124,9 @@ class BackendHandlers:
     @Operation("PATCH", UPSTREAM, Permission.WRITE, body="UpstreamPatch", params=WRITE_PARAMS)
     async def patch_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Update several backends of an upstream atomically."""
-        body = await read_json_body(request)
-        edits = parse_upstream_patch_body(body)
-        return await self._writes.write(
-            request, PatchUpstream(edits=edits, **self._writes.common_command_fields(request))
-        )
+        edits = parse_upstream_patch_body(await read_json_body(request))
+        command = PatchUpstream(edits=edits, **self._writes.common_command_fields(request))
+        return await self._writes.write(request, command)
 
     @Operation("DELETE", UPSTREAM, Permission.ADMIN, params=WRITE_PARAMS)
     async def delete_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
@@ -154,7 +138,7 @@ class BackendHandlers:
     @Operation("POST", BACKEND + "/renew", Permission.REGISTER, params="note")
     async def renew(self, request: web.Request) -> JsonResponse[api.Lease]:
         """Renew a backend's lease for its full TTL; on 404, register the backend again."""
-        reject_unknown_fields(await read_json_body(request))
+        await read_fields(request)
         key = self._backend_key_from_path(request)
         by = _renewal_actor(request_actor(request, self._instance), key)
         lease = await self._instance.cluster.call_leader(
@@ -195,10 +179,9 @@ def parse_backend_fields(body: Mapping[str, Any], key: str) -> BackendFields:
     for name in body:
         if name not in FIELDS:
             hint = did_you_mean(name, FIELDS) or f"valid fields: {', '.join(FIELDS)}"
-            raise ApiProblem("bad-request", f'"{name}" is not a field of a backend', hint)
+            raise BadRequest(f'"{name}" is not a field of a backend', hint)
     if body.get("name") not in (None, key):
-        raise ApiProblem(
-            "bad-request",
+        raise BadRequest(
             f'the name "{body["name"]}" in the body differs from "{key}" in the path',
             "use the same name in both, or omit it from the body",
         )
@@ -221,17 +204,17 @@ def parse_upstream_patch_body(body: Mapping[str, Any]) -> tuple[tuple[str, Backe
     item has a `name` or an `address`.
     """
     if set(body) != {"backends"}:
-        raise ApiProblem("bad-request", 'the body must be {"backends": {...}} and nothing else')
+        raise BadRequest('the body must be {"backends": {...}} and nothing else')
     backends = body["backends"]
     if isinstance(backends, list):
         backends = {_backend_key(each): each for each in backends}
     if not isinstance(backends, dict):
-        raise ApiProblem("bad-request", '"backends" must be an object or a list')
+        raise BadRequest('"backends" must be an object or a list')
     edits: list[tuple[str, BackendFields | None]] = []
     for text, spec in backends.items():
         key = canonical_backend_key(text)
         if spec is not None and not isinstance(spec, dict):
-            raise ApiProblem("bad-request", f'the value for "{text}" must be an object or null')
+            raise BadRequest(f'the value for "{text}" must be an object or null')
         edits.append((key, None if spec is None else parse_backend_fields(spec, key)))
     return tuple(edits)
 
@@ -239,7 +222,7 @@ def parse_upstream_patch_body(body: Mapping[str, Any]) -> tuple[tuple[str, Backe
 def _backend_key(spec: Any) -> str:
     key = (spec.get("name") or spec.get("address")) if isinstance(spec, dict) else None
     if not isinstance(key, str):
-        raise ApiProblem("bad-request", "each backend must have a name or an address")
+        raise BadRequest("each backend must have a name or an address")
     return key
 
 
@@ -247,14 +230,14 @@ def _parse_int(body: Mapping[str, Any], name: str) -> int | None:
     value = whole_float_to_int(body.get(name))
     if value is None or (isinstance(value, int) and not isinstance(value, bool)):
         return value
-    raise ApiProblem("bad-request", f"{name} must be an integer")
+    raise BadRequest(f"{name} must be an integer")
 
 
 def _parse_bool(body: Mapping[str, Any], name: str) -> bool | None:
     value = body.get(name)
     if value is None or isinstance(value, bool):
         return value
-    raise ApiProblem("bad-request", f"{name} must be true or false")
+    raise BadRequest(f"{name} must be true or false")
 
 
 def _parse_state(body: Mapping[str, Any]) -> State | None:
@@ -262,7 +245,7 @@ def _parse_state(body: Mapping[str, Any]) -> State | None:
     if value is None:
         return None
     if value not in STATES:
-        raise ApiProblem("bad-request", f"the backend's state must be one of {', '.join(STATES)}")
+        raise BadRequest(f"the backend's state must be one of {', '.join(STATES)}")
     return State(value)
 
 
@@ -273,5 +256,5 @@ def _parse_labels(body: Mapping[str, Any]) -> Mapping[str, str | None] | None:
     if not isinstance(labels, dict) or not all(
         value is None or isinstance(value, str) for value in labels.values()
     ):
-        raise ApiProblem("bad-request", "labels must be an object with string values")
+        raise BadRequest("labels must be an object with string values")
     return labels

@@ -8,21 +8,19 @@ from typing import Any, Final
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.controller_api import ControllerApi
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.endpoints.purge_request import parse_purge_request
 from lb.admin.framework.middleware import (
     JsonResponse,
     is_admin_api_hostname,
     parse_config_value_or_400,
     query_flag,
-    read_json_body,
-    reject_unknown_fields,
+    read_fields,
     respond,
     strip_port,
 )
 from lb.admin.framework.operation_decorator import PURGE, Operation, Permission
-from lb.admin.writes import ROUTED_TIMEOUT_S, RegistryWriter, raise_if_refused
+from lb.admin.writes import ROUTED_TIMEOUT_S, WriteHandlers, raise_if_refused
 from lb.config.values.http_types import HostPattern, PathPattern
 from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.registry.commands import Outcome, RefusalError, Reply
@@ -34,17 +32,13 @@ log = logging.getLogger("lb.audit")
 PURGE_FIELDS: Final = ("tag", "host", "path", "route")
 
 
-class CacheHandlers:
+class CacheHandlers(WriteHandlers):
     """Handlers for cache purges."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation("POST", "/v1/cache/purges", Permission.WRITE, body="Purge", params="local note wait key")
     async def purge(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Purge the cached responses that match all of the given conditions."""
-        body = reject_unknown_fields(await read_json_body(request), *PURGE_FIELDS)
+        body = await read_fields(request, *PURGE_FIELDS)
         command = PurgeCache(
             tags=parse_tags(body.get("tag")),
             host=parse_config_value_or_400(HostPattern(), body["host"], "host") if "host" in body else "",
@@ -54,8 +48,7 @@ class CacheHandlers:
         )
         if query_flag(request, "local"):
             if "wait" in request.query:
-                raise ApiProblem(
-                    "bad-request",
+                raise BadRequest(
                     "wait has no effect on a local purge, which does not reach other instances",
                     "remove either local or wait",
                 )
@@ -67,7 +60,7 @@ class CacheHandlers:
         """Purge the cached responses for this URL, for a path wildcard, or for the tags in the headers."""
         if request.body_exists:
             hint = "to purge by conditions in a JSON body, use POST /v1/cache/purges"
-            raise ApiProblem("bad-request", "a PURGE request must not have a body", hint)
+            raise BadRequest("a PURGE request must not have a body", hint)
         wanted = parse_purge_request(request.rel_url.raw_path, list(request.headers.items()))
         bare = request.clone(rel_url="/")  # The query belongs to the cached URL.
         fields = self._writes.common_command_fields(bare)
@@ -129,12 +122,10 @@ def parse_tags(value: Any) -> tuple[str, ...]:
     """Parse a tag or a list of tags. Each may be comma-separated, as in a backend's header."""
     tags = [value] if isinstance(value, str) else value or []
     if not isinstance(tags, list) or not all(isinstance(each, str) for each in tags):
-        raise ApiProblem("bad-request", "a tag must be a string or a list of strings")
+        raise BadRequest("a tag must be a string or a list of strings")
     whole = [tag.strip() for each in tags for tag in each.split(",")]
     if wildcard := next((tag for tag in whole if tag.endswith("*")), ""):
-        raise ApiProblem(
-            "bad-request", f'"*" is not a wildcard in the tag {truncate_for_error(wildcard)}', "list each tag"
-        )
+        raise BadRequest(f'"*" is not a wildcard in the tag {truncate_for_error(wildcard)}', "list each tag")
     # Spaces and `|` separate the tags in some headers, but are part of a tag in Cache-Groups.
     words = (word for tag in whole for word in tag.replace("|", " ").split())
     return tuple(dict.fromkeys([*whole, *words]))
@@ -148,5 +139,5 @@ def parse_purge_path(value: object) -> str:
             'use "/shop/" for a prefix or "=/shop" for an exact path; for anything else, tag '
             "the responses and purge by tag"
         )
-        raise ApiProblem("bad-request", "a purge path must not be a regular expression", hint)
+        raise BadRequest("a purge path must not be a regular expression", hint)
     return normalise_path_pattern(text) or ""

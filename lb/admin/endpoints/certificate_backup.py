@@ -14,9 +14,9 @@ from typing import Final
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import LOCAL_SOCKET_HINT, caller_source
-from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.controller_api import InstanceHandlers, run_in_thread
 from lb.admin.framework.middleware import (
     JsonResponse,
     query_flag,
@@ -34,11 +34,8 @@ BATCH_BYTES_MAX: Final = 8 << 20
 log = logging.getLogger("lb.audit")
 
 
-class CertificateBackupHandlers:
+class CertificateBackupHandlers(InstanceHandlers):
     """Handlers for `/v1/certificates/backup` and `/v1/certificates/restore`."""
-
-    def __init__(self, instance: ControllerApi) -> None:
-        self._instance = instance
 
     @Operation("GET", "/v1/certificates/backup", Permission.ADMIN, params="after_file")
     async def backup(self, request: web.Request) -> JsonResponse[api.CertificateFiles]:
@@ -57,7 +54,7 @@ class CertificateBackupHandlers:
         data_dir, dry_run = self._data_dir_for(request), query_flag(request, "dry_run")
         files = reject_unknown_fields(await read_json_body(request, BATCH_BYTES_MAX), "files").get("files")
         if not isinstance(files, dict) or not all(isinstance(each, str) for each in files.values()):
-            raise ApiProblem("bad-request", '"files" must be an object whose values are strings')
+            raise BadRequest('"files" must be an object whose values are strings')
         try:
             outcomes = await run_in_thread(
                 lambda: restore_entries(data_dir, files, wall_time(), dry_run=dry_run)

@@ -13,17 +13,14 @@ from aiohttp import web
 from pydantic import Field
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.controller_api import ControllerApi
-from lb.admin.framework.middleware import JsonResponse, parse_seconds, respond
+from lb.admin.api_types.problem_details import BadRequest
+from lb.admin.framework.middleware import JsonResponse, parse_network, parse_seconds, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.writes import RegistryWriter
+from lb.admin.writes import WriteHandlers
 from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import ClientsQuery
-from lb.net.ip import unmap_ipv4_network
 from lb.registry.client_blocks import BlockClient
 from lb.registry.serialize import to_full_dict
-from lb.support.error_text import truncate_for_error
 from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
@@ -53,11 +50,8 @@ class GetBusiestClients(Call[BusiestClients], method="busiest_clients"):
     """Get a member's busiest clients."""
 
 
-class ClientHandlers:
-    """The handler for `GET /v1/clients`, and the peer call behind it."""
-
-    def __init__(self, instance: ControllerApi) -> None:
-        self._instance = instance
+class ClientHandlers(WriteHandlers):
+    """Handlers that list, block and unblock clients, and the peer call behind the list."""
 
     @Operation("GET", "/v1/clients", Permission.READ)
     async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
@@ -94,22 +88,13 @@ class ClientHandlers:
         rows = await self._instance.query_workers(ClientsQuery())
         return BusiestClients(tuple(ClientTraffic(**row) for row in rows))
 
-
-class BlockHandlers:
-    """Handlers that block and unblock clients."""
-
-    def __init__(self, writes: RegistryWriter) -> None:
-        self._writes = writes
-
     @Operation("PUT", "/v1/clients/{client}/block", Permission.WRITE, params="for note wait key")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Block a client temporarily: all instances return 403 for its requests."""
         duration = parse_seconds(request.query.get("for"), "for")
         if duration == 0:
-            raise ApiProblem(
-                "bad-request",
-                "the duration of a block must be greater than zero",
-                "to unblock a client, use DELETE",
+            raise BadRequest(
+                "the duration of a block must be greater than zero", "to unblock a client, use DELETE"
             )
         return await self._propose_block(request, duration or DEFAULT_BLOCK_S)
 
@@ -127,16 +112,9 @@ class BlockHandlers:
 
 def parse_client_network(text: str) -> str:
     """Return the canonical form of an address or network. An IPv6 address becomes its /64."""
-    try:
-        network = unmap_ipv4_network(ip_network(text, strict=False))
-    except ValueError:
-        hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
-        raise ApiProblem(
-            "bad-request", f"{truncate_for_error(text)} is not a valid IP address or network", hint
-        ) from None
+    network = parse_network(text)
     if not network.prefixlen:
-        raise ApiProblem(
-            "bad-request",
+        raise BadRequest(
             f"{text} would block every client",
             "to reject all requests to a site, run `lb maintenance on SITE`",
         )

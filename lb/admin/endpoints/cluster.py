@@ -14,19 +14,20 @@ from typing import Any, Final, cast
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import is_anonymous, token_required_error
 from lb.admin.auth.untrusted_writes import check_rollout
-from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.controller_api import run_in_thread
 from lb.admin.framework.middleware import (
     JsonResponse,
     idempotency_key,
+    is_integer_up_to,
     is_unix_socket,
     parse_config_value_or_400,
     parse_seconds,
     query_flag,
+    read_fields,
     read_json_body,
-    reject_unknown_fields,
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
@@ -35,7 +36,7 @@ from lb.admin.views import cluster_status_dict, confirmation_dict
 from lb.admin.writes import (
     RESTORE_BODY_TIMEOUT_S,
     ROUTED_TIMEOUT_S,
-    RegistryWriter,
+    WriteHandlers,
     request_actor,
     visible_confirmation,
 )
@@ -58,12 +59,8 @@ LOST_MAX: Final = 16
 HALTED: Final = ("removed", "damaged", "halted")
 
 
-class ClusterHandlers:
+class ClusterHandlers(WriteHandlers):
     """Handlers for `/v1/cluster`, its subpaths and `/v1/store/migrate`."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation("GET", "/v1/cluster", Permission.READ)
     async def get(self, request: web.Request) -> JsonResponse[api.Cluster]:
@@ -74,8 +71,8 @@ class ClusterHandlers:
     async def confirmation(self, request: web.Request) -> JsonResponse[api.RevisionConfirmation]:
         """Wait up to 5 seconds until every member has applied a revision, and list those that have not."""
         text = request.query.get("revision", str(self._instance.store.registry.revision))
-        if not (text.isascii() and text.isdigit() and len(text) < 20 and int(text) <= INTEGER_MAX):
-            raise ApiProblem("bad-request", "?revision must be a revision number")
+        if not is_integer_up_to(text, INTEGER_MAX):
+            raise BadRequest("?revision must be a revision number")
         seconds = parse_seconds(request.query.get("wait"), "wait") or 0.0
         members = await wait_all_members_applied(self._instance, int(text), seconds)
         return respond({"revision": int(text), **visible_confirmation(request, members)})
@@ -84,7 +81,7 @@ class ClusterHandlers:
     async def put_member(self, request: web.Request) -> JsonResponse[api.AddedMember]:
         """Add a member to the cluster; it joins as a learner."""
         name = _parse_member_name(request.match_info["name"])
-        body = reject_unknown_fields(await read_json_body(request), "address")
+        body = await read_fields(request, "address")
         address = parse_config_value_or_400(MemberAddress(), body.get("address"), "address")
         return await self._await_with_timeout_and_respond(
             self._instance.cluster.add_member(name, address, self._actor(request))
@@ -117,9 +114,9 @@ class ClusterHandlers:
     )
     async def transfer_leader(self, request: web.Request) -> JsonResponse[api.Leader]:
         """Transfer leadership to the given member, or to the most up-to-date one."""
-        to = reject_unknown_fields(await read_json_body(request), "to").get("to")
+        to = (await read_fields(request, "to")).get("to")
         if to is not None and not isinstance(to, str):
-            raise ApiProblem("bad-request", '"to" must be the name of a member')
+            raise BadRequest('"to" must be the name of a member')
         call = TransferLeadership(None if to is None else _parse_member_name(to), self._actor(request))
 
         async def transfer() -> JsonDict:
@@ -130,7 +127,7 @@ class ClusterHandlers:
     @Operation("POST", "/v1/cluster/bootstrap", Permission.ADMIN, params="note")
     async def bootstrap(self, request: web.Request) -> JsonResponse[api.NewCluster]:
         """Bootstrap the cluster now, without waiting for every listed member."""
-        reject_unknown_fields(await read_json_body(request))
+        await read_fields(request)
         return await self._await_with_timeout_and_respond(
             self._instance.cluster.bootstrap(self._actor(request))
         )
@@ -144,10 +141,9 @@ class ClusterHandlers:
                 "cluster recovery must be requested from the surviving member's own machine",
                 "run the command on that machine, using the Unix socket or a loopback address",
             )
-        lost = reject_unknown_fields(await read_json_body(request), "lost").get("lost")
+        lost = (await read_fields(request, "lost")).get("lost")
         if not isinstance(lost, list) or not 0 < len(lost) <= LOST_MAX:
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 '"lost" must be a list of the voting cluster members that are permanently lost',
                 "if no voting member was lost, recovery is not needed",
             )
@@ -159,7 +155,7 @@ class ClusterHandlers:
     @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note key")
     async def bump_revision(self, request: web.Request) -> JsonResponse[api.Committed]:
         """Bump the revision after machines were restored from snapshots."""
-        reject_unknown_fields(await read_json_body(request))
+        await read_fields(request)
         return await self._await_with_timeout_and_respond(
             self._instance.cluster.bump_revision(self._actor(request), idempotency_key(request))
         )
@@ -167,18 +163,15 @@ class ClusterHandlers:
     @Operation("POST", "/v1/store/migrate", Permission.ADMIN, body="MigrateRequest", params="note")
     async def migrate_store(self, request: web.Request) -> JsonResponse[api.Migration]:
         """Migrate the registry to another store; see docs/guides/external-stores.md."""
-        body = reject_unknown_fields(await read_json_body(request), "to", "password")
+        body = await read_fields(request, "to", "password")
         to, password = body.get("to"), body.get("password", "")
         if not isinstance(to, str):
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 '"to" must be the URL of a store to migrate the registry to, or "members"'
-                " to keep that state on the cluster members themselves",
+                " to keep that state on the cluster members themselves"
             )
         if not isinstance(password, str):
-            raise ApiProblem(
-                "bad-request", '"password" must be a string: the password of the user in the store\'s URL'
-            )
+            raise BadRequest('"password" must be a string: the password of the user in the store\'s URL')
         if to not in ("", EMBEDDED_LOG) and is_anonymous(request):
             raise token_required_error("a migration sends the secrets in rolled-out configs to that store")
         return await self._await_with_timeout_and_respond(
@@ -218,10 +211,9 @@ class ClusterHandlers:
             content.pop("certificates", None)  # `lb backup` adds them, and they are restored separately.
             registry = await run_in_thread(lambda: parse_new_backup(content))
         except UnsupportedFormatError as error:
-            raise ApiProblem("bad-request", error.message, error.hint) from None
+            raise BadRequest(error.message, error.hint) from None
         except ValueError as error:
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 f"the request body is not a valid backup of the registry: {error}",
                 "create one with `lb backup`",
             ) from None
@@ -291,8 +283,7 @@ def is_local(request: web.Request) -> bool:
 def _parse_member_name(text: object) -> str:
     if isinstance(text, str) and NAME.fullmatch(text):
         return text
-    raise ApiProblem(
-        "bad-request",
+    raise BadRequest(
         f'"{text}" is not a valid member name',
         "use at most 63 letters, digits, underscores, hyphens and dots",
     )

@@ -12,30 +12,7 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.framework.operation_decorator import FILES, Operation, Permission
 from lb.support.fast_dataclass import dataclass
 
-SCRIPTS = (
-    "app",
-    "actions",
-    "alarms",
-    "changes",
-    "charts",
-    "clients",
-    "cluster",
-    "deploys",
-    "events",
-    "hosts",
-    "instances",
-    "page",
-    "requests",
-    "session",
-    "traffic",
-    "upstreams",
-)
-CONTENT_TYPES = {
-    "index.html": "text/html",
-    **{f"{name}.js": "text/javascript" for name in SCRIPTS},
-    "app.css": "text/css",
-    "favicon.svg": "image/svg+xml",
-}
+CONTENT_TYPES = {"html": "text/html", "js": "text/javascript", "css": "text/css", "svg": "image/svg+xml"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,10 +28,11 @@ class StaticAsset:
 def load_assets() -> dict[str, StaticAsset]:
     """Load the dashboard's files from `web/`, keyed by file name."""
     assets = {}
-    for name, content_type in CONTENT_TYPES.items():
-        body = resources.files("lb.admin").joinpath("web", name).read_bytes()
-        etag = sha256(body).hexdigest()[:16]
-        assets[name] = StaticAsset(content_type, body, gzip.compress(body, mtime=0), etag)
+    for file in resources.files("lb.admin").joinpath("web").iterdir():
+        if content_type := CONTENT_TYPES.get(file.name.rpartition(".")[2]):
+            body = file.read_bytes()
+            etag = sha256(body).hexdigest()[:16]
+            assets[file.name] = StaticAsset(content_type, body, gzip.compress(body, mtime=0), etag)
     return assets
 
 

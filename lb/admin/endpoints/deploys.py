@@ -9,24 +9,22 @@ from typing import Any, Final
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import CALLER
 from lb.admin.auth.register_token import insufficient_role_error
-from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import (
     JsonResponse,
     parse_config_value_or_400,
     parse_seconds,
     query_flag,
-    read_json_body,
-    reject_unknown_fields,
+    read_fields,
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.deploy_reports import FindListeners, local_listeners, view_deploys
 from lb.admin.peers.shared_addresses import find_address_uses
 from lb.admin.views import deploy_summary_dict, linearize_read, require_upstream, upstream_entry
-from lb.admin.writes import RegistryWriter, parse_address
+from lb.admin.writes import WriteHandlers, parse_address
 from lb.config.values.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import UNIX, is_endpoint_allowed
@@ -52,12 +50,8 @@ FIELDS: Final = ("addresses", "label", "expect", "steps", "step_time", "health_t
 ANY_NETWORK: Final = ("0.0.0.0/0", "::/0", UNIX)
 
 
-class DeployHandlers:
+class DeployHandlers(WriteHandlers):
     """Handlers for `/v1/deploys`."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation("GET", PATH, Permission.FOLLOW_DEPLOY)
     async def show(self, request: web.Request) -> JsonResponse[api.Deploy]:
@@ -106,10 +100,10 @@ class DeployHandlers:
     )
     async def start(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Start to replace an upstream's backends. The revision in the response is the deploy's ID."""
-        body = reject_unknown_fields(await read_json_body(request), *FIELDS, "require_traffic")
+        body = await read_fields(request, *FIELDS, "require_traffic")
         settings, require_traffic = _parse_settings(body), body.get("require_traffic", False)
         if not isinstance(require_traffic, bool) or (require_traffic and not settings.steps):
-            raise ApiProblem("bad-request", '"require_traffic" must be a boolean, and needs a step')
+            raise BadRequest('"require_traffic" must be a boolean, and needs a step')
         caller = request[CALLER]
         networks = caller.networks if caller.role == "deploy" else None
         command = StartDeploy(
@@ -154,11 +148,11 @@ class DeployHandlers:
 
     async def _decide(self, request: web.Request, command: DecideDeploy) -> JsonResponse[api.WriteResult]:
         """Promote or abort the deploy that the request names, or else the running one."""
-        body, store = reject_unknown_fields(await read_json_body(request), "id"), self._instance.store
+        body, store = await read_fields(request, "id"), self._instance.store
         if "id" not in body:
             return await self._writes.write(request, command)
         if type(body["id"]) is not int or not 0 < body["id"] < 1 << 63:
-            raise ApiProblem("bad-request", '"id" must be a positive integer')
+            raise BadRequest('"id" must be a positive integer')
         named = replace(command, deploy_id=body["id"])
         if store.registry.feature_level >= DEPLOY_GUARDS_LEVEL:
             return await self._writes.write(request, named)
@@ -280,17 +274,15 @@ class DeployHandlers:
 def _parse_settings(body: Mapping[str, Any]) -> DeploySettings:
     addresses, steps, label = body.get("addresses", []), body.get("steps", [10, 50]), body.get("label")
     if not isinstance(addresses, list) or not isinstance(steps, list):
-        raise ApiProblem("bad-request", '"addresses" and "steps" must be lists')
+        raise BadRequest('"addresses" and "steps" must be lists')
     if len(addresses) > EDITS_MAX or len(steps) > STEPS_MAX:  # Checking them all would block the controller.
-        raise ApiProblem(
-            "bad-request", f"a deploy can have at most {EDITS_MAX:,} addresses and {STEPS_MAX} steps"
-        )
+        raise BadRequest(f"a deploy can have at most {EDITS_MAX:,} addresses and {STEPS_MAX} steps")
     if (label is None) == ("expect" in body) or not (
         label is None or (isinstance(label, str) and "=" in label)
     ):
-        raise ApiProblem("bad-request", "a label must have the form KEY=VALUE, and goes together with expect")
+        raise BadRequest("a label must have the form KEY=VALUE, and goes together with expect")
     if not all(type(each) is int and 0 < each < 1 << 31 for each in (*steps, body.get("expect", 1))):
-        raise ApiProblem("bad-request", '"expect" and each step must be positive integers')
+        raise BadRequest('"expect" and each step must be positive integers')
     key, _, value = (label or "").partition("=")
     step_time = parse_seconds(body.get("step_time"), "step_time")
     health_timeout = parse_seconds(body.get("health_timeout"), "health_timeout")

@@ -26,7 +26,7 @@ import orjson
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import CALLER
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import SECURITY_HEADERS
@@ -403,7 +403,7 @@ def start_revision(request: web.Request) -> int | None:
 def _parse_revision(text: str, name: str) -> int:
     if text.isascii() and text.isdigit() and len(text) <= REVISION_DIGITS_MAX:
         return int(text)
-    raise ApiProblem("bad-request", f'"{text}" is not a revision', f"{name} must be a non-negative integer")
+    raise BadRequest(f'"{text}" is not a revision', f"{name} must be a non-negative integer")
 
 
 # Event encoding

@@ -14,23 +14,17 @@ from typing import Final
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import CALLER
 from lb.admin.auth.host_access import check_site_accepts, check_site_scope, may_see_all_hosts, may_use_site
-from lb.admin.auth.register_token import insufficient_role_error
+from lb.admin.auth.register_token import force_refused_error
 from lb.admin.auth.tokens import Caller
-from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.admin.framework.middleware import (
-    JsonResponse,
-    query_flag,
-    read_json_body,
-    reject_unknown_fields,
-    respond,
-)
+from lb.admin.controller_api import run_in_thread
+from lb.admin.framework.middleware import JsonResponse, parse_limit, read_fields, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.stats.host_status import host_dict, host_state
-from lb.admin.views import linearize_read, upstream_entry
-from lb.admin.writes import RegistryWriter
+from lb.admin.views import read_registry, upstream_entry
+from lb.admin.writes import WriteHandlers
 from lb.http.routes.runtime_hosts import HostRules
 from lb.registry.host_commands import (
     PutHosts,
@@ -76,12 +70,8 @@ class _Filter:
         return not self.state or self.state == host_state(name, host, rules, now)[0]
 
 
-class HostHandlers:
+class HostHandlers(WriteHandlers):
     """Handlers that list and change runtime host names."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation(
         "GET", "/v1/hosts", Permission.ANY, params="site find_host state after limit_host consistent", cost=16
@@ -93,9 +83,10 @@ class HostHandlers:
             request[CALLER], query.get("site", ""), query.get("find", "").lower(), query.get("state", "")
         )
         if wanted.state not in ("", *REPORTED_HOST_STATES):
-            raise ApiProblem("bad-request", f"?state must be one of {', '.join(REPORTED_HOST_STATES)}")
-        limit, after = _parse_limit(query.get("limit", str(DEFAULT_ROWS))), query.get("after", "")
-        hosts, rules, now = await self._read(request), self._instance.snapshot.host_rules, wall_time()
+            raise BadRequest(f"?state must be one of {', '.join(REPORTED_HOST_STATES)}")
+        limit, after = parse_limit(request, DEFAULT_ROWS, 1, ROWS_MAX), query.get("after", "")
+        hosts = (await read_registry(self._instance, request)).hosts
+        rules, now = self._instance.snapshot.host_rules, wall_time()
 
         def page() -> api.Hosts:
             names = [*wanted.matching(hosts, rules, now)]
@@ -113,7 +104,7 @@ class HostHandlers:
     async def show(self, request: web.Request) -> JsonResponse[api.Host]:
         """Get the site and the state of a runtime host name; a `register` token gets only its own."""
         name = canonical_host_name(request.match_info["host"])
-        host = (await self._read(request)).get(name)
+        host = (await read_registry(self._instance, request)).hosts.get(name)
         if host is None or not _may_see(request[CALLER], host):
             raise ApiProblem(
                 "not-found",
@@ -148,11 +139,10 @@ class HostHandlers:
     )
     async def patch(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Add or remove up to 1,000 host names of a site atomically."""
-        body = reject_unknown_fields(await read_json_body(request), "add", "remove")
+        body = await read_fields(request, "add", "remove")
         names = body.get("add", body.get("remove"))
         if len(body) != 1 or not isinstance(names, list) or not all(isinstance(each, str) for each in names):
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 'the body must have either "add" or "remove", with a list of names',
                 'for example {"add": ["shop.example.org"]}',
             )
@@ -170,15 +160,10 @@ class HostHandlers:
             host["removed_at"] = expiry
         return host
 
-    async def _read(self, request: web.Request) -> HostTable:
-        if query_flag(request, "consistent"):
-            await linearize_read(self._instance)
-        return self._instance.store.registry.hosts
-
     async def _write_one(
         self, request: web.Request, kind: type[SiteHostCommand]
     ) -> JsonResponse[api.WriteResult]:
-        reject_unknown_fields(await read_json_body(request))
+        await read_fields(request)
         return await self._write(request, kind, [request.match_info["host"]])
 
     async def _write(
@@ -188,10 +173,7 @@ class HostHandlers:
         check_site_scope(caller, site)
         own_only, common = caller.role == "register", self._writes.common_command_fields(request)
         if own_only and common["force"]:
-            raise insufficient_role_error(
-                'a token with the role "register" must not use --force or ?force',
-                'omit it, or use a token with the role "write"',
-            )
+            raise force_refused_error(caller)
         names = tuple(dict.fromkeys(map(canonical_host_name, written)))
         check_site_and_names(site, names)  # An invalid command need not reach the log.
         if kind is PutHosts:
@@ -212,13 +194,3 @@ def _host_for(caller: Caller, name: str, host: Host, rules: HostRules, now: floa
         targets = " or ".join(rules.sites[host.site].points_to) or "this cluster"
         shown["reason"] = f"the name does not point to {targets}"
     return shown
-
-
-def _parse_limit(text: str) -> int:
-    if not (text.isascii() and text.isdigit() and len(text) < 7 and 0 < int(text) <= ROWS_MAX):
-        raise ApiProblem(
-            "bad-request",
-            f'"{truncate_for_error(text)}" is not a valid value for ?limit',
-            f"use an integer from 1 to {ROWS_MAX}",
-        )
-    return int(text)

@@ -10,7 +10,7 @@ from typing import Final, cast
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import caller_name, caller_source
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain.explain import (
@@ -31,8 +31,8 @@ from lb.admin.framework.middleware import (
     JsonResponse,
     parse_seconds,
     query_flag,
+    read_fields,
     read_json_body,
-    reject_unknown_fields,
     respond,
 )
 from lb.admin.framework.operation_decorator import BACKEND, Operation, Permission
@@ -109,11 +109,9 @@ class ActionHandlers:
         key = require_backend_key(
             upstream, upstream_entry(self._instance, upstream), request.match_info["backend"]
         )
-        to = reject_unknown_fields(await read_json_body(request), "to").get("to")
+        to = (await read_fields(request, "to")).get("to")
         if to not in FORCE_VALUES:
-            raise ApiProblem(
-                "bad-request", f'the field "to" in the request body must be one of {", ".join(FORCE_VALUES)}'
-            )
+            raise BadRequest(f'the field "to" in the request body must be one of {", ".join(FORCE_VALUES)}')
         by = request_actor(request, self._instance)
         who = f" (by {by.token or by.source}{f': {by.note}' if by.note else ''})"
         self._instance.force(upstream, key, to, who)
@@ -122,10 +120,8 @@ class ActionHandlers:
     @Operation("POST", "/v1/stop", Permission.ADMIN, body="Stop", body_required=False, statuses="202")
     async def stop(self, request: web.Request) -> JsonResponse[api.Stopping]:
         """Shut down this instance gracefully."""
-        drain = parse_seconds(
-            reject_unknown_fields(await read_json_body(request), "drain_timeout").get("drain_timeout"),
-            "drain_timeout",
-        )
+        body = await read_fields(request, "drain_timeout")
+        drain = parse_seconds(body.get("drain_timeout"), "drain_timeout")
         status, settings = self._instance.status(), self._instance.config.instance
         self._log_audit("shutdown", request)
         await self._instance.stop(drain)
@@ -145,7 +141,7 @@ class ActionHandlers:
         The response is sent when the new workers are serving. This controller then exits, and the
         admin API is unavailable until the new controller has started.
         """
-        reject_unknown_fields(await read_json_body(request))
+        await read_fields(request)
         self._log_audit("upgrade", request)
         pid = await self._instance.upgrade()
         return respond({"upgrading": True, "pid": pid}, 202)

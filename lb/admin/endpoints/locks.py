@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -19,21 +18,20 @@ from uuid import uuid4
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import CALLER
 from lb.admin.controller_api import ControllerApi
-from lb.admin.framework.connections import AdminConnection
+from lb.admin.framework.connections import connection_of
 from lb.admin.framework.middleware import (
     JsonResponse,
     idempotency_key,
     parse_seconds,
-    query_flag,
+    read_fields,
     read_json_body,
-    reject_unknown_fields,
     respond,
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.views import confirmation_dict, linearize_read
+from lb.admin.views import confirmation_dict, read_registry
 from lb.admin.writes import propose_command, raise_if_refused, request_actor
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.membership.calls import RenewLock
@@ -58,9 +56,8 @@ REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the que
 class LockHandlers:
     """Handlers for `/v1/locks`, and the requests that are waiting for a lock."""
 
-    def __init__(self, instance: ControllerApi, clock: Callable[[], float] | None = None) -> None:
+    def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
-        self._clock = clock or boot_clock
         # Lock name -> {future: request ID}. A retried request appears twice if the loss of its
         # first connection has not been noticed yet.
         self._waiters: dict[str, dict[asyncio.Future[None], str]] = {}
@@ -79,14 +76,14 @@ class LockHandlers:
     @Operation("GET", "/v1/locks", Permission.READ, params="consistent")
     async def list(self, request: web.Request) -> JsonResponse[api.Locks]:
         """List the locks that are held."""
-        registry = await self._read_registry(request)
+        registry = await read_registry(self._instance, request)
         rows = [lock_dict(name, lock) for name, lock in sorted(registry.locks.items())]
         return respond({"revision": registry.revision, "locks": rows})
 
     @Operation("GET", "/v1/locks/{name}", Permission.READ, params="consistent")
     async def get(self, request: web.Request) -> JsonResponse[api.Lock]:
         """Get a lock's holder and waiters."""
-        registry = await self._read_registry(request)
+        registry = await read_registry(self._instance, request)
         name = request.match_info["name"]
         lock = registry.locks.get(name)
         if lock is None:
@@ -104,15 +101,13 @@ class LockHandlers:
     async def put(self, request: web.Request) -> JsonResponse[api.Lock]:
         """Acquire a lock, or renew it by sending its fencing `token`."""
         name = _reject_reserved_lock_name(request.match_info["name"])
-        body = reject_unknown_fields(await read_json_body(request), "owner", "ttl", "token")
+        body = await read_fields(request, "owner", "ttl", "token")
         if "token" in body:
             return await self._renew(name, parse_fencing_token(body["token"]))
         owner = body.get("owner")
         if not isinstance(owner, str):
-            raise ApiProblem(
-                "bad-request",
-                '"owner" must be a string that identifies the lock\'s holder',
-                'for example "backup on db1"',
+            raise BadRequest(
+                '"owner" must be a string that identifies the lock\'s holder', 'for example "backup on db1"'
             )
         command = AcquireLock(
             lock=name,
@@ -123,16 +118,16 @@ class LockHandlers:
             at=wall_time(),
             idempotency_key=idempotency_key(request),
         )
-        deadline = self._clock() + command.wait
+        deadline = boot_clock() + command.wait
         lock = await self._acquire(request, command)
         while (
             lock is None
-            and self._clock() < deadline - REQUEUE_MIN_S
+            and boot_clock() < deadline - REQUEUE_MIN_S
             and not self._is_disconnected_or_stopping(request)
         ):
             # The lock was granted while this machine was paused and has been lost since, so queue
             # again.
-            left = max(deadline - self._clock(), 0.0)
+            left = max(deadline - boot_clock(), 0.0)
             again = replace(command, wait=left, at=wall_time(), idempotency_key=uuid4().hex)
             lock = await self._acquire(request, again)
         if lock is None:
@@ -141,13 +136,13 @@ class LockHandlers:
 
     async def _acquire(self, request: web.Request, command: AcquireLock) -> Lock | None:
         """Acquire a lock, queueing if necessary. Return None if the wait ends without it."""
-        start = self._clock()
+        start = boot_clock()
         reply = await self._propose(command)
         lock = reply.locks[command.lock]
         if reply.outcome is Outcome.QUEUED:
             return await self._wait_and_claim(request, command)
         assert lock is not None, "internal error: a lock that was just acquired is missing"
-        if reply.repeated or self._clock() > start + command.ttl * FRESH_FRACTION:
+        if reply.repeated or boot_clock() > start + command.ttl * FRESH_FRACTION:
             await self._instance.cluster.call_leader(RenewLock(command.lock, lock.token))
         return lock
 
@@ -156,8 +151,7 @@ class LockHandlers:
         """Release a lock."""
         _reject_reserved_lock_name(request.match_info["name"])
         if "token" not in request.query:
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 "releasing a lock requires its fencing token, the number that was "
                 "returned when the lock was acquired",
                 "add ?token=N, or force the release with `lb lock break`",
@@ -196,11 +190,6 @@ class LockHandlers:
         raise_if_refused(reply, **({"holder": holder_dict(held)} if held else {}))
         return reply
 
-    async def _read_registry(self, request: web.Request) -> Registry:
-        if query_flag(request, "consistent"):
-            await linearize_read(self._instance)
-        return self._instance.store.registry
-
     # Waiting in the queue
 
     async def _wait_and_claim(self, request: web.Request, command: AcquireLock) -> Lock | None:
@@ -216,9 +205,7 @@ class LockHandlers:
 
     def _is_disconnected_or_stopping(self, request: web.Request) -> bool:
         """Return whether the client has disconnected or this instance is shutting down."""
-        connection = request.protocol
-        assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
-        return connection.disconnect_future.done() or self._stopping
+        return connection_of(request).disconnect_future.done() or self._stopping
 
     async def _wait_in_queue(self, request: web.Request, command: AcquireLock) -> bool:
         """
@@ -227,8 +214,7 @@ class LockHandlers:
         if not command.wait:  # An earlier attempt queued this request, but this one does not wait.
             return False
         self.limiter.take(request[CALLER].owner)
-        connection = request.protocol
-        assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
+        connection = connection_of(request)
         dequeued = asyncio.get_running_loop().create_future()
         waiters = self._waiters.setdefault(command.lock, {})
         waiters[dequeued] = command.request
@@ -261,8 +247,8 @@ class LockHandlers:
 
     async def _renew_granted_lock(self, command: AcquireLock) -> Lock | None:
         """Renew the lock with the leader for its full TTL. Return None if that does not succeed."""
-        deadline = self._clock() + command.ttl
-        while self._clock() < deadline:
+        deadline = boot_clock() + command.ttl
+        while boot_clock() < deadline:
             lock = self._instance.store.registry.locks.get(command.lock)
             if lock is None or lock.holder.request != command.request:
                 return None
@@ -333,6 +319,4 @@ def parse_fencing_token(value: object) -> int:
     value = whole_float_to_int(value)
     if type(value) is int and 0 <= value <= FENCING_TOKEN_MAX:
         return value
-    raise ApiProblem(
-        "bad-request", "the token must be the integer that was returned when the lock was acquired"
-    )
+    raise BadRequest("the token must be the integer that was returned when the lock was acquired")

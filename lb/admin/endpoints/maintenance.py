@@ -5,11 +5,10 @@ from __future__ import annotations
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.controller_api import ControllerApi
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_400, read_json_body
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.writes import RegistryWriter
+from lb.admin.writes import WriteHandlers
 from lb.config.values.http_types import Network
 from lb.registry.maintenance import SetMaintenance
 from lb.support.error_text import did_you_mean, truncate_for_error
@@ -18,12 +17,8 @@ PATH = "/v1/sites/{name}/maintenance"
 PARAMS = "note wait if_match key"
 
 
-class MaintenanceHandlers:
+class MaintenanceHandlers(WriteHandlers):
     """Handlers that turn maintenance mode on and off. `GET /v1/status` lists the current state."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation("PUT", PATH, Permission.WRITE, body="MaintenanceRequest", body_required=False, params=PARAMS)
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
@@ -32,8 +27,7 @@ class MaintenanceHandlers:
         body = await read_json_body(request)
         networks = body.get("exempt", [])
         if body.keys() - {"exempt"} or not isinstance(networks, list):
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 'the body may have only the field "exempt", which is a list of networks',
                 'for example {"exempt": ["203.0.113.7", "10.0.0.0/8"]}',
             )

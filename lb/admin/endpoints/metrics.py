@@ -253,7 +253,7 @@ class ProbeAndMetricsHandlers:
         return respond({"ready": True})
 
     def _alarm_metrics(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> Iterator[RenderedFamily]:
-        now = {each.alarm for each in self._alarms.active(cluster, reading)}
+        now = {each["alarm"] for each in self._alarms.active(cluster, reading)}
         yield make_family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
         fullest: dict[str, float] = {}
         for each in self._alarms.limiters():

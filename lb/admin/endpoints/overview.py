@@ -18,9 +18,14 @@ import orjson
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.admin.framework.middleware import JsonResponse, respond, respond_encoded_json
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    parse_limit,
+    respond,
+    respond_encoded_json,
+    wants_cluster_view,
+)
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ClusterFigures
 from lb.admin.stats.alarms import AlarmMonitor
@@ -46,7 +51,6 @@ from lb.ipc.worker_config import find_runtime_split, runtime_split_shares
 from lb.model import TCP, State
 from lb.registry.splits import Split
 from lb.registry.values import BackendEntry, UpstreamEntry
-from lb.support.error_text import truncate_for_error
 from lb.support.fast_dataclass import dataclass
 
 BUILD_FRACTION: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
@@ -128,11 +132,8 @@ class OverviewHandlers:
     @Operation("GET", "/v1/overview", Permission.READ, params="upstream find limit view instance")
     async def get(self, request: web.Request) -> JsonResponse[api.Overview | api.ClusterOverview]:
         """Get the data for the dashboard; rates are per second, over about 30 seconds."""
-        if request.query.get("view") == "cluster":
+        if wants_cluster_view(request):
             return respond({"members": await self._member_summaries()})
-        if "view" in request.query:
-            detail = f'"{request.query["view"]}" is not a valid value for ?view'
-            raise ApiProblem("bad-request", detail, "use ?view=cluster")
         wanted = _parse_filter(request)
         if wanted.upstream:
             require_upstream(self._instance, wanted.upstream)
@@ -199,7 +200,7 @@ class OverviewHandlers:
                 **figures.latency(),
                 **stats.problem_summary(instance.store.registry),
             },
-            "alarms": self._alarms.to_dicts(cluster, stats.own_reading),
+            "alarms": self._alarms.active(cluster, stats.own_reading),
             "listeners": list(_listener_rows(instance, figures, instances)),
             "routes": list(_route_rows(instance, figures)),
             "cache": _cache_overview(instance, figures, instances),
@@ -235,16 +236,8 @@ class OverviewHandlers:
 
 
 def _parse_filter(request: web.Request) -> BackendFilter:
-    rows = request.query.get("limit", str(DEFAULT_ROWS))
-    if not (rows.isascii() and rows.isdigit() and len(rows) < 7 and int(rows) <= ROWS_MAX):
-        raise ApiProblem(
-            "bad-request",
-            f'"{truncate_for_error(rows)}" is not a valid value for ?limit',
-            f"use an integer from 0 to {ROWS_MAX}",
-        )
-    return BackendFilter(
-        request.query.get("upstream", ""), request.query.get("find", "")[:FIND_LENGTH_MAX], int(rows)
-    )
+    rows, query = parse_limit(request, DEFAULT_ROWS, 0, ROWS_MAX), request.query
+    return BackendFilter(query.get("upstream", ""), query.get("find", "")[:FIND_LENGTH_MAX], rows)
 
 
 class _UpstreamRowBuilder:
@@ -295,16 +288,13 @@ class _UpstreamRowBuilder:
         if len(found) > self._rows:  # If rows must be dropped, keep the backends with problems.
             found.sort(key=lambda key: (state[key].replaced, state[key].usable, not state[key].reason))
         keys = [(name, key) for key in entry.backends]
+        protocol = None if configured is None else configured.protocol
         return {
             "name": name,
             "revision": entry.revision,
             "configured": configured is not None,
             "balance": None if configured is None else configured.balance,
-            "protocol": TCP
-            if name in self._tcp_only
-            else None
-            if configured is None
-            else configured.protocol,
+            "protocol": TCP if name in self._tcp_only else protocol,
             "own_backends": name in self._instance.snapshot.host_rules.divided,
             "panic": self._stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
             "primary": primary_dict(self._instance, name),

@@ -5,9 +5,8 @@ from __future__ import annotations
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.controller_api import ControllerApi
-from lb.admin.framework.middleware import JsonResponse, read_json_body, reject_unknown_fields
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
+from lb.admin.framework.middleware import JsonResponse, read_fields
 from lb.admin.framework.operation_decorator import UPSTREAM, Operation, Permission
 from lb.admin.views import (
     canonical_backend_key,
@@ -16,27 +15,21 @@ from lb.admin.views import (
     require_upstream,
     upstream_entry,
 )
-from lb.admin.writes import RegistryWriter
+from lb.admin.writes import WriteHandlers
 from lb.ipc.backend_endpoints import endpoints_of
 from lb.registry.primaries import SetPrimary
 
 
-class PrimaryHandlers:
+class PrimaryHandlers(WriteHandlers):
     """The handler that moves an upstream's primary."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation("PUT", UPSTREAM + "/primary", Permission.WRITE, body="PrimaryRequest", params="note wait key")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Make a backend that passes its health check the primary, and reset connections to the old one."""
         name = require_upstream(self._instance, request.match_info["upstream"])
-        backend = reject_unknown_fields(await read_json_body(request), "backend").get("backend")
+        backend = (await read_fields(request, "backend")).get("backend")
         if not isinstance(backend, str) or not backend:
-            raise ApiProblem(
-                "bad-request", 'the body must have the field "backend"', 'for example {"backend": "db-2"}'
-            )
+            raise BadRequest('the body must have the field "backend"', 'for example {"backend": "db-2"}')
         try:
             await linearize_read(self._instance)  # Without a quorum, only our own checks would be known.
         except ApiProblem as problem:

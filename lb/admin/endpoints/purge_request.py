@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import BadRequest
 from lb.support.error_text import truncate_for_error
 
 _HINT: Final = "send the tags in an xkey header, or use POST /v1/cache/purges"
@@ -71,7 +71,7 @@ def parse_purge_request(path: str, headers: Sequence[tuple[str, str]]) -> PurgeR
         elif _SELECTING.search(name) and name not in _HARMLESS:
             header = truncate_for_error(given)
             detail = f"the header {header} is not supported in a PURGE request, so nothing was purged"
-            raise ApiProblem("bad-request", detail, _HINT)
+            raise BadRequest(detail, _HINT)
     if everything:
         return PurgeRequest(path="/", all_hosts=True)
     if tags:
@@ -87,9 +87,7 @@ def _parse_tag_header(name: str, value: str) -> list[str]:
     tags = listed.replace(",", " ").replace("|", " ").split()
     is_pattern = name == _MAGENTO_HEADER and _MAGENTO_TAG.sub("", value).strip("|")
     if is_pattern or not tags or not all(map(_PLAIN_TAG.fullmatch, tags)):
-        raise ApiProblem(
-            "bad-request", f"the header {name} is not a list of tags, so nothing was purged", _HINT
-        )
+        raise BadRequest(f"the header {name} is not a list of tags, so nothing was purged", _HINT)
     return tags
 
 

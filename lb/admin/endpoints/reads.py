@@ -10,10 +10,17 @@ import orjson
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
-from lb.admin.framework.middleware import JsonResponse, query_flag, respond, respond_encoded_json
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    query_flag,
+    respond,
+    respond_encoded_json,
+    wants_cluster_view,
+)
 from lb.admin.framework.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
+from lb.admin.peers.peer_calls import backend_statuses_by_member
 from lb.admin.stats.alarms import AlarmMonitor
 from lb.admin.stats.backend_status import backend_status
 from lb.admin.stats.figures import REQUEST, percentiles
@@ -57,17 +64,10 @@ FiguresSource = Callable[[web.Request], Awaitable[TrafficStats]]  # Handles `?in
 class ReadHandlers:
     """Handlers for read-only GET operations."""
 
-    def __init__(
-        self,
-        instance: ControllerApi,
-        figures: FiguresSource,
-        alarms: AlarmMonitor,
-        query_views: Callable[[str], Awaitable[Views]],
-    ) -> None:
+    def __init__(self, instance: ControllerApi, figures: FiguresSource, alarms: AlarmMonitor) -> None:
         self._instance = instance
         self._alarms = alarms
         self._figures = figures
-        self._query_views = query_views
         self._hosts = HostSummarizer(instance)
 
     @Operation("GET", "/v1/status", Permission.READ, params="instance")
@@ -78,7 +78,7 @@ class ReadHandlers:
         cluster = instance.cluster.status()
         summary = instance_status_dict(instance, cluster)
         traffic, alarms = await run_in_thread(
-            lambda: (self._traffic_dict(stats), self._alarms.to_dicts(cluster, stats.own_reading))
+            lambda: (self._traffic_dict(stats), self._alarms.active(cluster, stats.own_reading))
         )
         return respond(
             {
@@ -106,9 +106,7 @@ class ReadHandlers:
         if query_flag(request, "degraded"):
             entries = await run_in_thread(partial(_degraded_upstreams, instance, entries))
             if not entries:  # Reading the counters of thousands of backends is slow.
-                return respond(
-                    {"revision": revision, "upstreams": []}, 200, **self._revision_headers(revision)
-                )
+                return self._respond_with_etag({"revision": revision, "upstreams": []}, revision)
 
         stats = await self._figures(request)
 
@@ -177,27 +175,54 @@ class ReadHandlers:
         """List the last month's changes, oldest first, with the requests that undo them."""
         rows, since = (request.query.get(name, "") for name in ("limit", "since"))
         if not all(map(_is_number, (rows or "1", since or "1"))):
-            raise ApiProblem(
-                "bad-request",
-                "the query parameters ?limit and ?since must be numbers",
-                "?since is a Unix time in seconds",
+            raise BadRequest(
+                "the query parameters ?limit and ?since must be numbers", "?since is a Unix time in seconds"
             )
         found = self._instance.changes(float(since or 0), min(int(float(rows or 200)), CHANGES_MAX))
         return respond({"changes": found})
+
+    @Operation("GET", "/v1/plugins", Permission.READ)
+    async def plugins(self, request: web.Request) -> JsonResponse[api.Plugins]:
+        """List the plugins in use, with their error and event counts."""
+        return respond({"plugins": await compute_from_counters_in_thread(self._plugin_rows, self._instance)})
+
+    def _plugin_rows(self, reading: MetricsSnapshot) -> list[api.Plugin]:
+        """Return the plugins without their settings, which are shown only as part of the config."""
+        config = self._instance.config
+        errors = reading.sum_by("lb_plugin_errors_total", "plugin")
+        disabled = reading.sum_by("lb_plugin_disabled", "plugin")
+        events = reading.sum_by("lb_plugin_events_total", "plugin", "event")
+        uses: dict[str, list[api.PluginUse]] = {}
+        for location, use in iter_plugin_entries(config.plugins, config.listener, config.route):
+            path = [str(part) for part in location if isinstance(part, str)]
+            where = ".".join(part for part in path if part not in ("plugins", "use")) or "all"
+            uses.setdefault(use.use, []).append({"config_path": where, "on_error": use.on_error})
+        items: list[api.Plugin] = []
+        for known, code in config.plugins.code.items():
+            kind, _, name = known.rpartition(":")
+            items.append(
+                {
+                    "name": name,
+                    "kind": kind or "plugin",
+                    "file": code["file"],
+                    "digest": code["digest"],
+                    "uses": uses.get(name, []) if not kind else [],
+                    "errors": int(errors.get((name,), 0)),
+                    "disabled": int(disabled.get((name,), 0)),
+                    "events": {
+                        event: int(count) for (plugin, event), count in events.items() if plugin == name
+                    },
+                }
+            )
+        return items
 
     async def _apply_consistent_and_view_params(self, request: web.Request, upstream: str) -> Views | None:
         """Handle `?consistent` and `?view`. Return the members' views if they were requested."""
         if query_flag(request, "consistent"):
             await linearize_read(self._instance)
-        match request.query.get("view"):
-            case None:
-                return None
-            case "cluster":
-                return await self._query_views(upstream)
-            case other:
-                raise ApiProblem(
-                    "bad-request", f'"{other}" is not a valid value for ?view', "use ?view=cluster"
-                )
+        if not wants_cluster_view(request):
+            return None
+        return await backend_statuses_by_member(self._instance, upstream)
 
     def _respond_with_etag(self, data: T, revision: int) -> JsonResponse[T]:
         text = orjson.dumps(data).decode()
@@ -278,44 +303,3 @@ def _views_for_backend(views: Views, upstream: str, key: str) -> dict[str, api.B
         fields = view.upstreams.get(upstream, {}).get(key) or {"health": None, "in_flight": 0}
         shown[member] = {"revision": view.revision, **fields}
     return shown | {member: {"error": error} for member, error in views.errors.items()}
-
-
-class PluginHandlers:
-    """The handler for `/v1/plugins`. Plugin settings are shown only as part of the config."""
-
-    def __init__(self, instance: ControllerApi) -> None:
-        self._instance = instance
-
-    @Operation("GET", "/v1/plugins", Permission.READ)
-    async def get(self, request: web.Request) -> JsonResponse[api.Plugins]:
-        """List the plugins in use, with their error and event counts."""
-        return respond({"plugins": await compute_from_counters_in_thread(self._plugin_rows, self._instance)})
-
-    def _plugin_rows(self, reading: MetricsSnapshot) -> list[api.Plugin]:
-        config = self._instance.config
-        errors = reading.sum_by("lb_plugin_errors_total", "plugin")
-        disabled = reading.sum_by("lb_plugin_disabled", "plugin")
-        events = reading.sum_by("lb_plugin_events_total", "plugin", "event")
-        uses: dict[str, list[api.PluginUse]] = {}
-        for location, use in iter_plugin_entries(config.plugins, config.listener, config.route):
-            path = [str(part) for part in location if isinstance(part, str)]
-            where = ".".join(part for part in path if part not in ("plugins", "use")) or "all"
-            uses.setdefault(use.use, []).append({"config_path": where, "on_error": use.on_error})
-        items: list[api.Plugin] = []
-        for known, code in config.plugins.code.items():
-            kind, _, name = known.rpartition(":")
-            items.append(
-                {
-                    "name": name,
-                    "kind": kind or "plugin",
-                    "file": code["file"],
-                    "digest": code["digest"],
-                    "uses": uses.get(name, []) if not kind else [],
-                    "errors": int(errors.get((name,), 0)),
-                    "disabled": int(disabled.get((name,), 0)),
-                    "events": {
-                        event: int(count) for (plugin, event), count in events.items() if plugin == name
-                    },
-                }
-            )
-        return items

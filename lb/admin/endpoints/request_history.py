@@ -17,7 +17,7 @@ from pydantic import BeforeValidator, Field
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.controller_api import ControllerApi
+from lb.admin.controller_api import InstanceHandlers
 from lb.admin.explain.explain import ExplainRequest, decode_snapshot, explain_request, explain_upstream
 from lb.admin.framework.middleware import JsonResponse, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
@@ -50,11 +50,8 @@ class FindRequest(Call[RequestRecord], method="find_request"):
     id: Annotated[str, Field(min_length=1)]
 
 
-class RecentRequestHandlers:
+class RecentRequestHandlers(InstanceHandlers):
     """The handler for `GET /v1/requests/{id}`, and the peer call behind it."""
-
-    def __init__(self, instance: ControllerApi) -> None:
-        self._instance = instance
 
     @Operation("GET", "/v1/requests/{id}", Permission.READ)
     async def get(self, request: web.Request) -> JsonResponse[api.Request]:

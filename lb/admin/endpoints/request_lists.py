@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import nlargest
-from ipaddress import ip_network
 from operator import itemgetter
 from typing import Annotated, Final, cast, get_args
 
@@ -13,10 +12,16 @@ from aiohttp import web
 from pydantic import BeforeValidator, Field
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.auth.access import CALLER
 from lb.admin.controller_api import ControllerApi
-from lb.admin.framework.middleware import JsonResponse, parse_seconds, respond
+from lb.admin.framework.middleware import (
+    JsonResponse,
+    invalid_parameter_error,
+    parse_network,
+    parse_seconds,
+    respond,
+)
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ALL_INSTANCES
 from lb.admin.peers.request_records import list_from_peer, record_for_peer
@@ -25,7 +30,6 @@ from lb.config.sections.schema import Config
 from lb.config.values.value_types import NAME_MAX, quote_value
 from lb.ipc.worker_messages import RequestFilter, RequestListQuery, Selection
 from lb.ipc.worker_reports import PATHS_MAX, TAIL_REQUESTS_MAX, PathTime, RequestList
-from lb.net.ip import unmap_ipv4_network
 from lb.support.error_text import did_you_mean, truncate_for_error
 from lb.support.fast_dataclass import dataclass
 
@@ -139,14 +143,9 @@ def _row_limit(selection: Selection) -> int:
 def _parse_call(query: Mapping[str, str], member: str, token: str) -> ListRequests:
     selection, follower = query.get("select", "failed"), query.get("follower", "")
     if selection not in get_args(Selection):
-        raise ApiProblem(
-            "bad-request",
-            f'"{truncate_for_error(selection)}" is not a valid value for ?select',
-            "use failed, slow or tail",
-        )
+        raise invalid_parameter_error("select", truncate_for_error(selection), "use failed, slow or tail")
     if bool(follower) != (selection == "tail") or len(follower) > FOLLOWER_CHARS_MAX:
-        raise ApiProblem(
-            "bad-request",
+        raise BadRequest(
             f"?select=tail and a ?follower of up to {FOLLOWER_CHARS_MAX} characters must be used together",
             "send the same random follower with each poll",
         )
@@ -155,7 +154,7 @@ def _parse_call(query: Mapping[str, str], member: str, token: str) -> ListReques
         route=query.get("route", ""),
         backend=query.get("backend", ""),
         status=_parse_statuses(query.get("status", "")),
-        client=_parse_client(query.get("client", "")),
+        client=str(parse_network(query["client"])) if query.get("client") else "",
         min_duration_s=parse_seconds(query.get("duration_min") or None, "duration_min") or 0.0,
     )
     return ListRequests(member, cast("Selection", selection), wanted, follower, token)
@@ -164,19 +163,8 @@ def _parse_call(query: Mapping[str, str], member: str, token: str) -> ListReques
 def _parse_statuses(text: str) -> str:
     statuses = [each.strip().lower() for each in text.split(",")] if text else []
     if not all(_STATUS.fullmatch(each) for each in statuses):
-        raise ApiProblem(
-            "bad-request",
+        raise BadRequest(
             f'"{truncate_for_error(text)}" is not a valid status filter',
             "use status codes or classes, separated by commas, such as 404,5xx",
         )
     return ",".join(statuses)
-
-
-def _parse_client(text: str) -> str:
-    try:
-        return text and str(unmap_ipv4_network(ip_network(text, strict=False)))
-    except ValueError:
-        hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
-        raise ApiProblem(
-            "bad-request", f"{truncate_for_error(text)} is not a valid IP address or network", hint
-        ) from None

@@ -9,15 +9,16 @@ import tomli
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import is_anonymous
 from lb.admin.auth.untrusted_writes import check_rollout
-from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.controller_api import InstanceHandlers, run_in_thread
 from lb.admin.framework.middleware import (
     JsonResponse,
     idempotency_key,
     parse_seconds,
     query_flag,
+    read_fields,
     read_json_body,
     reject_unknown_fields,
     respond,
@@ -37,11 +38,8 @@ CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member
 APPLY_TIMEOUT_S: Final = 8.0  # How long a response waits for all instances to apply the decision.
 
 
-class RolloutHandlers:
+class RolloutHandlers(InstanceHandlers):
     """Handlers for `/v1/rollouts` and its subpaths."""
-
-    def __init__(self, instance: ControllerApi) -> None:
-        self._instance = instance
 
     @Operation("GET", "/v1/rollouts", Permission.READ)
     async def get_all(self, request: web.Request) -> JsonResponse[api.Rollouts]:
@@ -85,15 +83,11 @@ class RolloutHandlers:
     )
     async def post(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Roll out a config to all instances; it is applied on all of them or on none."""
-        body = reject_unknown_fields(
-            await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S),
-            "config",
-            "name",
-            "confirm_timeout",
-        )
+        content = await read_json_body(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_TIMEOUT_S)
+        body = reject_unknown_fields(content, "config", "name", "confirm_timeout")
         name = body.get("name", "config")
         if not isinstance(name, str):
-            raise ApiProblem("bad-request", '"name" must be a string: the name of the config file')
+            raise BadRequest('"name" must be a string: the name of the config file')
         text, own = _strip_instance_sections(body.get("config"), name)
         await run_in_thread(lambda: check_rollout(text, name, anonymous=is_anonymous(request)))
         command = ProposeRollout(
@@ -135,7 +129,7 @@ class RolloutHandlers:
         return await self._end_rollout(request, "detach")
 
     async def _end_rollout(self, request: web.Request, action: str) -> JsonResponse[api.Rollout]:
-        reject_unknown_fields(await read_json_body(request))
+        await read_fields(request)
         id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
         seconds = _apply_timeout(request)
         rollout = await self._instance.rollouts.end(id_, action, by, idempotency_key(request))
@@ -203,7 +197,7 @@ def rollout_dict(rollout: Rollout) -> api.Rollout:
 def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]:
     """Return a TOML config without its per-instance sections, and the names of those sections."""
     if not isinstance(config, str) or not config.strip():
-        raise ApiProblem("bad-request", '"config" must be a string with the contents of a config file')
+        raise BadRequest('"config" must be a string with the contents of a config file')
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
         tomli.loads(text)  # Stripping could turn an invalid file into a valid one.

@@ -5,23 +5,18 @@ from __future__ import annotations
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
-from lb.admin.controller_api import ControllerApi
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_400, read_json_body, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.writes import RegistryWriter
+from lb.admin.writes import WriteHandlers
 from lb.config.values.value_types import Percentage
 from lb.registry.serialize import to_full_dict
 from lb.registry.splits import SetSplits, Shares
 from lb.support.error_text import truncate_for_error
 
 
-class SplitHandlers:
+class SplitHandlers(WriteHandlers):
     """Handlers for `/v1/splits`."""
-
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
-        self._instance = instance
-        self._writes = writes
 
     @Operation("GET", "/v1/splits", Permission.READ)
     async def list(self, request: web.Request) -> JsonResponse[api.Splits]:
@@ -36,8 +31,7 @@ class SplitHandlers:
         body = await read_json_body(request)
         wanted = body.get("splits")
         if not isinstance(wanted, dict) or not wanted or len(body) > 1:
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 'the body must have only the field "splits", which maps route names to percentages or null',
                 'for example {"splits": {"shop": {"green": "100%"}, "api": null}}',
             )
@@ -47,41 +41,37 @@ class SplitHandlers:
             else (self._require_forwarding_route(route), self._parse_shares(route, shares))
             for route, shares in wanted.items()
         )
-        return await self._writes.write(
-            request, SetSplits(splits=splits, **self._writes.common_command_fields(request))
-        )
+        return await self._propose_splits(request, *splits)
 
     @Operation("PUT", "/v1/splits/{name}", Permission.WRITE, body="Shares", params="note wait if_match key")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Split a route's traffic between upstreams."""
         route = self._require_forwarding_route(request.match_info["name"])
         shares = self._parse_shares(route, (await read_json_body(request)).get("shares"))
-        return await self._propose_split(request, route, shares)
+        return await self._propose_splits(request, (route, shares))
 
     @Operation("DELETE", "/v1/splits/{name}", Permission.WRITE, params="note wait if_match key")
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Reset a route's traffic split to the one in the config file."""
-        return await self._propose_split(
-            request, self._require_split_or_route(request, request.match_info["name"]), ()
-        )
+        route = self._require_split_or_route(request, request.match_info["name"])
+        return await self._propose_splits(request, (route, ()))
 
-    async def _propose_split(
-        self, request: web.Request, route: str, shares: Shares
+    async def _propose_splits(
+        self, request: web.Request, *splits: tuple[str, Shares]
     ) -> JsonResponse[api.WriteResult]:
-        command = SetSplits(splits=((route, shares),), **self._writes.common_command_fields(request))
+        command = SetSplits(splits=splits, **self._writes.common_command_fields(request))
         return await self._writes.write(request, command)
 
     def _parse_shares(self, route: str, shares: object) -> Shares:
         """Parse the percentages for a route of the config. Raises ApiProblem if they are invalid."""
         config = self._instance.config
         if not isinstance(shares, dict) or not shares:
-            raise ApiProblem(
-                "bad-request",
+            raise BadRequest(
                 f"the shares of route {route} must map upstream names to percentages",
                 'for example {"api": "99%", "canary": "1%"}',
             )
         if problem := config.runtime_split_problem(route, shares):
-            raise ApiProblem("bad-request", *problem)
+            raise BadRequest(*problem)
         # Keep the config file's order, so that an upstream keeps its clients as its share grows.
         order = [name for name in config.route[route].upstream_names() if name in shares]
         order += [name for name in shares if name not in order]
@@ -98,9 +88,7 @@ class SplitHandlers:
         if route is None:
             raise ApiProblem("not-found", f"the config has no route {truncate_for_error(name)}")
         if not route.upstream_names():
-            raise ApiProblem(
-                "bad-request", f"route {name} does not forward to an upstream, so its traffic cannot be split"
-            )
+            raise BadRequest(f"route {name} does not forward to an upstream, so its traffic cannot be split")
         return name
 
     def _split_dict(self, name: str) -> api.Split:

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.controller_api import PrimaryState
 from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import Ejected
@@ -116,15 +116,13 @@ def parse_explain_request(body: Mapping[str, Any]) -> ExplainRequest:
     for name in body:
         if name not in ExplainRequest.__slots__:
             known = ", ".join(ExplainRequest.__slots__)
-            raise ApiProblem(
-                "bad-request", f'"{name}" is not a field of an explain request', f"valid fields: {known}"
-            )
+            raise BadRequest(f'"{name}" is not a field of an explain request', f"valid fields: {known}")
     texts = {name: body.get(name, "") for name in ("method", "url", "listener", "client")}
     for name, text in texts.items():
         if not isinstance(text, str):
-            raise ApiProblem("bad-request", f"{name} must be a string")
+            raise BadRequest(f"{name} must be a string")
     if not texts["method"] or not texts["url"]:
-        raise ApiProblem("bad-request", 'the fields "method" and "url" are required')
+        raise BadRequest('the fields "method" and "url" are required')
     return ExplainRequest(**texts, headers=_parse_headers(body.get("headers", ())))
 
 
@@ -515,7 +513,7 @@ def _split_url(request: ExplainRequest) -> tuple[str, int | None, str]:
         parts = urlsplit(url)
         port = parts.port or {"http": 80, "https": 443}.get(parts.scheme)
     except ValueError as error:
-        raise ApiProblem("bad-request", f'"{request.url}" is not a valid URL: {error}') from None
+        raise BadRequest(f'"{request.url}" is not a valid URL: {error}') from None
     host = next((value for name, value in request.headers if name.lower() == "host"), "")
     host = normalise_host((host or parts.netloc.rpartition("@")[2]).encode("latin-1", "replace"))
     path = encode_non_ascii((parts.path or "/").encode(errors="replace")).decode()
@@ -538,8 +536,7 @@ def _select_listener(request: ExplainRequest, listeners: Sequence[Listener], por
         ]
     if port is None or len(by_port) != 1:
         names = ", ".join(each.name for each in listeners)
-        raise ApiProblem(
-            "bad-request",
+        raise BadRequest(
             "cannot determine the listener from the URL's port",
             f"choose one with --listener: {names}" if names else "the config has no listener",
         )
@@ -580,10 +577,10 @@ def _parse_headers(headers: Any) -> Headers:
     if isinstance(headers, dict):
         headers = list(headers.items())
     if not isinstance(headers, list | tuple) or len(headers) > HEADERS_MAX:
-        raise ApiProblem("bad-request", f"headers must be a list of at most {HEADERS_MAX} pairs")
+        raise BadRequest(f"headers must be a list of at most {HEADERS_MAX} pairs")
     for pair in headers:
         if not isinstance(pair, list | tuple) or len(pair) != 2:
-            raise ApiProblem("bad-request", "each header must be a pair of name and value")
+            raise BadRequest("each header must be a pair of name and value")
         if not all(isinstance(part, str) for part in pair):
-            raise ApiProblem("bad-request", "header names and values must be strings")
+            raise BadRequest("header names and values must be strings")
     return [(name, value) for name, value in headers]

@@ -18,7 +18,7 @@ from typing import Final
 
 from aiohttp import web
 
-from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.framework.local_peers import PeerRefusedError, admit_local_peer
 from lb.admin.framework.middleware import SECURITY_HEADERS, problem_response
 from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
@@ -251,7 +251,7 @@ class AdminConnection(web.RequestHandler):
             return super().handle_error(request, status, exc, message)
         if request.writer.output_size > 0:
             raise ConnectionError("cannot send an error: the admin API response has already started")
-        response = problem_response(ApiProblem("bad-request", "the request is not valid HTTP"))
+        response = problem_response(BadRequest("the request is not valid HTTP"))
         response.headers.update(SECURITY_HEADERS)
         response.force_close()
         return response
@@ -274,3 +274,10 @@ class AdminConnection(web.RequestHandler):
         if self.transport is not None:
             self.transport.write(b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\n\r\n")
         self.force_close()
+
+
+def connection_of(request: web.Request) -> AdminConnection:
+    """Return the connection on which a request has arrived."""
+    connection = request.protocol
+    assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
+    return connection

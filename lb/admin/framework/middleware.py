@@ -22,19 +22,22 @@ import orjson
 from aiohttp import web
 from pydantic_core import PydanticCustomError
 
-from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem
+from lb.admin.api_types.problem_details import PROBLEM_KINDS, ApiProblem, BadRequest
 from lb.admin.framework.operation_decorator import PURGE
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored, WriteNotStoredNow
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.values.value_types import Duration, ValueType
 from lb.errors import AccordError, BusyError
 from lb.http.routes.route_patterns import host_matches
+from lb.net.ip import unmap_ipv4_network
 from lb.registry.commands import RefusalError
+from lb.support.error_text import truncate_for_error
 from lb.support.fair_limiter import LimitReachedError
 from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024
 BODY_TIMEOUT_S = 10.0
+LIMIT_MAX = 100_000  # The highest `?limit` of any operation.
 
 SECURITY_HEADERS = {
     "Server": "accord-lb",
@@ -265,18 +268,21 @@ async def read_json_body(
             "request-timeout", f"the request body was not received within {seconds:.0f} s"
         ) from None
     except ConnectionError:
-        raise ApiProblem(
-            "bad-request", "the connection closed before the request body was complete"
-        ) from None
+        raise BadRequest("the connection closed before the request body was complete") from None
     if not body:
         return {}
     try:
         data = orjson.loads(body)  # Unlike json, orjson rejects lone surrogates.
     except orjson.JSONDecodeError as error:
-        raise ApiProblem("bad-request", f"the body is not valid JSON: {error}") from None
+        raise BadRequest(f"the body is not valid JSON: {error}") from None
     if not isinstance(data, dict):
-        raise ApiProblem("bad-request", "the body must be a JSON object")
+        raise BadRequest("the body must be a JSON object")
     return data
+
+
+async def read_fields(request: web.Request, *names: str) -> Mapping[str, Any]:
+    """Read the body like `read_json_body`, and reject any field that is not in `names`."""
+    return reject_unknown_fields(await read_json_body(request), *names)
 
 
 def reject_unknown_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
@@ -284,7 +290,7 @@ def reject_unknown_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, 
     for name in body:
         if name not in names:
             hint = f"valid fields: {', '.join(names)}" if names else "this operation takes no fields"
-            raise ApiProblem("bad-request", f'unknown field "{name}"', hint)
+            raise BadRequest(f'unknown field "{name}"', hint)
     return body
 
 
@@ -295,12 +301,48 @@ def parse_config_value_or_400(kind: ValueType, value: object, name: str = "") ->
     except PydanticCustomError as error:
         hint = str((error.context or {}).get("hint", ""))
         detail = f"{name}: {error.message()}" if name else error.message()
-        raise ApiProblem("bad-request", detail, hint) from None
+        raise BadRequest(detail, hint) from None
 
 
 def parse_seconds(value: object, name: str) -> float | None:
     """Parse an optional duration from a body or a query, in seconds."""
     return None if value is None else float(parse_config_value_or_400(Duration(), value, name))
+
+
+def is_integer_up_to(text: str, most: int) -> bool:
+    """Return whether `text` is a decimal integer from 0 to `most`, with no more digits than `most` has."""
+    return text.isascii() and text.isdigit() and len(text) <= len(str(most)) and int(text) <= most
+
+
+def parse_limit(request: web.Request, default: int, least: int, most: int) -> int:
+    """Return the value of `?limit`, or raise a `bad-request` problem unless it is from `least` to `most`."""
+    text = request.query.get("limit", str(default))
+    if not (is_integer_up_to(text, LIMIT_MAX) and least <= int(text) <= most):
+        hint = f"use an integer from {least} to {most}"
+        raise invalid_parameter_error("limit", truncate_for_error(text), hint)
+    return int(text)
+
+
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    """Parse a client's IP address or network, or raise a `bad-request` problem."""
+    try:
+        return unmap_ipv4_network(ipaddress.ip_network(text, strict=False))
+    except ValueError:
+        hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
+        raise BadRequest(f"{truncate_for_error(text)} is not a valid IP address or network", hint) from None
+
+
+def invalid_parameter_error(name: str, value: str, hint: str) -> BadRequest:
+    """Return the problem for a query parameter with an invalid value."""
+    return BadRequest(f'"{value}" is not a valid value for ?{name}', hint)
+
+
+def wants_cluster_view(request: web.Request) -> bool:
+    """Return whether the request has `?view=cluster`. Raise a `bad-request` problem for another view."""
+    view = request.query.get("view")
+    if view not in (None, "cluster"):
+        raise invalid_parameter_error("view", request.query["view"], "use ?view=cluster")
+    return view is not None
 
 
 def query_flag(request: web.Request, name: str) -> bool:
@@ -310,7 +352,7 @@ def query_flag(request: web.Request, name: str) -> bool:
         return False
     if value in ("", "1", "true", "yes"):
         return True
-    raise ApiProblem("bad-request", f'"{value}" is not a valid value for ?{name}', "use true or false")
+    raise invalid_parameter_error(name, value, "use true or false")
 
 
 def is_proxied(request: web.Request) -> bool:
@@ -351,10 +393,8 @@ async def reject_unsupported_options(request: web.Request, handler: Handler) -> 
         given = [f"?{name}" for name in query] + [name.title() for name in request.headers]
         for option in given:
             if option in WRITE_OPTIONS and WRITE_OPTIONS[option].isdisjoint(operation.params.split()):
-                raise ApiProblem(
-                    "bad-request",
-                    f"{operation.method} {operation.path} does not support {option}",
-                    f"remove {option}",
+                raise BadRequest(
+                    f"{operation.method} {operation.path} does not support {option}", f"remove {option}"
                 )
     return await handler(request)
 
@@ -373,4 +413,4 @@ def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiPr
         case 413:
             return ApiProblem("too-large", f"the request body must not exceed {BODY_BYTES_MAX} bytes")
         case _:
-            return ApiProblem("bad-request", f"{request.method} {request.path}: {error.reason}")
+            return BadRequest(f"{request.method} {request.path}: {error.reason}")

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from functools import partial
 from statistics import median
-from typing import Final, NamedTuple, cast
+from typing import Final
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, PrimaryState, compute_from_counters_in_thread
@@ -54,12 +54,9 @@ OWNERS_LISTED_MAX: Final = 5  # The owners that are named for each limiter.
 NAMED_CLIENTS_MAX: Final = 3  # The heavy clients that the overloaded alarm names.
 
 
-class Alarm(NamedTuple):
-    """An active alarm. `alarm` is one of `ALARMS`; `view` is the dashboard view with details."""
-
-    alarm: str
-    text: str
-    view: str
+def _alarm(name: str, text: str, view: str) -> api.Alarm:
+    """Return an active alarm. `name` is one of `ALARMS`; `view` is the dashboard view with details."""
+    return {"alarm": name, "text": text, "view": view}
 
 
 class AlarmMonitor:
@@ -95,7 +92,7 @@ class AlarmMonitor:
     def _alarms_for_peers(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, str]:
         """Return the problems that other members cannot detect themselves."""
         instance = self._instance
-        found = {each.alarm: each.text for each in self.active(cluster, reading)}
+        found = {each["alarm"]: each["text"] for each in self.active(cluster, reading)}
         found.pop("configs-differ", None)
         if unready := instance.not_ready_reason():
             found["not-ready"] = f"not ready: {unready}"
@@ -103,7 +100,7 @@ class AlarmMonitor:
             found["reload-failed"] = f"the last reload failed: {error.splitlines()[0]}"
         return found
 
-    def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[Alarm]:
+    def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
         """Return the alarms that are currently active."""
         return [
             *self._primary_alarms(),
@@ -113,19 +110,16 @@ class AlarmMonitor:
             *_cluster_alarms(cluster),
         ]
 
-    def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
-        return [cast("api.Alarm", each._asdict()) for each in self.active(cluster, reading)]
-
-    def _primary_alarms(self) -> Iterator[Alarm]:
+    def _primary_alarms(self) -> Iterator[api.Alarm]:
         upstreams = self._instance.config.upstream
         for name, state in self._instance.primaries().items():
             if name in upstreams:
                 is_vacant = not state.endpoint and not state.candidates
                 unanswered = unanswered_former_primary(self._instance, name) if is_vacant else ""
                 for alarm, text in _primary_problems(name, upstreams[name], state, unanswered):
-                    yield Alarm(alarm, text, "upstreams")
+                    yield _alarm(alarm, text, "upstreams")
 
-    def _limiter_alarms(self) -> Iterator[Alarm]:
+    def _limiter_alarms(self) -> Iterator[api.Alarm]:
         limits: dict[str, list[str]] = {}
         for name, owners in self.held_back().items():
             for owner in owners:
@@ -136,14 +130,14 @@ class AlarmMonitor:
                 f"held back for exceeding a fair share of the controller: {owners_text}; that work is"
                 " delayed or refused, so remove its silent or surplus backends, or revoke it if it is a token"
             )
-            yield Alarm("held-back", text, "instance")
+            yield _alarm("held-back", text, "instance")
 
-    def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
+    def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[api.Alarm]:
         stats = self._recent.stats(reading)
         problems = stats.worker_problems()
-        rejected = problems.connections_refused
-        if rejected or problems.accept_paused:
-            yield Alarm(
+        rejected = problems["connections_refused"]
+        if rejected or problems["accept_paused"]:
+            yield _alarm(
                 "accept-paused",
                 "NEW CONNECTIONS ARE "
                 f"WAITING{f' ({rejected} recently rejected)' if rejected else ''}: "
@@ -152,20 +146,20 @@ class AlarmMonitor:
                 "clients",
             )
         heavy = self._instance.heavy_clients()
-        if problems.requests_shed or problems.connections_shed or heavy:
-            text = _describe_overload(problems.requests_shed, problems.connections_shed, heavy)
-            yield Alarm("overloaded", text, "clients")
-        for name in problems.plugins_disabled:
+        if problems["requests_shed"] or problems["connections_shed"] or heavy:
+            text = _describe_overload(problems["requests_shed"], problems["connections_shed"], heavy)
+            yield _alarm("overloaded", text, "clients")
+        for name in problems["plugins_disabled"]:
             text = f"plugin {name} is disabled because it failed too often; see the daemon log"
-            yield Alarm("plugin-disabled", text, "requests")
-        if lost := problems.log_lines_dropped:
+            yield _alarm("plugin-disabled", text, "requests")
+        if lost := problems["log_lines_dropped"]:
             reason = _describe_log_open_error(self._instance.config.access_log.output)
             text = f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
-            yield Alarm("log-dropped", text, "instance")
+            yield _alarm("log-dropped", text, "instance")
         if more := self._describe_4xx_spike(reading):
-            yield Alarm("client-errors", more, "changes")
+            yield _alarm("client-errors", more, "changes")
         for name, count in stats.untrusted_proxy_listeners().items():
-            yield Alarm(
+            yield _alarm(
                 "unknown-proxy",
                 f"{count:.0%} of requests on listener {name} have X-Forwarded-Proto: https from "
                 "an untrusted address, so the header is ignored; add the proxy to "
@@ -193,13 +187,13 @@ class AlarmMonitor:
             "events` to see whether a recent change removed a route"
         )
 
-    def _disk_and_log_file_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
+    def _disk_and_log_file_alarms(self, reading: MetricsSnapshot) -> Iterator[api.Alarm]:
         if _is_disk_full(self._instance.config.instance.data_dir):
             text = (
                 "the disk that holds instance.data_dir is full; free some space, or recent changes "
                 "will be lost on restart"
             )
-            yield Alarm("disk-full", text, "instance")
+            yield _alarm("disk-full", text, "instance")
         access = self._instance.config.access_log.output
         for path in (daemon_log.unreopenable_path(), access * bool(reading.total("lb_access_log_stale"))):
             if path:
@@ -207,7 +201,7 @@ class AlarmMonitor:
                     _describe_log_open_error(path)
                     or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
                 )
-                yield Alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
+                yield _alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
 
 
 def _describe_overload(requests: int, connections: int, heavy: list[str]) -> str:
@@ -273,17 +267,17 @@ def _primary_problems(
         )
 
 
-def _cluster_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _cluster_alarms(cluster: ClusterStatus) -> Iterator[api.Alarm]:
     if (least := min(cluster.sync_times)) >= SLOW_S:
         text = (
             f"each write to the cluster log takes over {least:.1f} s on this instance, which "
             "delays changes; check the disk, or choose another leader with `lb cluster "
             "transfer-leader`"
         )
-        yield Alarm("disk-slow", text, "cluster")
+        yield _alarm("disk-slow", text, "cluster")
     if len({each.config_hash for each in cluster.members if each.config_hash}) > 1:
         text = "cluster members have different configs; see the CONFIG column of `lb cluster status`"
-        yield Alarm("configs-differ", text, "cluster")
+        yield _alarm("configs-differ", text, "cluster")
 
 
 def _describe_log_open_error(path: str) -> str:

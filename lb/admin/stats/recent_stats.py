@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
@@ -47,17 +47,6 @@ Anomalies = Mapping[str, Mapping[str, Mapping[str, str]]]  # By upstream; see `f
 Attempts = Mapping[BackendKey, tuple[int, Counter[str]]]  # The number of attempts, and failures by kind.
 
 
-class WorkerProblems(NamedTuple):
-    """Recent problems of the workers themselves. The fields are those of `api.TrafficProblems`."""
-
-    accept_paused: int
-    connections_refused: int
-    connections_shed: int
-    requests_shed: int
-    log_lines_dropped: int
-    plugins_disabled: list[str]
-
-
 class RecentStats:
     """
     The last few samples of the counters, taken `SAMPLE_S` apart.
@@ -85,13 +74,8 @@ class RecentStats:
         now = CounterSample(monotonic(), reading)
         # The counters outlive the controller, so counts from before the first sample are not recent.
         figures = Figures.between(self._samples[0] if self._samples else now, now)
-        return TrafficStats(
-            figures,
-            reading,
-            Replies({self._instance.name: figures}, {}),
-            {},
-            self._instance.store.registry.upstreams,
-        )
+        members = Replies({self._instance.name: figures}, {})
+        return TrafficStats(figures, reading, members, {}, self._instance.store.registry.upstreams)
 
 
 class TrafficStats:
@@ -170,10 +154,10 @@ class TrafficStats:
         }
         return {name: share for name, share in shares.items() if share >= UNKNOWN_FRACTION}
 
-    def worker_problems(self) -> WorkerProblems:
+    def worker_problems(self) -> api.WorkerProblems:
         """Return the part of `problem_summary` whose cost does not grow with the number of backends."""
         totals, recent = self.figures.totals, self.figures.recent
-        return WorkerProblems(
+        return api.WorkerProblems(
             accept_paused=int(totals.total("lb_worker_accept_paused")),
             connections_refused=int(recent.total("lb_limit_rejections_total", limit="connections")),
             connections_shed=int(recent.total("lb_worker_shed_total", kind="connection")),
@@ -184,7 +168,6 @@ class TrafficStats:
 
     def problem_summary(self, registry: Registry) -> api.TrafficProblems:
         """Return recent problems that health checks do not reveal."""
-        workers = self.worker_problems()
         failed = self.figures.recent.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
         requests = int(self.figures.recent.total("lb_requests_total"))
         attempts = {ident: count for ident, (count, _) in self._backend_attempts().items()}
@@ -192,12 +175,7 @@ class TrafficStats:
             found = chain(slow_instances(self.members.received), full_queues(self.figures))
             self._slowdowns = list(islice(found, SLOWDOWNS_MAX))
         return {
-            "accept_paused": workers.accept_paused,
-            "connections_refused": workers.connections_refused,
-            "connections_shed": workers.connections_shed,
-            "requests_shed": workers.requests_shed,
-            "log_lines_dropped": workers.log_lines_dropped,
-            "plugins_disabled": workers.plugins_disabled,
+            **self.worker_problems(),
             "recent_requests": requests,
             "recent_errors": int(sum(failed.values())),
             "failures": failure_summary.format_failures(failed, requests, attempts),
