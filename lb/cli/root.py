@@ -140,12 +140,9 @@ class RootGroup(LazyGroup):
         except click.NoSuchOption as error:
             reject_old_name(error.ctx or ctx, error.option_name)
             raise
-        except OperatorError as error:
-            print_error(error)
-            ctx.exit(error.exit_status)
         except AccordError as error:
             print_error(error)
-            ctx.exit(1)
+            ctx.exit(error.exit_status if isinstance(error, OperatorError) else 1)
         except OSError as error:
             if error.filename is not None:
                 name = os.fsdecode(error.filename)

@@ -126,12 +126,8 @@ class DaemonLogHandler(logging.Handler):
                 self._format_truncated_json(record, message, "", extra, max_bytes)
                 for message, extra in record.msg
             ]
-        extra = vars(record)
-        return [
-            self._format_truncated_json(
-                record, _format_message(record), _format_traceback(record), extra, max_bytes
-            )
-        ]
+        message, traceback = _format_message(record), _format_traceback(record)
+        return [self._format_truncated_json(record, message, traceback, vars(record), max_bytes)]
 
     def _format_text(self, record: logging.LogRecord) -> Sequence[str]:
         level = record.levelname.lower()

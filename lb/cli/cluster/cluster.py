@@ -19,7 +19,7 @@ from lb.cli.toolkit.admin_client import (
 )
 from lb.cli.toolkit.completion import member_names
 from lb.cli.toolkit.groups import LazyGroup
-from lb.cli.toolkit.options import admin_options, note_option, output_option, query_param_option, yes_option
+from lb.cli.toolkit.options import api_options, note_option, query_param_option, yes_option
 from lb.cli.toolkit.output import (
     colourize_state,
     confirm,
@@ -28,7 +28,13 @@ from lb.cli.toolkit.output import (
     print_result,
     print_table,
 )
-from lb.cli.toolkit.writes import finish_write, is_waiting, wait_for_effect, wait_option, warn_if_unconfirmed
+from lb.cli.toolkit.writes import (
+    finish_write,
+    is_waiting,
+    wait_for_effect,
+    warn_if_unconfirmed,
+    write_options,
+)
 from lb.errors import OperatorError, UnconfirmedError
 
 CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
@@ -80,8 +86,7 @@ def cluster() -> None:
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 def status() -> None:
     """Show the cluster's health, leader and members.
 
@@ -99,10 +104,7 @@ def status() -> None:
 
 
 @click.command()
-@admin_options
-@output_option
-@wait_option
-@note_option
+@write_options
 @click.argument("name", shell_complete=member_names)
 @click.argument("address")
 def add(name: str, address: str) -> None:
@@ -133,10 +135,7 @@ def add(name: str, address: str) -> None:
 
 
 @click.command()
-@admin_options
-@output_option
-@wait_option
-@note_option
+@write_options
 @query_param_option(
     "--force", is_flag=True, help="Remove the member even if the remaining voters would have no quorum."
 )
@@ -163,8 +162,7 @@ def remove(name: str) -> None:
 
 
 @click.command("transfer-leader")
-@admin_options
-@output_option
+@api_options
 @note_option
 @click.argument("name", required=False, shell_complete=member_names)
 def transfer(name: str | None) -> None:
@@ -184,8 +182,7 @@ def transfer(name: str | None) -> None:
 
 
 @click.command("ok-to-stop")
-@admin_options
-@output_option
+@api_options
 def ok_to_stop() -> None:
     """Check whether the cluster keeps its quorum if this instance stops.
 
@@ -202,8 +199,7 @@ def ok_to_stop() -> None:
 
 
 @click.command("bootstrap")
-@admin_options
-@output_option
+@api_options
 @yes_option
 @note_option
 def bootstrap(yes: bool) -> None:
@@ -229,8 +225,7 @@ def bootstrap(yes: bool) -> None:
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @yes_option
 @note_option
 @click.option(
@@ -275,10 +270,7 @@ def recover(lost: str, yes: bool) -> None:
 
 
 @click.command("bump-revision")
-@admin_options
-@output_option
-@wait_option
-@note_option
+@write_options
 def bump_revision() -> None:
     """Bump the revision after restoring machines from snapshots.
 

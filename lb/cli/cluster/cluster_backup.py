@@ -19,7 +19,7 @@ from lb.cli.toolkit.admin_client import (
     send_write_request,
 )
 from lb.cli.toolkit.formats import now
-from lb.cli.toolkit.options import admin_options, note_option, output_option, yes_option
+from lb.cli.toolkit.options import api_options, note_option, yes_option
 from lb.cli.toolkit.output import confirm, echo, echo_err, print_json, print_result, wants_json
 from lb.cli.toolkit.writes import finish_write, wait_option
 from lb.errors import OperatorError, UsageError
@@ -50,8 +50,7 @@ UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore do
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @click.argument("file")
 def backup(file: str) -> None:
     """Back up backends, certificates and other runtime state.
@@ -102,8 +101,7 @@ def backup(file: str) -> None:
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @yes_option
 @click.option("--dry-run", is_flag=True, help="Show what would change without applying it.")
 @wait_option

@@ -32,7 +32,7 @@ from lb.cli.toolkit.admin_client import (
 )
 from lb.cli.toolkit.completion import lock_names
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import admin_options, note_option, output_option, yes_option
+from lb.cli.toolkit.options import admin_options, api_options, note_option, yes_option
 from lb.cli.toolkit.output import (
     confirm,
     echo_err,
@@ -281,8 +281,7 @@ def _forward_signals(send: Callable[[int], None]) -> Iterator[None]:
 
 
 @lock.command("list")
-@admin_options
-@output_option
+@api_options
 def list_locks() -> None:
     """List the locks with their owners and waiters.
 

@@ -17,7 +17,7 @@ from lb.cli.toolkit.admin_client import (
     send_write_request,
 )
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import admin_options, get_option, output_option, query_param_option
+from lb.cli.toolkit.options import api_options, get_option, query_param_option
 from lb.cli.toolkit.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.toolkit.param_types import DURATION, to_api_duration
 from lb.cli.toolkit.writes import (
@@ -111,8 +111,7 @@ def apply(file: str, confirm_timeout: float | None) -> None:
 
 
 @rollout.command()
-@admin_options
-@output_option
+@api_options
 def status() -> None:
     """Show the active rollout, the instances that use it, and past rollouts.
 

@@ -6,7 +6,7 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import send_write_request
-from lb.cli.toolkit.options import admin_options, note_option, output_option
+from lb.cli.toolkit.options import api_options, note_option
 from lb.cli.toolkit.output import print_result
 from lb.cli.toolkit.writes import warn_if_unconfirmed
 from lb.config.values.secrets import read_secret_file
@@ -16,8 +16,7 @@ MIGRATE_TIMEOUT_S = 25.0
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @click.option(
     "--to",
     metavar="ADDRESS",

@@ -12,7 +12,7 @@ from lb.cli.instance.check import print_warnings
 from lb.cli.instance.lifecycle import print_config_diff
 from lb.cli.toolkit.admin_client import resolve_admin_client
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import CONFIG_HELP, admin_options, get_option, output_option
+from lb.cli.toolkit.options import CONFIG_HELP, api_options, get_option, output_option
 from lb.cli.toolkit.output import echo_err, echo_text, print_json, print_result
 from lb.config.display import toml_writer
 from lb.config.display.diff import diff as compare
@@ -102,8 +102,7 @@ def show(path: str | None, *, expanded: bool) -> None:
 
 
 @config.command()
-@admin_options
-@output_option
+@api_options
 def diff() -> None:
     """Compare the config file with the running config.
 

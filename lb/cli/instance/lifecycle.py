@@ -14,21 +14,15 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.cluster.cluster_status import cluster_warnings, format_cluster_summary
-from lb.cli.toolkit.admin_client import (
-    AdminClient,
-    ApiProblemError,
-    resolve_admin_client,
-    send_write_request,
-)
+from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, resolve_admin_client, send_write_request
 from lb.cli.toolkit.coverage import format_scope, missing_member_warnings
 from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.formats import format_admin_state, format_backend_state, format_change, now
 from lb.cli.toolkit.options import (
     ALL_INSTANCES,
-    admin_options,
+    api_options,
     instance_option,
     note_option,
-    output_option,
     query_param_option,
 )
 from lb.cli.toolkit.output import (
@@ -63,8 +57,7 @@ CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @click.option("--wait", type=WAIT, help="Wait up to this long, such as 60s, until the instance is ready.")
 @instance_option
 def status(wait: float | None, member: str | None) -> None:
@@ -88,16 +81,12 @@ def status(wait: float | None, member: str | None) -> None:
     selection = member or (ALL_INSTANCES if wait is None else None)
     upstreams = None if wants_json() else _prefetch_upstreams(instance, selection)
     data = instance.get(api.Status, "/v1/status", instance=selection)
-    print_result(
-        data,
-        lambda: _print_status(data, upstreams() if upstreams else []),
-        status=0 if data["ready"] else 1,
-    )
+    exit_code = 0 if data["ready"] else 1
+    print_result(data, lambda: _print_status(data, upstreams() if upstreams else []), status=exit_code)
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @query_param_option(
     "--dry-run", expose=True, is_flag=True, help="Show what would change without applying it."
 )
@@ -159,8 +148,7 @@ def reload(dry_run: bool, undo: bool) -> None:
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @click.option(
     "--drain-timeout",
     type=DURATION,

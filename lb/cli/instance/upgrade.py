@@ -17,7 +17,7 @@ from lb.cli.toolkit.admin_client import (
     UnreachableError,
     resolve_admin_client,
 )
-from lb.cli.toolkit.options import admin_options, get_option, output_option
+from lb.cli.toolkit.options import api_options, get_option
 from lb.cli.toolkit.output import echo_err, print_result
 from lb.cli.toolkit.polling import poll_until
 from lb.config.source.find_file import find_config
@@ -29,8 +29,7 @@ READY_TIMEOUT_S = 30.0  # Further time for the new or the old controller to resp
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 def upgrade() -> None:
     """Upgrade the running instance to the installed version without dropping requests.
 

@@ -12,7 +12,7 @@ from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
 from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.formats import format_change, now
-from lb.cli.toolkit.options import admin_options, output_option
+from lb.cli.toolkit.options import api_options
 from lb.cli.toolkit.output import echo, echo_err, format_utc, wants_json
 from lb.cli.toolkit.param_types import DURATION
 from lb.cli.toolkit.sse import ServerSentEvent, StreamEndedError, read_events
@@ -26,8 +26,7 @@ CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events 
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @click.option("-f", "--follow", is_flag=True, help="Print new events as they happen, until Ctrl-C.")
 @click.option(
     "--from",

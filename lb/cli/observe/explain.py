@@ -6,7 +6,7 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import api_path, resolve_admin_client
-from lb.cli.toolkit.options import admin_options, output_option
+from lb.cli.toolkit.options import api_options
 from lb.cli.toolkit.output import echo, echo_err, print_result, print_table
 from lb.cli.toolkit.param_types import HEADER
 from lb.config.display.toml_writer import format_value
@@ -15,8 +15,7 @@ from lb.ipc.worker_reports import WorkerCacheState
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @click.option(
     "-H",
     "--header",

@@ -12,7 +12,7 @@ from lb.admin import api_types as api
 from lb.cli.observe.explain import timing_phases
 from lb.cli.toolkit.admin_client import AdminClient, resolve_admin_client
 from lb.cli.toolkit.exit_codes import TEMPORARY
-from lb.cli.toolkit.options import ALL_INSTANCES, admin_options, combine_options, output_option
+from lb.cli.toolkit.options import ALL_INSTANCES, api_options, combine_options
 from lb.cli.toolkit.output import echo, echo_err, format_ms, print_result, print_table, wants_json
 from lb.cli.toolkit.param_types import DURATION, to_api_duration
 from lb.errors import OperatorError
@@ -41,8 +41,7 @@ filter_options = combine_options(
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @filter_options
 @click.option(
     "-n",
@@ -74,8 +73,7 @@ def slow(limit: int, **filters: str | float | None) -> None:
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @filter_options
 def tail(**filters: str | float | None) -> None:
     """Follow the requests of all instances live, until Ctrl-C.

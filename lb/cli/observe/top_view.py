@@ -242,12 +242,7 @@ class TopViewState:
     def _block_or_unblock_request(self, key: str, client: str) -> ApiAction:
         path = api_path("v1", "clients", client, "block")
         if key == "b":
-            return (
-                "PUT",
-                path,
-                None,
-                f"{client} is blocked for an hour; its in-flight requests were aborted",
-            )
+            return "PUT", path, None, f"{client} is blocked for an hour; its in-flight requests were aborted"
         return "DELETE", path, None, f"{client} is unblocked"
 
     def _handle_search_key(self, key: str) -> None:

@@ -102,6 +102,8 @@ output_option = option_stored_in_context(
     show_default=True,
     help="Output format.",
 )
+api_options = combine_options(admin_options, output_option)  # For a command that prints a response.
+
 instance_option = click.option(
     "--instance",
     "member",

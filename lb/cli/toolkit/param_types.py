@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
 import click
 
 from lb.support.duration import parse_duration
+
+T = TypeVar("T")
 
 
 def to_api_duration(seconds: float) -> str:
@@ -12,72 +17,55 @@ def to_api_duration(seconds: float) -> str:
     return f"{seconds * 1000:.0f}ms"
 
 
-class Duration(click.ParamType[float]):
-    """A duration with a unit, as in the config file, converted to seconds."""
+class ParsedType(click.ParamType[T]):
+    """A parameter type whose text `parse` converts. That function raises ValueError for invalid text."""
 
-    name = "duration"
+    def __init__(self, name: str, parse: Callable[[str], T]) -> None:
+        self.name = name
+        self._parse = parse
 
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Parse a duration such as `250ms`, `20s` or `1m30s`."""
-        if isinstance(value, float):
-            return value
-        seconds = parse_duration(str(value))
-        if seconds is None:
-            self.fail(
-                f'"{value}" is not a duration; use a number with a unit, such as 20s or 1m30s', param, ctx
-            )
-        return seconds
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:
+        """Parse `value`, unless it has been converted already."""
+        try:
+            return self._parse(value) if isinstance(value, str) else cast("T", value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
-class Wait(Duration):
-    """The duration of `--wait`, which took keywords in earlier versions."""
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Parse a duration, and give the new spelling of a keyword."""
-        if value in ("all", "ready"):
-            self.fail(
-                f"`--wait {value}` does not exist in this version; give only a duration, as in `--wait 60s`",
-                param,
-                ctx,
-            )
-        return super().convert(value, param, ctx)
+def _parse_seconds(text: str) -> float:
+    """Parse a duration with a unit, as in the config file, such as `250ms`, `20s` or `1m30s`."""
+    seconds = parse_duration(text)
+    if seconds is None:
+        raise ValueError(f'"{text}" is not a duration; use a number with a unit, such as 20s or 1m30s')
+    return seconds
 
 
-class HeaderParamType(click.ParamType[tuple[str, str]]):
-    """A request header, written `Name: value`."""
-
-    name = "header"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[str, str]:
-        """Parse `Name: value`."""
-        if isinstance(value, tuple):
-            return value
-        name, colon, rest = str(value).partition(":")
-        if not colon or not name.strip():
-            self.fail(f'"{value}" is not a header; use the form "Name: value"', param, ctx)
-        return name.strip(), rest.strip()
+def _parse_wait(text: str) -> float:
+    """Parse the duration of `--wait`, and give the new spelling of the keywords of earlier versions."""
+    if text in ("all", "ready"):
+        raise ValueError(
+            f"`--wait {text}` does not exist in this version; give only a duration, as in `--wait 60s`"
+        )
+    return _parse_seconds(text)
 
 
-class LabelParamType(click.ParamType[tuple[str, str | None]]):
-    """A label, written `key=value`. `key=` gives None, which removes the label."""
-
-    name = "label"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[str, str | None]:
-        """Parse `key=value`."""
-        if isinstance(value, tuple):
-            return value
-        name, equals, rest = str(value).partition("=")
-        if not equals or not name:
-            self.fail(f'"{value}" is not a label; use the form key=value', param, ctx)
-        return name, rest or None
+def _parse_header(text: str) -> tuple[str, str]:
+    """Parse a request header, written `Name: value`."""
+    name, colon, value = text.partition(":")
+    if not colon or not name.strip():
+        raise ValueError(f'"{text}" is not a header; use the form "Name: value"')
+    return name.strip(), value.strip()
 
 
-DURATION = Duration()
-WAIT = Wait()
-HEADER = HeaderParamType()
-LABEL = LabelParamType()
+def _parse_label(text: str) -> tuple[str, str | None]:
+    """Parse a label, written `key=value`. `key=` gives None, which removes the label."""
+    name, equals, value = text.partition("=")
+    if not equals or not name:
+        raise ValueError(f'"{text}" is not a label; use the form key=value')
+    return name, value or None
+
+
+DURATION = ParsedType("duration", _parse_seconds)
+WAIT = ParsedType("duration", _parse_wait)
+HEADER = ParsedType("header", _parse_header)
+LABEL = ParsedType("label", _parse_label)

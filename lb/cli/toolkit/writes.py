@@ -10,12 +10,12 @@ from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import AdminClient, ApiResponse, resolve_waiting_client
 from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.options import (
-    admin_options,
+    F,
+    api_options,
     combine_options,
     get_option,
     note_option,
     option_stored_in_context,
-    output_option,
     wait_deadline,
 )
 from lb.cli.toolkit.output import echo_err, print_result, wants_json
@@ -27,13 +27,17 @@ RISK = "which may still serve clients with the old state"
 
 Response = TypeVar("Response", bound=Mapping[str, object])  # It may have the fields of a confirmation.
 
-wait_option = option_stored_in_context(
-    "--wait",
-    type=WAIT,
-    help="Wait up to this long, such as 30s, until the change has taken effect on every instance. If it has"
-    " not, the exit status is 11.",
+
+def wait_option_with_help(text: str) -> Callable[[F], F]:
+    """Declare the `--wait` option that the functions of this module read."""
+    return option_stored_in_context("--wait", type=WAIT, help=text)
+
+
+wait_option = wait_option_with_help(
+    "Wait up to this long, such as 30s, until the change has taken effect on every instance. If it has"
+    " not, the exit status is 11."
 )
-write_options = combine_options(admin_options, output_option, wait_option, note_option)
+write_options = combine_options(api_options, wait_option, note_option)
 
 
 def is_waiting() -> bool:

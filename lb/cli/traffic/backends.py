@@ -25,22 +25,21 @@ from lb.cli.toolkit.formats import format_admin_state, format_backend_health_on_
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import (
     ALL_INSTANCES,
-    admin_options,
+    api_options,
     combine_options,
     instance_option,
     note_option,
-    option_stored_in_context,
-    output_option,
     query_param_option,
 )
 from lb.cli.toolkit.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
-from lb.cli.toolkit.param_types import DURATION, LABEL, WAIT, to_api_duration
+from lb.cli.toolkit.param_types import DURATION, LABEL, to_api_duration
 from lb.cli.toolkit.writes import (
     is_waiting,
     print_write_result,
     require_confirmation,
     wait_for_effect,
     wait_option,
+    wait_option_with_help,
 )
 from lb.errors import UnconfirmedError, UsageError
 from lb.model import HOST_LABEL
@@ -108,8 +107,7 @@ def backend() -> None:
 
 
 read_options = combine_options(
-    admin_options,
-    output_option,
+    api_options,
     click.option("--per-instance", is_flag=True, help="Show each backend's health as each instance sees it."),
     click.option(
         "--consistent",
@@ -120,12 +118,16 @@ read_options = combine_options(
         ),
     ),
 )
+backend_arguments = combine_options(
+    click.argument("upstream", shell_complete=upstream_names),
+    click.argument("address", shell_complete=backend_names),
+)
+
 for_option = query_param_option(
     "--for", type=DURATION, help="Revert the change automatically after this duration, such as 30m."
 )
 write_options = combine_options(
-    admin_options,
-    output_option,
+    api_options,
     query_param_option(
         "--force",
         is_flag=True,
@@ -143,8 +145,7 @@ write_options = combine_options(
 
 
 @upstream.command("list")
-@admin_options
-@output_option
+@api_options
 @instance_option
 def list_upstreams(member: str | None) -> None:
     """List all upstreams with their backend and request counts.
@@ -237,8 +238,7 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
 
 
 @upstream.command()
-@admin_options
-@output_option
+@api_options
 @click.argument("upstream", shell_complete=upstream_names)
 def export(upstream: str) -> None:
     """Print an upstream's current backends as TOML for the config file.
@@ -287,12 +287,10 @@ def remove_upstream(upstream: str) -> None:
 
 
 @upstream.command()
-@admin_options
-@output_option
+@api_options
 @wait_option
 @note_option
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
+@backend_arguments
 def switch(upstream: str, address: str) -> None:
     """Make a backend the primary, which receives all of an upstream's connections.
 
@@ -350,8 +348,7 @@ ttl_option = click.option(
     "--label", "labels", type=LABEL, multiple=True, help="Label, written as key=value. Can be repeated."
 )
 @click.option("--new", is_flag=True, help="Fail if the backend already exists.")
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
+@backend_arguments
 def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) -> None:
     """Add a backend to an upstream.
 
@@ -392,8 +389,7 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
     multiple=True,
     help="Label to set, written as key=value. Use key= to remove a label. Can be repeated.",
 )
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
+@backend_arguments
 def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
     """Change a backend's weight, address or other settings.
 
@@ -417,14 +413,11 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
 @backend.command()
 @write_options
 @for_option
-@option_stored_in_context(
-    "--wait",
-    type=WAIT,
-    help="Wait up to this long until every instance has applied the drain and has no requests in flight to"
-    " the backend. If the time runs out, the exit status is 11.",
+@wait_option_with_help(
+    "Wait up to this long until every instance has applied the drain and has no requests in flight to"
+    " the backend. If the time runs out, the exit status is 11."
 )
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
+@backend_arguments
 def drain(upstream: str, address: str) -> None:
     """Stop sending new requests to a backend, and let in-flight requests finish.
 
@@ -448,8 +441,7 @@ def drain(upstream: str, address: str) -> None:
 @write_options
 @for_option
 @wait_option
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
+@backend_arguments
 def enable(upstream: str, address: str) -> None:
     """Resume sending requests to a drained backend.
 
@@ -466,8 +458,7 @@ def enable(upstream: str, address: str) -> None:
 @write_options
 @wait_option
 @query_param_option("--now", is_flag=True, help="Abort the backend's in-flight requests.")
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
+@backend_arguments
 def remove(upstream: str, address: str) -> None:
     """Remove a backend from an upstream.
 
@@ -483,11 +474,9 @@ def remove(upstream: str, address: str) -> None:
 
 
 @backend.command()
-@admin_options
-@output_option
+@api_options
 @note_option
-@click.argument("upstream", shell_complete=upstream_names)
-@click.argument("address", shell_complete=backend_names)
+@backend_arguments
 @click.argument("to", metavar="up|down|auto", type=click.Choice(["up", "down", "auto"]))
 def override(upstream: str, address: str, to: str) -> None:
     """Force a backend up or down on this instance only.

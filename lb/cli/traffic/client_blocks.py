@@ -8,7 +8,7 @@ from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import api_path, resolve_admin_client, send_write_request
 from lb.cli.toolkit.formats import format_actor
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import admin_options, output_option, query_param_option
+from lb.cli.toolkit.options import api_options, query_param_option
 from lb.cli.toolkit.output import echo_err, format_utc, print_result, print_table
 from lb.cli.toolkit.param_types import DURATION
 from lb.cli.toolkit.writes import print_write_result, write_options
@@ -26,8 +26,7 @@ def client() -> None:
 
 
 @client.command("list")
-@admin_options
-@output_option
+@api_options
 def list_clients() -> None:
     """List the busiest clients and the blocked clients.
 

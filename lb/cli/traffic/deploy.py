@@ -14,29 +14,19 @@ import click
 
 from lb.admin import api_types as api
 from lb.balance.canary_analysis import CONCLUSIVE_GROUPS_MIN, FEW_CLIENTS_REQUESTS_MIN
-from lb.cli.toolkit.admin_client import (
-    AdminClient,
-    api_path,
-    resolve_waiting_client,
-    send_write_request,
-)
+from lb.cli.toolkit.admin_client import AdminClient, api_path, resolve_waiting_client, send_write_request
 from lb.cli.toolkit.completion import upstream_names
 from lb.cli.toolkit.exit_codes import TEMPORARY
-from lb.cli.toolkit.options import (
-    admin_options,
-    note_option,
-    option_stored_in_context,
-    output_option,
-    query_param_option,
-)
+from lb.cli.toolkit.options import api_options, note_option, query_param_option
 from lb.cli.toolkit.output import echo_err, format_ms, print_result, print_table, show_progress
-from lb.cli.toolkit.param_types import DURATION, LABEL, WAIT, to_api_duration
+from lb.cli.toolkit.param_types import DURATION, LABEL, to_api_duration
 from lb.cli.toolkit.writes import (
     describe_unconfirmed,
     finish_write,
     is_waiting,
     remaining_wait,
     require_confirmation,
+    wait_option_with_help,
     warn_if_unconfirmed,
 )
 from lb.errors import ExitCode, MissingError, OperatorError, UnconfirmedError, UsageError
@@ -54,14 +44,11 @@ EXIT_CODES: Final = {
 
 
 @click.command()
-@admin_options
-@output_option
+@api_options
 @note_option
-@option_stored_in_context(
-    "--wait",
-    type=WAIT,
-    help="Wait up to this long until the deploy has ended on every instance. On timeout, the exit status"
-    " is 11. With --abort, wait only until every instance has applied the abort.",
+@wait_option_with_help(
+    "Wait up to this long until the deploy has ended on every instance. On timeout, the exit status"
+    " is 11. With --abort, wait only until every instance has applied the abort."
 )
 @query_param_option(
     "--force",

@@ -11,15 +11,8 @@ from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import AdminClient, api_path, resolve_admin_client, send_write_request
 from lb.cli.toolkit.completion import site_names
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import (
-    admin_options,
-    note_option,
-    option_stored_in_context,
-    output_option,
-    query_param_option,
-)
+from lb.cli.toolkit.options import api_options, note_option, query_param_option
 from lb.cli.toolkit.output import colourize_state, echo, format_utc, print_result, print_table
-from lb.cli.toolkit.param_types import WAIT
 from lb.cli.toolkit.writes import (
     finish_write,
     is_waiting,
@@ -27,6 +20,7 @@ from lb.cli.toolkit.writes import (
     require_confirmation,
     wait_for_confirmation,
     wait_for_effect,
+    wait_option_with_help,
     write_options,
 )
 from lb.errors import ChangeRefusedError, MissingError, UnconfirmedError, UsageError
@@ -54,13 +48,10 @@ def host() -> None:
 
 
 @host.command()
-@admin_options
-@output_option
+@api_options
 @note_option
-@option_stored_in_context(
-    "--wait",
-    type=WAIT,
-    help="Wait up to this long, such as 2m, until every instance serves the name with its certificate.",
+@wait_option_with_help(
+    "Wait up to this long, such as 2m, until every instance serves the name with its certificate."
 )
 @query_param_option("--force", is_flag=True, help="Move the name if it belongs to another site.")
 @site_argument
@@ -115,8 +106,7 @@ def remove(site: str, name: str) -> None:
 
 
 @host.command("list")
-@admin_options
-@output_option
+@api_options
 @click.option("--state", type=click.Choice(REPORTED_HOST_STATES), help="List only the names in this state.")
 @click.option("--find", metavar="TEXT", help="List only the names that contain this text.")
 @click.argument("site", required=False, shell_complete=site_names)
@@ -141,8 +131,7 @@ def list_hosts(site: str | None, state: str | None, find: str | None) -> None:
 
 
 @host.command()
-@admin_options
-@output_option
+@api_options
 @click.argument("names", metavar="[SITE] NAME", nargs=-1, required=True)
 def show(names: tuple[str, ...]) -> None:
     """Show the state of a host name and of its certificate.

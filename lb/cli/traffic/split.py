@@ -9,7 +9,7 @@ from lb.cli.toolkit.admin_client import resolve_admin_client, send_write_request
 from lb.cli.toolkit.completion import route_names
 from lb.cli.toolkit.formats import format_actor
 from lb.cli.toolkit.groups import SuggestingCommandGroup
-from lb.cli.toolkit.options import admin_options, output_option
+from lb.cli.toolkit.options import api_options
 from lb.cli.toolkit.output import print_result, print_table
 from lb.cli.toolkit.writes import print_write_result, write_options
 from lb.errors import UsageError
@@ -102,8 +102,7 @@ def reset(route: tuple[str, ...]) -> None:
 
 
 @split.command("list")
-@admin_options
-@output_option
+@api_options
 def list_splits() -> None:
     """List the traffic splits and who set them.
 
