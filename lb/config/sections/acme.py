@@ -26,7 +26,6 @@ from lb.config.values.section import (
     setting,
 )
 from lb.config.values.value_types import Choice, DnsServer, Text, ValueType, quote_value, value_error
-from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import split_host_port
 
 PROPAGATION_TIMEOUT_MAX_S: Final = 1800.0
@@ -59,7 +58,6 @@ RECORD_NAME: Final = re.compile(r"(?:\w[\w-]{0,62}\.)+", re.ASCII)
 RECORD_NAME_MAX: Final = 254  # Characters, with the final dot.
 
 
-@dataclass(frozen=True, slots=True)
 class AcmeHostName(HostPattern):
     """A host name or wildcard that a CA can issue a certificate for."""
 
@@ -76,7 +74,6 @@ class AcmeHostName(HostPattern):
         return name
 
 
-@dataclass(frozen=True, slots=True)
 class AcmeDirectoryUrl(ValueType):
     """The URL of an ACME directory (RFC 8555 7.1.1)."""
 
@@ -93,7 +90,6 @@ class AcmeDirectoryUrl(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class DnsUpdateServer(ValueType):
     """The host name or IP address of a DNS server, with an optional port."""
 
@@ -112,7 +108,6 @@ class DnsUpdateServer(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class DelegatedHost(AcmeHostName):
     """A host name whose challenge record is delegated. Its wildcard has the same record."""
 
@@ -130,7 +125,6 @@ class DelegatedHost(AcmeHostName):
         return AcmeHostName.parse(self, value)
 
 
-@dataclass(frozen=True, slots=True)
 class RecordName(ValueType):
     """The name of a DNS record, which may contain underscores."""
 
@@ -147,7 +141,6 @@ class RecordName(ValueType):
         return name
 
 
-@dataclass(frozen=True, slots=True)
 class SelfSignedName(HostPattern):
     """A host name, wildcard or IP address in a self-signed certificate."""
 

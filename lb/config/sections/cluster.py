@@ -20,12 +20,10 @@ from lb.config.values.value_types import (
     value_error,
 )
 from lb.model import ElectionAlgorithm
-from lb.support.fast_dataclass import dataclass
 
 VOTERS_MAX = 7
 
 
-@dataclass(frozen=True, slots=True)
 class ClusterListenAddress(ListenAddress):
     """The cluster listen address. It must be TCP, as other members are on other machines."""
 
@@ -41,7 +39,6 @@ class ClusterListenAddress(ListenAddress):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class MemberAddress(ValueType):
     """The address at which other members reach a member."""
 

@@ -13,10 +13,8 @@ from lb.config.values.http_types import HostPattern
 from lb.config.values.section import Bool, OneOrMany, Section, setting
 from lb.config.values.value_types import quote_value, value_error
 from lb.http.routes.runtime_hosts import ANY_NAME
-from lb.support.fast_dataclass import dataclass
 
 
-@dataclass(frozen=True, slots=True)
 class AllowedHosts(HostPattern):
     """A pattern for the names that a site accepts at runtime."""
 
@@ -37,7 +35,6 @@ class AllowedHosts(HostPattern):
         return pattern
 
 
-@dataclass(frozen=True, slots=True)
 class DnsTarget(HostPattern):
     """A name or an IP address that DNS records point to."""
 

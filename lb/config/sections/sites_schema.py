@@ -20,7 +20,6 @@ from lb.config.sections.upstreams import Backend, UpstreamKeys, UpstreamTls
 from lb.config.values.http_types import HostPattern, PathPattern
 from lb.config.values.section import Bool, NameStr, OneOrMany, Section, config_keys, setting
 from lb.config.values.value_types import Flag, value_error
-from lb.support.fast_dataclass import dataclass
 
 ANY_HOST: Final = "*"  # As a site's `host`: all names that no other site or route has.
 # The keys of a site or nested route that tune its own upstream, each with its name in that upstream.
@@ -29,7 +28,6 @@ UPSTREAM_OPTIONS: Final = {key: key for key in config_keys(UpstreamKeys) if key 
 }
 
 
-@dataclass(frozen=True, slots=True)
 class SiteHost(HostPattern):
     """A site's host, which may also be `ANY_HOST`."""
 

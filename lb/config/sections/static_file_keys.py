@@ -13,7 +13,6 @@ from lb.config.values.value_types import (
     suggestion_hint,
     value_error,
 )
-from lb.support.fast_dataclass import dataclass
 
 FILES: Final = setting(
     None,
@@ -57,7 +56,6 @@ X_ACCEL_REDIRECT: Final = setting(
 )
 
 
-@dataclass(frozen=True, slots=True)
 class DotfilePattern(Text):
     """A glob pattern for names that start with a dot."""
 
@@ -79,7 +77,6 @@ class DotfilePattern(Text):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class HeaderValue(PublicText):
     """An HTTP header value."""
 
@@ -91,7 +88,6 @@ class HeaderValue(PublicText):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class FileExtension(ValueType):
     """A file extension."""
 
@@ -105,7 +101,6 @@ class FileExtension(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class ContentType(HeaderValue):
     """A MIME type."""
 

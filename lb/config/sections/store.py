@@ -34,7 +34,6 @@ class StoreLocation:
     path: str = DEFAULT_PREFIX
 
 
-@dataclass(frozen=True, slots=True)
 class StoreUrl(ValueType):
     """The URL of an external store."""
 

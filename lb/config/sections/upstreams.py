@@ -45,7 +45,6 @@ from lb.config.values.value_types import (
     value_error,
 )
 from lb.model import FOLLOW, SNI_FROM_HOST, STOP
-from lb.support.fast_dataclass import dataclass
 
 WEIGHT_MAX = 1000
 HOST_PLACEHOLDER = "{host}"  # As `tls.server_name`. Unlike a plain word, it cannot be a host name.
@@ -98,7 +97,6 @@ class Backend(Section):
         return {"address": value} if isinstance(value, str | int | float) else value
 
 
-@dataclass(frozen=True, slots=True)
 class CheckHeaderName(HeaderName):
     """The name of a header that a health check may send."""
 
@@ -467,7 +465,6 @@ class UpstreamTls(Section):
         return SNI_FROM_HOST if self.server_name == HOST_PLACEHOLDER else self.server_name
 
 
-@dataclass(frozen=True, slots=True)
 class ProxyProtocolVersion(Choice):
     """The value of an upstream's `proxy_protocol`, which is a flag on a listener."""
 
@@ -483,7 +480,6 @@ class ProxyProtocolVersion(Choice):
         return {"enum": [*self.options, False]}
 
 
-@dataclass(frozen=True, slots=True)
 class PrimaryMode(Choice):
     """The value of an upstream's `primary`, which is easily mistaken for a flag."""
 

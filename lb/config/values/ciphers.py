@@ -12,14 +12,12 @@ from typing import Final
 
 from lb.config.values.value_types import ValueType, quote_value, value_error
 from lb.net.tls import usable_server_ciphers
-from lb.support.fast_dataclass import dataclass
 
 _SEPARATORS: Final = re.compile(r"[:,; ]+")
 _ENTRY: Final = re.compile(r"[!+-]?[A-Za-z0-9][A-Za-z0-9_.+-]*|@STRENGTH")
 _EXAMPLE: Final = 'use OpenSSL\'s names, such as "ECDHE-RSA-AES128-GCM-SHA256" or "ECDHE+AESGCM"'
 
 
-@dataclass(frozen=True, slots=True)
 class CipherList(ValueType):
     """One entry of an OpenSSL cipher list, or several that are separated by colons."""
 

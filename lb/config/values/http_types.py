@@ -28,7 +28,6 @@ from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import NO_RESPONSE
 from lb.net.ip import unmap_ipv4_network
 from lb.support.error_text import closest_match, did_you_mean
-from lb.support.fast_dataclass import dataclass
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 METHODS = {
@@ -58,7 +57,6 @@ TYPO_CUTOFF = 0.75  # Names this similar to a built-in option are typos, not plu
 _STATUSES = re.compile(r"(\d{3})(?:-(\d{3}))?")
 
 
-@dataclass(frozen=True, slots=True)
 class KeywordOrPluginName(ValueType):
     """A built-in keyword, or a name that a plugin defines."""
 
@@ -82,7 +80,6 @@ class KeywordOrPluginName(ValueType):
         return enum_or_other_schema((*self.options, *dict(self.aliases)), Name().schema())
 
 
-@dataclass(frozen=True, slots=True)
 class UrlPath(ValueType):
     """A URL path, which may have a query string if `query` is set."""
 
@@ -107,7 +104,6 @@ class UrlPath(ValueType):
         return {"type": "string", "pattern": "^/"}
 
 
-@dataclass(frozen=True, slots=True)
 class PathPattern(ValueType):
     """A route's path pattern: a prefix, `=` and an exact path, or `~` and a regex."""
 
@@ -190,7 +186,6 @@ def _suggest_prefix_or_regex(text: str) -> str:
     return f"{suggestion_hint(f'~{start}{pattern}$')}, which is a regular expression"
 
 
-@dataclass(frozen=True, slots=True)
 class Location(ValueType):
     """The fixed redirect target of a `respond` route."""
 
@@ -210,7 +205,6 @@ class Location(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class Method(ValueType):
     """An HTTP method that the proxy forwards. Methods are case-sensitive."""
 
@@ -239,7 +233,6 @@ class Method(ValueType):
         return enum_or_other_schema(METHODS.values(), {"type": "string", "pattern": f"^{TOKEN.pattern}$"})
 
 
-@dataclass(frozen=True, slots=True)
 class Network(ValueType):
     """A set of client addresses: a CIDR network, an IP address, or "unix"."""
 
@@ -263,7 +256,6 @@ class Network(ValueType):
         return enum_or_other_schema(("unix",), {"type": "string", "pattern": "^[0-9A-Fa-f]*[.:]"})
 
 
-@dataclass(frozen=True, slots=True)
 class UpgradeProtocolName(ValueType):
     """A protocol name for the Upgrade header, in lower case."""
 
@@ -284,7 +276,6 @@ class UpgradeProtocolName(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class HeaderName(ValueType):
     """A header name, lowercased for comparison."""
 
@@ -301,7 +292,6 @@ class HeaderName(ValueType):
         return text.lower()
 
 
-@dataclass(frozen=True, slots=True)
 class CookieOrQueryNamePattern(ValueType):
     """The name of a cookie or query parameter (`kind`), or a prefix of names followed by `*`."""
 
@@ -319,7 +309,6 @@ class CookieOrQueryNamePattern(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class Rate(ValueType):
     """A rate of events, such as `100/s`."""
 
@@ -349,7 +338,6 @@ class Rate(ValueType):
         return {"type": "string", "pattern": r"^\d+(\.\d+)? */ *[smhd]$"}
 
 
-@dataclass(frozen=True, slots=True)
 class Number(ValueType):
     """Any number."""
 
@@ -365,7 +353,6 @@ class Number(ValueType):
         return {"type": "number"}
 
 
-@dataclass(frozen=True, slots=True)
 class StatusCodeRanges(ValueType):
     """A comma-separated list of status codes and ranges."""
 
@@ -388,7 +375,6 @@ class StatusCodeRanges(ValueType):
         return {"anyOf": [{"type": "string", "pattern": f"^{part}(,{part})*$"}, Integer(100, 599).schema()]}
 
 
-@dataclass(frozen=True, slots=True)
 class ErrorStatus(ValueType):
     """An error status code, used as a table key."""
 
@@ -409,7 +395,6 @@ class ErrorStatus(ValueType):
         return {"type": "string", "pattern": "^[45][0-9][0-9]$"}
 
 
-@dataclass(frozen=True, slots=True)
 class HostHeader(ValueType):
     """The value of a Host header: a name or an IP address, with an optional port."""
 
@@ -424,7 +409,6 @@ class HostHeader(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class BackendHostHeader(ValueType):
     """The Host header for backends: `preserve`, `backend`, or a name with an optional port."""
 
@@ -439,7 +423,6 @@ class BackendHostHeader(ValueType):
         return enum_or_other_schema(("preserve", "backend"), {"type": "string", "pattern": r"^[\w.:\[\]-]+$"})
 
 
-@dataclass(frozen=True, slots=True)
 class HostPattern(ValueType):
     """A route's host: a name, an IP address, or a wildcard such as `*.example.com`."""
 
@@ -497,7 +480,6 @@ def _suggest_list(values: list[str]) -> str:
     return f"write [{', '.join(json.dumps(each) for each in values)}]"
 
 
-@dataclass(frozen=True, slots=True)
 class RequestHashKey(ValueType):
     """A request attribute for hashing or splitting: client IP, header, cookie or path."""
 

@@ -7,12 +7,10 @@ from lb.config.values.secrets import Secret
 from lb.config.values.value_types import REDACTED, Text, ValueType, quote_value, value_error
 from lb.http.headers import CLIENT_CERT_HEADERS
 from lb.http.routes.value_patterns import PatternKind, ValuePattern, redact_pattern_if_secret
-from lb.support.fast_dataclass import dataclass
 
 _LITERAL_HINT = 'to match the value exactly as it is written, put "=" in front of it'
 
 
-@dataclass(frozen=True, slots=True)
 class CookieName(ValueType):
     """A cookie name, which is case-sensitive."""
 
@@ -26,7 +24,6 @@ class CookieName(ValueType):
         return _reject_name_pattern(text)
 
 
-@dataclass(frozen=True, slots=True)
 class ParameterName(ValueType):
     """The name of a query parameter, without percent-encoding."""
 
@@ -43,7 +40,6 @@ class ParameterName(ValueType):
         return _reject_name_pattern(text)
 
 
-@dataclass(frozen=True, slots=True)
 class MatchedHeaderName(ValueType):
     """The name of a header that a route matches, in lower case."""
 
@@ -71,7 +67,6 @@ def _reject_name_pattern(name: str) -> str:
     return name
 
 
-@dataclass(frozen=True, slots=True)
 class ValueMatchPattern(Secret):
     """
     A pattern for the value of a header, cookie or query parameter (see `ValuePattern`).

@@ -18,7 +18,6 @@ from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
 from lb.config.values.value_types import REDACTED, ValueType, is_number, redact_password, value_error
-from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import ProtectedFiles, read_regular_file
 
 DUMP_PLAINTEXT: Final = {"secrets": "plain"}  # `model_dump` context: include secrets
@@ -59,7 +58,6 @@ def reveal(text: str) -> str:
     return str.__str__(text)
 
 
-@dataclass(frozen=True, slots=True)
 class Secret(ValueType):
     """Base class of value types that are redacted when a config is dumped."""
 
@@ -125,7 +123,6 @@ class Secret(ValueType):
         return SecretText(text)
 
 
-@dataclass(frozen=True, slots=True)
 class SharedSecrets(Secret):
     """The cluster's shared secrets, one per line. The first is the one that is sent."""
 
@@ -153,7 +150,6 @@ class SharedSecrets(Secret):
         return {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}
 
 
-@dataclass(frozen=True, slots=True)
 class UnhashedSecret(Secret):
     """A single secret that is retained in plain text, because its real value is needed."""
 
@@ -164,7 +160,6 @@ class UnhashedSecret(Secret):
         return self.parse_single_secret(value)
 
 
-@dataclass(frozen=True, slots=True)
 class BearerToken(Secret):
     """A bearer token, of which only the digest is retained."""
 

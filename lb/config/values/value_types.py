@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import date, time
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, dataclass_transform
 
 from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic.json_schema import JsonSchemaValue
@@ -138,9 +138,22 @@ def whole_float_to_int(value: object) -> object:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-@dataclass(frozen=True, slots=True)
-class ValueType:
-    """Base class of value types. In an `Annotated` type it replaces pydantic's validation."""
+@dataclass_transform(frozen_default=True)
+class _DataclassMeta(type):
+    """Makes each of its classes a frozen dataclass with slots."""
+
+    def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> type:
+        made: type = super().__new__(cls, name, bases, namespace)
+        # To add the slots, `dataclass` creates the class a second time.
+        return made if "__slots__" in namespace else dataclass(frozen=True, slots=True)(made)
+
+
+class ValueType(metaclass=_DataclassMeta):
+    """
+    Base class of value types. In an `Annotated` type it replaces pydantic's validation.
+
+    Each subclass is a frozen dataclass, whose fields are the parameters of the type.
+    """
 
     description: ClassVar[str] = "string"
     sent_to_clients: ClassVar[bool] = False  # whether the value is sent to clients
@@ -215,7 +228,6 @@ class ValueType:
         return None if value is None else self.serialize(value)
 
 
-@dataclass(frozen=True, slots=True)
 class Text(ValueType):
     """
     A string. It must be printable unless `multiline` is set, and non-empty unless `allow_empty` is.
@@ -236,14 +248,12 @@ class Text(ValueType):
         return text
 
 
-@dataclass(frozen=True, slots=True)
 class PublicText(Text):
     """A string that is sent to clients."""
 
     sent_to_clients = True
 
 
-@dataclass(frozen=True, slots=True)
 class FileName(Text):
     """A path, resolved against the config file's directory, or one of the keywords `options`."""
 
@@ -259,7 +269,6 @@ class FileName(Text):
         return os.path.join((info.context or {}).get("folder", ""), name)
 
 
-@dataclass(frozen=True, slots=True)
 class LogOutput(FileName):
     """A log destination: a keyword, a syslog server, journald or a path."""
 
@@ -292,7 +301,6 @@ class LogOutput(FileName):
         return enum_or_other_schema(self.options, {"type": "string", "minLength": 1, "not": {"enum": others}})
 
 
-@dataclass(frozen=True, slots=True)
 class LogFormat(ValueType):
     """The format of an access log line."""
 
@@ -311,7 +319,6 @@ class LogFormat(ValueType):
         return enum_or_other_schema(("json", "combined"), {"type": "string", "pattern": r"\{"})
 
 
-@dataclass(frozen=True, slots=True)
 class LogField(ValueType):
     """A field of the JSON access log."""
 
@@ -325,7 +332,6 @@ class LogField(ValueType):
             raise value_error(error.message, error.hint) from None
 
 
-@dataclass(frozen=True, slots=True)
 class Flag(ValueType):
     """True or false."""
 
@@ -343,7 +349,6 @@ class Flag(ValueType):
         return {"type": "boolean"}
 
 
-@dataclass(frozen=True, slots=True)
 class Integer(ValueType):
     """An integer within an inclusive range."""
 
@@ -370,7 +375,6 @@ class Integer(ValueType):
         return {"type": "integer", "minimum": self.minimum, "maximum": self.maximum}
 
 
-@dataclass(frozen=True, slots=True)
 class WorkerCount(ValueType):
     """The number of worker processes, or `auto` for one per core."""
 
@@ -389,7 +393,6 @@ class WorkerCount(ValueType):
         return {"anyOf": [{"const": "auto"}, Integer(1, self.maximum).schema()]}
 
 
-@dataclass(frozen=True, slots=True)
 class Choice(ValueType):
     """One of the keywords `options`. `aliases` holds (alias, keyword) pairs."""
 
@@ -413,7 +416,6 @@ class Choice(ValueType):
         return {"enum": [*self.options, *dict(self.aliases)]}
 
 
-@dataclass(frozen=True, slots=True)
 class Duration(ValueType):
     """Seconds, written with a unit: `250ms`, `2s`, `1m30s`, `1h`."""
 
@@ -465,7 +467,6 @@ def _suggest_duration(text: str) -> str:
     return suggestion_hint("".join(number + unit for (number, _), unit in zip(parts, units, strict=True)))
 
 
-@dataclass(frozen=True, slots=True)
 class Size(ValueType):
     """Bytes, written with a unit: `64KiB`, `10MiB`."""
 
@@ -508,7 +509,6 @@ class Size(ValueType):
         return f'write "{found[1]}{found[2].upper()}{"iB" if found[2] else "B"}"'
 
 
-@dataclass(frozen=True, slots=True)
 class ByteRate(ValueType):
     """Bytes per second, written as `10KiB/s`. `0` means no limit."""
 
@@ -533,7 +533,6 @@ class ByteRate(ValueType):
         return {"type": "string", "pattern": r"^(0|\d+(\.\d+)?([KMGT]i?)?B/s)$"}
 
 
-@dataclass(frozen=True, slots=True)
 class Percentage(ValueType):
     """A fraction from 0 to 1, written as a percentage: `20%`."""
 
@@ -561,7 +560,6 @@ class Percentage(ValueType):
         return {"type": "string", "pattern": r"^0*(100(\.0+)?|\d{1,2}(\.\d+)?)%$"}
 
 
-@dataclass(frozen=True, slots=True)
 class Name(ValueType):
     """The name of an instance, listener, route, upstream or backend."""
 
@@ -582,7 +580,6 @@ class Name(ValueType):
         return {"type": "string", "pattern": f"^{NAME.pattern}$"}
 
 
-@dataclass(frozen=True, slots=True)
 class ListenAddress(ValueType):
     """An address to listen on."""
 
@@ -600,7 +597,6 @@ class ListenAddress(ValueType):
         return str(value) if is_number(value) else self.require_str(value)
 
 
-@dataclass(frozen=True, slots=True)
 class BackendAddress(ValueType):
     """The address of a backend."""
 
@@ -614,7 +610,6 @@ class BackendAddress(ValueType):
             raise value_error(str(error), error.hint) from None
 
 
-@dataclass(frozen=True, slots=True)
 class DnsServer(ValueType):
     """A DNS server's address. It cannot be a host name, which would itself need resolving."""
 
