@@ -14,7 +14,6 @@ from pydantic import (
     model_validator,
 )
 
-from lb.config.sections import static_file_keys
 from lb.config.sections.plugin_sections import GeneratedKey, PluginEntry, SectionWithInternalFields
 from lb.config.sections.runtime_hosts import RuntimeHosts
 from lb.config.values.http_types import (
@@ -43,6 +42,7 @@ from lb.config.values.section import (
     internal_field,
     setting,
 )
+from lb.config.values.static_file_types import ContentType, DotfilePattern, FileExtension, HeaderValue
 from lb.config.values.value_types import (
     Choice,
     Integer,
@@ -67,6 +67,14 @@ _INTERNAL_KEYS = (
 
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
+
+# The key `internal`, which flat and nested routes have, but sites do not.
+INTERNAL_SETTING = setting(
+    False,
+    "Serve a file from this route's `files` directory only when a backend asks for it with an"
+    " X-Accel-Redirect header. Clients that request this route's path get a 404 response.",
+    True,
+)
 
 
 class RouteCache(Section):
@@ -258,17 +266,43 @@ class RouteHandling(Section):
         "Return a fixed response or redirect instead of forwarding the request.",
         {"status": 308, "location": "https://example.com/"},
     )
-    files: File | None = static_file_keys.FILES
-    fallback: Annotated[str, UrlPath()] | None = static_file_keys.FALLBACK
-    cache_control: Annotated[str, static_file_keys.HeaderValue()] | None = static_file_keys.CACHE_CONTROL
-    types: dict[
-        Annotated[str, static_file_keys.FileExtension()], Annotated[str, static_file_keys.ContentType()]
-    ] = static_file_keys.TYPES
-    external_symlinks: Bool = static_file_keys.EXTERNAL_SYMLINKS
-    allow_dotfiles: OneOrMany[Annotated[str, static_file_keys.DotfilePattern()]] = (
-        static_file_keys.ALLOW_DOTFILES
+    files: File | None = setting(
+        None,
+        "Directory to serve static files from. Accord removes the route's `path` from the start of the"
+        " request path, and looks up the remainder in this directory. If the file does not exist and the"
+        " route has an `upstream`, the request is forwarded there.",
+        "/srv/shop/static",
     )
-    x_accel_redirect: OneOrMany[NameStr] = static_file_keys.X_ACCEL_REDIRECT
+    fallback: Annotated[str, UrlPath()] | None = setting(
+        None,
+        "Page in `files` to serve when the requested page does not exist, typically a single-page"
+        " application's index. It is sent with Cache-Control: no-cache. A page named `404.html` is sent with"
+        " status 404.",
+        "/index.html",
+    )
+    cache_control: Annotated[str, HeaderValue()] | None = setting(
+        None, "Cache-Control header to send with static files.", "public, max-age=31536000, immutable"
+    )
+    types: dict[Annotated[str, FileExtension()], Annotated[str, ContentType()]] = setting(
+        dict, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
+    )
+    external_symlinks: Bool = setting(
+        False, "Follow symlinks that point outside the `files` directory.", True
+    )
+    allow_dotfiles: OneOrMany[Annotated[str, DotfilePattern()]] = setting(
+        list,
+        "Glob patterns for the dotfiles and dot directories to serve. A pattern with a slash is relative to"
+        " `files`. Other patterns match at any depth. Wildcards never match sensitive names such as `.env`"
+        " and `.git`.",
+        [".pnpm-*", "/.vite/manifest.json"],
+    )
+    x_accel_redirect: OneOrMany[NameStr] = setting(
+        list,
+        "Names of routes with `internal = true`. A backend can return an X-Accel-Redirect header to make"
+        " Accord send a file from one of them. Without this key, Accord forwards the header to a trusted"
+        " proxy, and returns 502 to any other client.",
+        ["downloads"],
+    )
     body_max: Bytes | None = setting(
         None,
         "Maximum size of a request body. Larger requests get a 413 response. By default, there is no limit.",
@@ -334,7 +368,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
 
     noun = "a route"
 
-    internal: Bool = static_file_keys.INTERNAL
+    internal: Bool = INTERNAL_SETTING
     passthrough: Bool = setting(
         False,
         "Relay TLS connections to the upstream without decrypting them. Accord selects the route by server"

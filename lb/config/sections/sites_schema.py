@@ -11,10 +11,9 @@ from typing import Annotated, Final
 
 from pydantic import field_validator, model_validator
 
-from lb.config.sections import static_file_keys
 from lb.config.sections.acme import Certificate
 from lb.config.sections.plugin_sections import PluginEntry
-from lb.config.sections.routes import RouteHandling, RouteMatch
+from lb.config.sections.routes import INTERNAL_SETTING, RouteHandling, RouteMatch
 from lb.config.sections.runtime_hosts import RuntimeHosts
 from lb.config.sections.upstreams import Backend, UpstreamKeys, UpstreamTls
 from lb.config.values.http_types import HostPattern, PathPattern
@@ -89,7 +88,7 @@ class SiteRoute(SiteHandling, RouteMatch):
 
     noun = "a site's route"
 
-    internal: Bool = static_file_keys.INTERNAL
+    internal: Bool = INTERNAL_SETTING
     plugins: OneOrMany[PluginEntry] = setting(
         [],
         "Plugins that run, in this order, for requests on this route. They run after the site's plugins.",

@@ -1,10 +1,7 @@
-"""The static file keys of a route."""
+"""Config value types for a route's static file keys."""
 
 from __future__ import annotations
 
-from typing import Final
-
-from lb.config.values.section import setting
 from lb.config.values.value_types import (
     PublicText,
     Text,
@@ -12,47 +9,6 @@ from lb.config.values.value_types import (
     quote_value,
     suggestion_hint,
     value_error,
-)
-
-FILES: Final = setting(
-    None,
-    "Directory to serve static files from. Accord removes the route's `path` from the start of the request"
-    " path, and looks up the remainder in this directory. If the file does not exist and the route has an"
-    " `upstream`, the request is forwarded there.",
-    "/srv/shop/static",
-)
-FALLBACK: Final = setting(
-    None,
-    "Page in `files` to serve when the requested page does not exist, typically a single-page application's"
-    " index. It is sent with Cache-Control: no-cache. A page named `404.html` is sent with status 404.",
-    "/index.html",
-)
-CACHE_CONTROL: Final = setting(
-    None, "Cache-Control header to send with static files.", "public, max-age=31536000, immutable"
-)
-TYPES: Final = setting(
-    dict, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
-)
-EXTERNAL_SYMLINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
-ALLOW_DOTFILES: Final = setting(
-    list,
-    "Glob patterns for the dotfiles and dot directories to serve. A pattern with a slash is relative to"
-    " `files`. Other patterns match at any depth. Wildcards never match sensitive names such as `.env` and"
-    " `.git`.",
-    [".pnpm-*", "/.vite/manifest.json"],
-)
-INTERNAL: Final = setting(
-    False,
-    "Serve a file from this route's `files` directory only when a backend asks for it with an"
-    " X-Accel-Redirect header. Clients that request this route's path get a 404 response.",
-    True,
-)
-X_ACCEL_REDIRECT: Final = setting(
-    list,
-    "Names of routes with `internal = true`. A backend can return an X-Accel-Redirect header to make Accord"
-    " send a file from one of them. Without this key, Accord forwards the header to a trusted proxy, and"
-    " returns 502 to any other client.",
-    ["downloads"],
 )
 
 
