@@ -19,7 +19,8 @@ from lb.config.files.static_files import (
     with_never_served_paths,
 )
 from lb.config.plugins.discovery import validate_plugins, validate_plugins_of_invalid_config
-from lb.config.sections.schema import Certificate, Config, Instance
+from lb.config.sections.acme import Certificate
+from lb.config.sections.schema import Config, Instance
 from lb.config.source.diagnostics import ConfigErrors, Problem
 from lb.config.source.find_file import find_config, state_directory
 from lb.config.source.rollout import ROLLOUT_FILE, AppliedRollout, StoredRollout, shared_sections_digest

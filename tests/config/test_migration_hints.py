@@ -9,9 +9,9 @@ import pytest
 
 from config.harness import ConfigDir
 from lb.balance import POLICIES
-from lb.config.sections.schema import Config, Section
+from lb.config.sections.schema import Config
 from lb.config.validation.migration_hints import BALANCE_HINTS, KEY_HINTS, TABLE_EXAMPLES
-from lb.config.values.section import config_keys, find_section_type
+from lb.config.values.section import Section, config_keys, find_section_type
 
 LISTENER = '[listener.web]\naddress = ":80"\n'
 SITE = '[site.a]\nhost = "a.example"\nbackends = "10.0.0.1:80"\n'

@@ -17,8 +17,10 @@ from lb.config.checks.lint_rewritten_paths import find_rewrites_to_protected_pat
 from lb.config.checks.lint_shadowed_routes import find_shadowed_routes
 from lb.config.checks.lint_unprotected_routes import find_unprotected_routes
 from lb.config.checks.tcp_checks import find_tcp_errors, tcp_warnings
+from lb.config.sections.acme import Certificate
+from lb.config.sections.listeners import ListenerLimits
 from lb.config.sections.runtime_hosts import describe_divided_upstream
-from lb.config.sections.schema import Certificate, Cluster, Config, ListenerLimits, Route
+from lb.config.sections.schema import Cluster, Config, Route
 from lb.config.sections.store import STORE_KEYS
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import Address, parse_backend_address, parse_listen_address

@@ -18,8 +18,9 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from lb.config.sections.listeners import ListenerLimits
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
-from lb.config.sections.schema import Config, Health, Listener, ListenerLimits, Route, Upstream
+from lb.config.sections.schema import Config, Health, Listener, Route, Upstream
 from lb.config.sections.store import parse_store_url
 from lb.config.sections.upstreams import CHECK_TYPES
 from lb.config.source.toml_positions import Path

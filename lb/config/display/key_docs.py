@@ -12,22 +12,14 @@ from pydantic_core import PydanticUndefined
 from lb.config.display import toml_writer
 from lb.config.plugins.discovery import discover_plugins
 from lb.config.plugins.plugin_settings import build_settings_section
-from lb.config.sections.schema import (
-    Backend,
-    Config,
-    Health,
-    Listener,
-    PluginEntry,
-    RouteCache,
-    Section,
-    Target,
-    Upstream,
-)
+from lb.config.sections.routes import RouteCache, Target
+from lb.config.sections.schema import Config, Health, Listener, PluginEntry, Upstream
 from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, Site, SiteHandling
+from lb.config.sections.upstreams import Backend
 from lb.config.sites.routes import INHERITED_KEYS
 from lb.config.validation.migration_hints import KEY_HINTS
 from lb.config.validation.renamed_keys import RENAMED_KEYS
-from lb.config.values.section import config_keys, find_section_type, fixed_default
+from lb.config.values.section import Section, config_keys, find_section_type, fixed_default
 from lb.config.values.value_types import (
     Choice,
     Name,

@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lb.config.checks.cross_checks import LISTED_MAX, ConfigErrorAtKey
 from lb.config.files.permission_hints import permission_hint
-from lb.config.sections.schema import ClusterTls, Config
+from lb.config.sections.cluster import ClusterTls
+from lb.config.sections.schema import Config
 from lb.config.source.rollout import LOCAL_SECTIONS
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import is_host_name

@@ -13,10 +13,10 @@ from pydantic_core import PydanticCustomError
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.files.permission_hints import permission_hint
-from lb.config.sections.acme import DnsProvider
+from lb.config.sections.acme import Acme, AcmeDns, DnsProvider
 from lb.config.sections.admin import Token
 from lb.config.sections.cluster import Cluster
-from lb.config.sections.schema import Acme, AcmeDns, Config
+from lb.config.sections.schema import Config
 from lb.config.sections.upstreams import CheckHeaderName, Health, Upstream
 from lb.config.source.rollout import LOCAL_SECTIONS
 from lb.config.source.toml_positions import Path

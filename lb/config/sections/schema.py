@@ -21,24 +21,18 @@ from pydantic import (
     model_validator,
 )
 
-from lb.config.sections.acme import Acme, AcmeDns, Certificate
-from lb.config.sections.admin import Admin, AdminTls, Token
-from lb.config.sections.cluster import Cluster, ClusterTls
+from lb.config.sections.acme import Acme, AcmeDns
+from lb.config.sections.admin import Admin
+from lb.config.sections.cluster import Cluster
 from lb.config.sections.kubernetes import Kubernetes
-from lb.config.sections.listeners import Listener, ListenerLimits, ListenerTimeouts
+from lb.config.sections.listeners import Listener
 from lb.config.sections.plugin_sections import PluginEntry, Plugins, SectionWithInternalFields
-from lb.config.sections.routes import Respond, Route, RouteCache, Target
+from lb.config.sections.routes import Route
 from lb.config.sections.runtime_hosts import describe_divided_upstream
 from lb.config.sections.sites_schema import Site
 from lb.config.sections.upstreams import (
-    Backend,
-    Drain,
     Health,
-    Keepalive,
-    Retries,
     Upstream,
-    UpstreamTimeouts,
-    UpstreamTls,
 )
 from lb.config.values.http_types import HeaderName
 from lb.config.values.secrets import redact_passwords
@@ -68,38 +62,8 @@ from lb.config.values.value_types import (
 from lb.model import TCP
 from lb.support.linux import available_cpus
 
-__all__ = [
-    "AccessLog",
-    "Acme",
-    "AcmeDns",
-    "Admin",
-    "AdminTls",
-    "Backend",
-    "Certificate",
-    "Cluster",
-    "ClusterTls",
-    "Config",
-    "Drain",
-    "Health",
-    "Instance",
-    "Keepalive",
-    "Listener",
-    "ListenerLimits",
-    "ListenerTimeouts",
-    "Log",
-    "PluginEntry",
-    "Plugins",
-    "Respond",
-    "Retries",
-    "Route",
-    "RouteCache",
-    "Section",
-    "Target",
-    "Token",
-    "Upstream",
-    "UpstreamTimeouts",
-    "UpstreamTls",
-]
+# Other packages use these sections through this module.
+__all__ = ["Admin", "Cluster", "Config", "Health", "Listener", "PluginEntry", "Route", "Upstream"]
 
 WORKERS_MAX = 256
 

@@ -15,12 +15,13 @@ from collections.abc import Iterable, Mapping
 from types import UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
-from lb.config.sections.schema import Backend, Config, PluginEntry, Section
+from lb.config.sections.schema import Config, PluginEntry
+from lb.config.sections.upstreams import Backend
 from lb.config.source.environment import VARIABLE_REFERENCE
 from lb.config.source.sites_origins import without_nesting
 from lb.config.source.toml_positions import Path
 from lb.config.values.secrets import Secret
-from lb.config.values.section import config_keys
+from lb.config.values.section import Section, config_keys
 from lb.config.values.value_types import redact_password
 
 _NAME: Final = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""

@@ -18,7 +18,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey, cross_check, find_undefined_names
-from lb.config.sections.schema import Config, Section
+from lb.config.sections.schema import Config
 from lb.config.sites.expansion import expand_sites
 from lb.config.sites.output import Expansion
 from lb.config.sites.ownership import find_routes_that_bypass_sites
@@ -29,7 +29,7 @@ from lb.config.source.toml_positions import Path
 from lb.config.validation.migration_hints import KEY_HINTS, TABLE_EXAMPLES
 from lb.config.validation.table_cache import TableCache
 from lb.config.values.secrets import Secret
-from lb.config.values.section import config_keys, find_section_type
+from lb.config.values.section import Section, config_keys, find_section_type
 from lb.config.values.value_types import FileName, ValueType, quote_value
 from lb.support.error_text import did_you_mean
 
