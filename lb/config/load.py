@@ -179,11 +179,10 @@ def complete_config(
     findings += [*secrets.findings, *pages.findings, *plugins.findings]
     if findings or files.problems:
         raise build_config_errors(files, findings)
-    digest = _digest_with_sources_and_secrets(
-        files,
-        [*pages.files.values(), *plugins.sources],
-        [*secrets.texts.values(), *plugins.secret_files.values()],
-    )
+    # The digest also covers error pages, plugin sources and secrets.
+    secret_texts = (*secrets.texts.values(), *plugins.secret_files.values())
+    for content in (*pages.files.values(), *plugins.sources, *map(str.encode, secret_texts)):
+        files.add_to_digest(content)
     all_warnings = (
         *files.warnings,
         *validated.warnings,
@@ -208,7 +207,7 @@ def complete_config(
         plugins.config, chain(referenced, validated.replaced, keys), rolled_out=bool(rollout)
     )
     names = (*files.names, *pages.files, *plugins.files)
-    return LoadedConfig(served, names, digest, all_warnings, rollout, checked, tuple(files.patterns))
+    return LoadedConfig(served, names, files.digest, all_warnings, rollout, checked, tuple(files.patterns))
 
 
 def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
@@ -239,13 +238,6 @@ def read_shared_sections_digest(path: str, environ: Mapping[str, str]) -> str:
     files = ConfigFiles(environ)
     files.read(path)
     return shared_sections_digest(files.tree)
-
-
-def _digest_with_sources_and_secrets(files: ConfigFiles, sources: list[bytes], secrets: list[str]) -> str:
-    """Return the config's digest, which also covers plugin sources, error pages and secrets."""
-    for source in (*sources, *map(str.encode, secrets)):
-        files.add_to_digest(source)
-    return files.digest
 
 
 def _find_old_names_in_stored_rollout(data_dir: str, environ: Mapping[str, str]) -> list[Problem]:

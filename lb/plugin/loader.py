@@ -41,6 +41,11 @@ class PluginError(OperatorError):
         self.file = file
         self.line = line
 
+    @classmethod
+    def from_failure(cls, what: str, error: BaseException, file: str) -> PluginError:
+        """Describe an exception from plugin code, at the innermost line in `file` that it passed."""
+        return cls(f"{what}: {format_error(error)}", "", file, innermost_line_number_in_file(error, file))
+
     @property
     def location(self) -> str:
         """The location as `file:line`, or only the file if there is no line."""
@@ -77,11 +82,7 @@ def exec_source_as_module(stem: str, source: bytes, file: str) -> ModuleType:
             f"Python syntax error: {error.msg}", file=error.filename or file, line=error.lineno or 0
         ) from None
     except PLUGIN_FAILURES as error:
-        raise PluginError(
-            f"cannot be imported: {format_error(error)}",
-            file=file,
-            line=innermost_line_number_in_file(error, file),
-        ) from None
+        raise PluginError.from_failure("cannot be imported", error, file) from None
     finally:
         if not loaded:
             del sys.modules[name]
@@ -202,9 +203,8 @@ def load_module(code: Mapping[str, str]) -> ModuleType:
     try:
         return importlib.import_module(code["entry"].partition(":")[0])
     except PLUGIN_FAILURES as error:
-        raise PluginError(
-            f"{code['entry']} cannot be imported: {format_error(error)}", file=code["file"]
-        ) from None
+        message = f"{code['entry']} cannot be imported: {format_error(error)}"
+        raise PluginError(message, file=code["file"]) from None
 
 
 class DeclaredNames(NamedTuple):
@@ -377,8 +377,4 @@ def call_raising_plugin_error(call: Callable[[], None], what: str, file: str) ->
     try:
         call()
     except PLUGIN_FAILURES as error:
-        raise PluginError(
-            f"{what} failed: {format_error(error)}",
-            file=file,
-            line=innermost_line_number_in_file(error, file),
-        ) from None
+        raise PluginError.from_failure(f"{what} failed", error, file) from None

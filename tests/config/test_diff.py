@@ -75,12 +75,10 @@ def test_changes_that_need_a_restart(workdir: ConfigDir) -> None:
     ).config
     changes = diff(old, new)
 
-    assert changes.to_dict() == {
-        "changed": ['instance.drain_timeout "30s" -> "1s"'],
-        "needs_restart": [
-            'instance.name "a" -> "b"',
-            f'instance.data_dir "{workdir.path}/lb-data" -> "/x"',
-            'instance.workers "auto" -> 2',
-            'admin.address "127.0.0.1:9900" -> "127.0.0.1:99"',
-        ],
-    }
+    assert changes.changed == ['instance.drain_timeout "30s" -> "1s"']
+    assert changes.needs_restart == [
+        'instance.name "a" -> "b"',
+        f'instance.data_dir "{workdir.path}/lb-data" -> "/x"',
+        'instance.workers "auto" -> 2',
+        'admin.address "127.0.0.1:9900" -> "127.0.0.1:99"',
+    ]

@@ -447,7 +447,8 @@ class FakeInstance:
         changes = diff(self.config, loaded.config)
         if not dry_run:
             self.config = loaded.config
-        return {"generation": 2, **changes.to_dict(), "refused": [], "warnings": [], "stale": []}
+        reported = {"changed": changes.changed, "needs_restart": changes.needs_restart}
+        return {"generation": 2, **reported, "refused": [], "warnings": [], "stale": []}
 
     async def stop(self, drain: float | None) -> None:
         self.stopped_with.append(drain)

@@ -63,8 +63,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     Check the relations between valid tables. See `find_undefined_names` for undefined names.
 
     `error_free` means that no other error was found, which some checks require. `tree` is the
-    config as
-    written: an invalid value is absent from `config`, but must not be reported as missing.
+    config as written: an invalid value is absent from `config`, but must not be reported as missing.
     """
     findings = [
         *_check_duplicate_addresses(config),
@@ -87,9 +86,8 @@ def find_undefined_names(tree: Mapping[str, Any]) -> Iterator[ConfigErrorAtKey]:
     listeners, upstreams = _get_table(tree, "listener"), _get_table(tree, "upstream")
     for name in listeners:
         path: Path = ("listener", name, "upstream")
-        yield from _check_name_is_defined(
-            path, "upstream", _get_table(listeners, name).get("upstream"), upstreams
-        )
+        target = _get_table(listeners, name).get("upstream")
+        yield from _check_name_is_defined(path, "upstream", target, upstreams)
     for name, table in _get_table(tree, "route").items():
         route = table if isinstance(table, dict) else {}
         names = route.get("listener")
@@ -510,12 +508,9 @@ def _undefined_token_scope_warnings(config: Config) -> Iterator[str]:
 
 
 def _unrestricted_token_warnings(config: Config) -> Iterator[str]:
+    names = [each.name for each in config.admin.tokens if each.upstreams and not each.networks]
     yield from _warn_for_each(
-        [
-            f"admin.tokens: {each.name}"
-            for each in config.admin.tokens
-            if each.upstreams and not each.networks
-        ],
+        [f"admin.tokens: {name}" for name in names],
         "has no networks, so it can publish almost any server that Accord can reach;"
         ' limit it to its own machines, for example with networks = ["10.2.0.0/16"]',
     )

@@ -13,7 +13,7 @@ cases are harmless and are accepted (see docs/decisions/0068-accepted-settings-h
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -74,18 +74,18 @@ def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
     yield from _check_access_log_fields(config)
     yield from _check_access_log_redact(config)
     for name, listener in config.listener.items():
-        yield from _prepend_key_path(("listener", name), _check_listener(listener))
+        yield from prepend_key_path(("listener", name), _check_listener(listener))
     for name, route in config.route.items():
         if found := tuple(_check_route_and_plugins(route, config)):
-            yield from _prepend_key_path(("route", name), iter(found))
+            yield from prepend_key_path(("route", name), found)
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        yield from _prepend_key_path(path, _check_trace_plugin_endpoint(entry))
+        yield from prepend_key_path(path, _check_trace_plugin_endpoint(entry))
         if entry.id is not None and not (path[0] == "route" and config.route[str(path[1])].site):
-            yield from _prepend_key_path(path, iter([no_effect_finding("id", "outside a site")]))
+            yield from prepend_key_path(path, [no_effect_finding("id", "outside a site")])
     defaults = config.upstream_defaults or _NO_DEFAULTS
     for name, upstream in config.upstream.items():
         if found := _upstream_findings(upstream, defaults):
-            yield from _prepend_key_path(("upstream", name), iter(found))
+            yield from prepend_key_path(("upstream", name), found)
 
 
 def unused_section_warnings(config: Config) -> Iterator[str]:
@@ -123,7 +123,8 @@ def _matches_everything(route: Route) -> bool:
     return not any(conditions)
 
 
-def _prepend_key_path(prefix: Path, found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
+def prepend_key_path(prefix: Path, found: Iterable[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
+    """Prepend the key path of a table to the findings about its keys."""
     return (each._replace(path=(*prefix, *each.path)) for each in found)
 
 
@@ -241,8 +242,8 @@ def _check_route_and_plugins(route: Route, config: Config) -> Iterator[Ineffecti
             yield each
     for index, entry in enumerate(route.plugins):
         if not entry.owner:
-            yield from _prepend_key_path(("plugins", index), _check_route_plugin(entry, route, config))
-            yield from _prepend_key_path(("plugins", index), _check_strip_prefix(index, route, config))
+            yield from prepend_key_path(("plugins", index), _check_route_plugin(entry, route, config))
+            yield from prepend_key_path(("plugins", index), _check_strip_prefix(index, route, config))
 
 
 def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:

@@ -12,7 +12,7 @@ from lb.config.sections.schema import Config, Route
 from lb.config.values.section import cached_per_section
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern
-from lb.http.routes.routing import Match, Router
+from lb.http.routes.routing import Router
 
 # Access control plugins by what they check. Plugins of one class count as equivalent.
 AUTH_PLUGINS: Final = {
@@ -64,11 +64,8 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
         model.Listener(name, tuple(listener.address), listener.upstream, protocol=listener.protocol)
         for name, listener in config.listener.items()
     ]
-    router = Router(
-        [_regexes_to_exact_matches(each) for each in build_routes_for_lint(config)],
-        listeners,
-        config.upstream,
-    )
+    routes = [_regexes_to_exact_matches(each) for each in build_routes_for_lint(config)]
+    router = Router(routes, listeners, config.upstream)
     for name, (route, paths) in protected.items():
         for path in paths:
             bypass = next(_find_bypasses(config, router, route, path), None)
@@ -136,13 +133,12 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
                 name, probe_host, path + _PROBE_SUFFIX, method, lambda each: values.get(each, [])
             )
             winner = config.route[match.route.name] if match.route is not None else None
-            if not _matched_shorter_prefix(match, path) or not required - _auth_kinds(
-                winner.plugins if winner else []
-            ):
+            missing = required - _auth_kinds(winner.plugins if winner else [])
+            prefix = normalise_path_pattern(match.route.path) if match.route is not None else None
+            if not missing or not _is_shorter_prefix(prefix, path):
                 continue
             targets = winner.upstream_names() if winner else [listener.upstream]
             if set(targets) & set(route.upstream_names()):
-                prefix = normalise_path_pattern(match.route.path) if match.route is not None else None
                 handler = winner.key_path(match.route.name) if winner and match.route else "the listener"
                 if prefix in (None, "/"):  # A regex takes precedence only over these.
                     yield handler, f'add "~^{path.replace(".", "[.]")}" to its path'
@@ -150,7 +146,6 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
                     yield handler, f"protect {handler} too"
 
 
-def _matched_shorter_prefix(match: Match, path: str) -> bool:
-    """Whether nginx would prefer `path`: the match is a shorter prefix or has no path."""
-    other = normalise_path_pattern(match.route.path) if match.route is not None else None
+def _is_shorter_prefix(other: str | None, path: str) -> bool:
+    """Whether nginx would prefer `path`: the other pattern is a shorter prefix, or there is none."""
     return other is None or (other[0] == "/" and len(other) < len(path))

@@ -6,7 +6,7 @@ Accord does not parse these connections as HTTP, so a setting that needs a reque
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from lb.config.checks.ineffective import (
@@ -14,6 +14,7 @@ from lb.config.checks.ineffective import (
     no_effect_finding,
     non_default_keys,
     overridden_keys,
+    prepend_key_path,
 )
 from lb.config.sections.schema import Config, Listener, Route, Upstream
 from lb.config.values.addresses import parse_backend_address, parse_listen_address
@@ -39,21 +40,22 @@ _USE_ALLOW: Final = 'to restrict clients, use allow = ["10.0.0.0/8"]'
 def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
     """Yield the settings that cannot work with, or without, TCP. The config must be otherwise valid."""
     for name, listener in config.listener.items():
-        yield from _at(("listener", name), _check_listener(name, listener, config))
+        yield from prepend_key_path(("listener", name), _check_listener(name, listener, config))
     for name, route in config.route.items():
         if config.relays_tcp(route):
-            yield from _at(("route", name), _check_route(route, config))
+            yield from prepend_key_path(("route", name), _check_route(route, config))
         elif route.allow:
             found = no_effect_finding("allow", "on an HTTP route", "use the ip_filter plugin instead")
-            yield from _at(("route", name), [found])
+            yield from prepend_key_path(("route", name), [found])
     tcp, http = config.upstreams_by_use()
     defaults = config.upstream_defaults or Upstream()
     for name, upstream in config.upstream.items():
         if name in tcp or upstream.health is not None:
             findings = _check_upstream(upstream, defaults, for_tcp=name in tcp, for_http=name in http)
-            yield from _at(("upstream", name), findings)
+            yield from prepend_key_path(("upstream", name), findings)
         if upstream.primary or upstream.without_quorum == STOP:
-            yield from _at(("upstream", name), _check_primary(upstream, defaults, for_http=name in http))
+            findings = _check_primary(upstream, defaults, for_http=name in http)
+            yield from prepend_key_path(("upstream", name), findings)
     yield from _check_uses_of_primaries(config)
     yield from _check_hosts_taken_by_passthrough(config)
     yield from _check_loops(config)
@@ -94,10 +96,6 @@ def tcp_warnings(config: Config) -> Iterator[str]:
                 f"HTTP plugins ({', '.join(uses)}) do not run for the TCP connections of {place}, so they"
                 f" do not protect them; {_USE_ALLOW} there"
             )
-
-
-def _at(prefix: tuple[str, str], found: Iterable[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
-    return (each._replace(path=(*prefix, *each.path)) for each in found)
 
 
 def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[IneffectiveSetting]:

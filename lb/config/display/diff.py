@@ -36,10 +36,6 @@ class ConfigDiff:
     def __bool__(self) -> bool:
         return bool(self.changed or self.needs_restart)
 
-    def to_dict(self) -> dict[str, list[str]]:
-        """Return the diff as JSON-compatible values."""
-        return {"changed": self.changed, "needs_restart": self.needs_restart}
-
 
 def diff(old: Config, new: Config) -> ConfigDiff:
     """Compare two configurations, key by key, in the order of the schema."""
@@ -74,9 +70,8 @@ def keys_needing_restart(running: Config, wanted: Config) -> list[str]:
     """Return the keys whose `wanted` values take effect only at a restart. This is fast with any config."""
     old, new = (each.model_copy(update={key: {} for key in NAMED_SECTIONS}) for each in (running, wanted))
     keys = [line.partition(" ")[0] for line in diff(old, new).needs_restart]
-    if (
-        running.instance.worker_count() == wanted.instance.worker_count()
-    ):  # An upgrade replaces "auto" with a number.
+    # An upgrade replaces "auto" with a number.
+    if running.instance.worker_count() == wanted.instance.worker_count():
         return [key for key in keys if key != "instance.workers"]
     return keys
 
@@ -142,9 +137,8 @@ def _dump_differing_keys(old: Section, new: Section) -> list[dict[str, Any]]:
     keys = {key for key, value in before.items() if value is not after[key] and value != after[key]}
     dumps = [each.model_dump(mode="json", context=DUMP_DIGESTS, include=keys) for each in (old, new)]
     for key in keys & dumps[1].keys():
-        if before[key] is None and isinstance(
-            after[key], Section
-        ):  # The defaults of a new table are no news.
+        # The defaults of a new table are no news.
+        if before[key] is None and isinstance(after[key], Section):
             own = after[key].model_dump(exclude_defaults=True)
             dumps[1][key] = {name: value for name, value in dumps[1][key].items() if name in own}
     return [redact_passwords(each, marked=True) for each in dumps]
@@ -161,7 +155,7 @@ def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
     elif path.endswith(".tls") and isinstance(old, list) and isinstance(new, list):
         yield from ((path, line) for line in _diff_certificates(path, old, new))
     elif isinstance(old, dict) and isinstance(new, dict):
-        for key in [*old, *(key for key in new if key not in old)]:
+        for key in old | new:
             yield from _diff_values(f"{path}.{key}", old.get(key), new.get(key))
     elif old is None:
         yield path, f"{path} set to {_format_value(new)}"
@@ -173,7 +167,7 @@ def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
 
 def _diff_tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
     before, after = ({each["name"]: each for each in tokens} for tokens in (old, new))
-    for name in [*before, *(name for name in after if name not in before)]:
+    for name in before | after:
         if name not in after:
             yield TOKENS_KEY, f"{TOKENS_KEY} - {name}"
         elif name not in before:
@@ -207,7 +201,7 @@ def _describe_certificates(entries: Any) -> Iterator[str]:
 
 def _diff_plugin_code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
     """Describe code changes. "health_check:greeting" is a health check, and "tea" a plugin."""
-    for name in [*old, *(name for name in new if name not in old)]:
+    for name in old | new:
         if old.get(name) != new.get(name):
             kind, _, short_name = name.rpartition(":")
             change = "removed" if name not in new else "added" if name not in old else "has new code"
@@ -223,7 +217,7 @@ def _diff_backends(path: str, old: Any, new: Any) -> Iterator[tuple[str, str | N
         return
     before = {_backend_key(backend): backend for backend in old}
     after = {_backend_key(backend): backend for backend in new}
-    for key in [*before, *(key for key in after if key not in before)]:
+    for key in before | after:
         if key not in after:
             yield f"{path} - {key}", key
         elif key not in before:

@@ -19,7 +19,7 @@ from lb.config.sections.upstreams import Backend
 from lb.config.sites.routes import INHERITED_KEYS
 from lb.config.validation.migration_hints import KEY_HINTS
 from lb.config.validation.renamed_keys import RENAMED_KEYS
-from lb.config.values.section import Section, config_keys, find_section_type, fixed_default
+from lb.config.values.section import Section, config_keys, find_section_type, fixed_default, needs_restart
 from lb.config.values.value_types import (
     Choice,
     Name,
@@ -95,13 +95,12 @@ def json_schema() -> dict[str, Any]:
     }
     definitions = schema["$defs"]
     plugin_name = enum_or_other_schema(_add_plugin_settings_schemas(definitions), Name().schema())
-    definitions[PluginEntry.__name__]["properties"]["use"]["anyOf"] = schema_allowing_env_variable(
-        plugin_name
-    )["anyOf"]
+    name_or_variable = schema_allowing_env_variable(plugin_name)
+    definitions[PluginEntry.__name__]["properties"]["use"]["anyOf"] = name_or_variable["anyOf"]
     # Short forms: a string for a backend or plugin, and a boolean for a route's cache.
     short_forms: dict[type[Section], dict[str, Any]] = {
         Backend: {"type": "string"},
-        PluginEntry: schema_allowing_env_variable(plugin_name),
+        PluginEntry: name_or_variable,
         RouteCache: {"type": "boolean"},
     }
     for section, short in short_forms.items():
@@ -233,7 +232,7 @@ def _key_doc_lines(key: str, field: FieldInfo) -> Iterator[str]:
     yield f"  default: {default}" if default else "  default: none"
     for example in field.examples or ():
         yield f"  example: {key.rpartition('.')[2]} = {toml_writer.format_value(example)}"
-    if isinstance(field.json_schema_extra, dict) and field.json_schema_extra.get("restart"):
+    if needs_restart(field):
         yield "  Changing this key requires a restart."
 
 
@@ -283,10 +282,8 @@ def _describe_field_type(field: FieldInfo) -> str:
         if get_origin(annotation) is list:
             return f"list; each item: {_describe_annotation(arguments[0])}"
         if get_origin(annotation) is dict:
-            return (
-                f"table; keys: {_describe_annotation(arguments[0])}; values: "
-                f"{_describe_annotation(arguments[1])}"
-            )
+            keys, values = map(_describe_annotation, arguments)
+            return f"table; keys: {keys}; values: {values}"
     return _describe_annotation(field.annotation)
 
 

@@ -231,15 +231,14 @@ def check_certificates(
     # The errors and the warnings are about the same files.
     read = cache(partial(read_cert_and_key, checked=checked, protected=protected))
     if at_start:
-        errors = list(_find_errors(config, tree, read, protected))
-        return (
-            [ConfigErrorAtKey(path, each.message, each.hint)
-             for path, each in errors if path[:2] == ("cluster", "tls")],
-            [(f"{each.message}: {_dotted_section_name(path)} runs without this "
-              "file until it can be loaded")
-             for path, each in errors if path[:2] != ("cluster", "tls")]
-            + list(_find_warnings(config, read)),
-        )  # fmt: skip
+        findings, warnings = [], []
+        for path, error in _find_errors(config, tree, read, protected):
+            if path[:2] == ("cluster", "tls"):
+                findings.append(ConfigErrorAtKey(path, error.message, error.hint))
+            else:
+                section = ".".join(map(str, path[:2]))
+                warnings.append(f"{error.message}: {section} runs without this file until it can be loaded")
+        return findings, [*warnings, *_find_warnings(config, read)]
     deadline = time.monotonic() + retry_s
     while True:
         findings, retryable = [], False
@@ -255,7 +254,16 @@ def _find_errors(
     config: Config, tree: Mapping[str, Any], read: PairReader, protected: ProtectedFiles | None
 ) -> Iterator[tuple[Path, BadCertificateError]]:
     yield from _find_listener_errors(config, tree, read, protected)
-    yield from _find_other_errors(config, read, protected)
+    for path, cert, secret, ca_setting, ca in _non_listener_cert_files(config):
+        key = "cert"
+        try:
+            if cert:
+                read(cert, secret)
+            key = ca_setting
+            if ca:
+                read_ca_bundle(ca, protected)
+        except BadCertificateError as error:
+            yield (*path, "key" if error.key else key), error
 
 
 def _find_listener_errors(
@@ -275,21 +283,6 @@ def _find_listener_errors(
                 read_ca_bundle(listener.client_ca, protected)
             except BadCertificateError as error:
                 yield ("listener", name, "client_ca"), error
-
-
-def _find_other_errors(
-    config: Config, read: PairReader, protected: ProtectedFiles | None
-) -> Iterator[tuple[Path, BadCertificateError]]:
-    for path, cert, secret, ca_setting, ca in _non_listener_cert_files(config):
-        key = "cert"
-        try:
-            if cert:
-                read(cert, secret)
-            key = ca_setting
-            if ca:
-                read_ca_bundle(ca, protected)
-        except BadCertificateError as error:
-            yield (*path, "key" if error.key else key), error
 
 
 def _non_listener_cert_files(config: Config) -> Iterator[tuple[Path, str, str, str, str | None]]:
@@ -503,7 +496,3 @@ def _digest(content: bytes) -> str:
 def format_utc_minute(when: float) -> str:
     """Format a Unix time as a UTC date and time."""
     return datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%d %H:%M UTC")
-
-
-def _dotted_section_name(path: Path) -> str:
-    return ".".join(map(str, path[:2]))

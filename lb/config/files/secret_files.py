@@ -6,7 +6,6 @@ import base64
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import field
 from typing import Any, TypeVar
 
 from pydantic_core import PydanticCustomError
@@ -44,9 +43,9 @@ class SecretsResult:
     """The config with its secrets filled in. It is usable only if `findings` is empty."""
 
     config: Config
-    findings: list[ConfigErrorAtKey] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    texts: dict[str, str] = field(default_factory=dict)  # File contents, by the dotted name of the setting.
+    findings: list[ConfigErrorAtKey]
+    warnings: list[str]
+    texts: dict[str, str]  # File contents, by the dotted name of the setting.
 
 
 def secret_file_paths(config: Config) -> tuple[str, ...]:
@@ -79,7 +78,7 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
     if config.acme_dns is not None:
         update["acme_dns"] = reader.load_dns_tokens(config.acme_dns)
     if config.cluster is not None:
-        update["cluster"] = reader.load_cluster_secrets()
+        update["cluster"] = reader.load_cluster_secrets(config.cluster)
     if checks := _checks_with_files(config):
         update["upstream"] = config.upstream | reader.load_check_secrets(checks)
     resolved = config.model_copy(update=update)
@@ -143,9 +142,7 @@ class _SecretReader(SecretFileReader):
         self._tree = tree
         self._check_files: dict[str, str] = {}  # The contents of the files of health checks, by name.
 
-    def load_cluster_secrets(self) -> Cluster:
-        cluster = self._config.cluster
-        assert cluster is not None
+    def load_cluster_secrets(self, cluster: Cluster) -> Cluster:
         path: Path = ("cluster",)
         cluster = self._fill_from_file(cluster, (*path, "secret_file"), SharedSecrets(), "secret")
         return self._fill_from_file(cluster, (*path, "store_password_file"), UnhashedSecret(), "password")

@@ -6,14 +6,12 @@ import os
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.config.files.permission_hints import permission_hint
+from lb.config.sections.schema import Config
 from lb.http.files.static_paths import is_hidden, is_hidden_site_asset
 from lb.support.safe_open import OUTPUTS, describe_read_error
-
-if TYPE_CHECKING:
-    from lb.config.sections.schema import Config
 
 CHECKED_ENTRIES_MAX: Final = 1_000  # directory entries that are checked for readability or for dotfiles
 
@@ -63,14 +61,13 @@ def unreadable_file_warnings(config: Config) -> Iterator[str]:
             with os.scandir(route.files) as entries:
                 names = [each.path for each in islice(entries, CHECKED_ENTRIES_MAX) if each.name[0] != "."]
             denied = next((each for each in names if not _can_read(each)), None)
-            error: OSError | None = None if denied is None else PermissionError()
+            error: OSError = PermissionError()
         except OSError as caught:
             denied, error = route.files, caught
-        if denied is not None and error is not None:
+        if denied is not None:
+            warning = f"{route.key_path(name)}.files: {denied}: {describe_read_error(error)}"
             hint = permission_hint(error, denied)
-            yield f"{route.key_path(name)}.files: {denied}: {describe_read_error(error)}" + (
-                f"; {hint}" if hint else ""
-            )
+            yield f"{warning}; {hint}" if hint else warning
 
 
 def hidden_file_warnings(config: Config) -> Iterator[str]:

@@ -243,11 +243,8 @@ def _validate_entries(
     for key_path, use in uses:
         settings = fingerprint((use.use, use.settings))
         # All routes of a site have a copy of its entries, which need to be checked only once.
-        first = (
-            inherited.setdefault((use.owner, use.id, use.on_error, settings), key_path)
-            if use.owner
-            else key_path
-        )
+        identity = use.owner, use.id, use.on_error, settings
+        first = inherited.setdefault(identity, key_path) if use.owner else key_path
         if first in result.entries:
             result.entries[key_path] = result.entries[first]
             continue
@@ -478,16 +475,13 @@ def _base_class_name(base: ast.expr) -> str:
 
 def _parse_name_assignment(statement: ast.stmt) -> tuple[str, int]:
     """Return the value and line of a `name = "..."` assignment, or ("", 0)."""
-    targets: list[ast.expr] = []
-    value: ast.expr | None = None
-    if isinstance(statement, ast.Assign):
-        targets, value = statement.targets, statement.value
-    elif isinstance(statement, ast.AnnAssign):
-        targets, value = [statement.target], statement.value
-    names = [each.id for each in targets if isinstance(each, ast.Name)]
-    if "name" in names and isinstance(value, ast.Constant) and isinstance(value.value, str):
-        return value.value, statement.lineno
-    return "", 0
+    match statement:
+        case ast.Assign(targets, ast.Constant(str(value))) if "name" in map(ast.unparse, targets):
+            return value, statement.lineno
+        case ast.AnnAssign(ast.Name("name"), _, ast.Constant(str(value))):
+            return value, statement.lineno
+        case _:
+            return "", 0
 
 
 def _check_directory_ownership(name: str) -> None:
@@ -522,14 +516,11 @@ def _add_entry_points(names: list[str], known: PluginCatalogue) -> None:
         at: KeyPath = ("plugins", "enable", index)
         if name not in installed:
             hint = did_you_mean(name, list(installed)) or "install the package that provides it"
-            known.findings.append(
-                ConfigErrorAtKey(at, f"no installed package provides plugin {quote_value(name)}", hint)
-            )
+            message = f"no installed package provides plugin {quote_value(name)}"
+            known.findings.append(ConfigErrorAtKey(at, message, hint))
         elif ("plugin", name) in known.files:
-            where = known.files["plugin", name].file
-            known.findings.append(
-                ConfigErrorAtKey(at, f"plugin {name} is defined twice", f"also defined in {where}")
-            )
+            hint = f"also defined in {known.files['plugin', name].file}"
+            known.findings.append(ConfigErrorAtKey(at, f"plugin {name} is defined twice", hint))
         else:
             known.entries[name] = installed[name]
 
@@ -538,11 +529,8 @@ def plugin_error_to_diagnostic(error: PluginError) -> Problem:
     """Convert a PluginError to a `Problem` that quotes the source line."""
     source = ""
     if error.line:
-        try:
-            text = Path(error.file).read_text(errors="replace")
-            source = text.split("\n")[error.line - 1]
-        except (OSError, IndexError):
-            source = ""
+        with suppress(OSError, IndexError):
+            source = Path(error.file).read_text(errors="replace").split("\n")[error.line - 1]
     start = len(source) - len(source.lstrip()) + 1
     line, at = trim_source_line(source, start)
     width = max(1, len(source.strip()))

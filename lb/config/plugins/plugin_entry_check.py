@@ -208,15 +208,14 @@ class EntryCheck:
         context, name = error.get("ctx", {}), self.cls.name
         location = tuple(part for part in error["loc"] if part != "[key]")
         path = (*self.key_path, *location, *context.get("at", ()))
+        secret = self._is_secret(location)
         match error["type"]:
             case "accord":
                 if not location and (located := self._locate(context["message"], settings)):
                     return located
                 at_key = not location or error["loc"][-1] == "[key]"
                 message = self._redact(context["message"])
-                return ConfigErrorAtKey(
-                    path, message, context["hint"], at_key=at_key, secret=self._is_secret(location)
-                )
+                return ConfigErrorAtKey(path, message, context["hint"], at_key=at_key, secret=secret)
             case "extra_forbidden":
                 key = str(location[-1])
                 known = [*build_settings_section(self.cls).model_fields, "use", "on_error"]
@@ -230,9 +229,7 @@ class EntryCheck:
                 return ConfigErrorAtKey(self.key_path, message, hint, at_key=True)
             case "model_type" | "dict_type" | "model_attributes_type":
                 hint = f"write {location[-1]} = {{ ... }}"
-                return ConfigErrorAtKey(
-                    path, "this value must be a table", hint, secret=self._is_secret(location)
-                )
+                return ConfigErrorAtKey(path, "this value must be a table", hint, secret=secret)
             case _:
                 message = f"{error['msg'][:1].lower()}{error['msg'][1:]}"
-                return ConfigErrorAtKey(path, message, secret=self._is_secret(location))
+                return ConfigErrorAtKey(path, message, secret=secret)

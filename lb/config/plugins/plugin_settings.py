@@ -47,7 +47,6 @@ from lb.plugin.loader import (
     build_config,
     field_types,
     format_error,
-    innermost_line_number_in_file,
 )
 
 SECRET_CHARS_MAX: Final = 16_384  # Some secrets are long tokens.
@@ -127,11 +126,7 @@ def _reporting_faulty_config(cls: type[Plugin[Any]]) -> Iterator[None]:
         raise
     except PLUGIN_FAILURES as error:  # such as unresolvable types, or defaults that raise
         file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
-        raise PluginError(
-            f"{cls.__name__}.Config cannot be used: {format_error(error)}",
-            file=file,
-            line=innermost_line_number_in_file(error, file),
-        ) from None
+        raise PluginError.from_failure(f"{cls.__name__}.Config cannot be used", error, file) from None
 
 
 def _validate_settings(
@@ -200,11 +195,10 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
         if keywords := each.metadata.get("schema"):
             info["json_schema_extra"] = {"allOf": [schema_allowing_env_variable(keywords)]}
         if each.default_factory is not dataclasses.MISSING:
-            fields[each.name] = (type_, Field(default_factory=each.default_factory, **info))
+            info["default_factory"] = each.default_factory
         elif each.default is not dataclasses.MISSING:
-            fields[each.name] = (type_, Field(default=each.default, **info))
-        else:
-            fields[each.name] = (type_, Field(**info))
+            info["default"] = each.default
+        fields[each.name] = (type_, Field(**info))
     for name, shape in settings_with_file_form(config).items():
         # `PluginSecrets` replaces this key before validation, so the plugin never receives it.
         description = FILE_DESCRIPTIONS[shape].format(name)

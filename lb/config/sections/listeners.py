@@ -287,9 +287,7 @@ class Listener(SectionWithInternalFields):
     def _check_tls(self) -> Listener:
         if not self.tls:
             for key in ("tls_min", "tls_ciphers", "client_auth", "client_ca", "pass_client_cert"):
-                if key in self.model_fields_set and getattr(self, key) != (
-                    type(self).model_fields[key].default
-                ):
+                if getattr(self, key) != type(self).model_fields[key].default:
                     raise value_error(f"{key} has no effect without tls", "add tls", at=(key,))
         elif self.client_auth != "none" and self.client_ca is None:
             raise value_error(

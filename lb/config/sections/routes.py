@@ -498,12 +498,8 @@ def _validate_static_files(route: Route) -> None:
             "a route must not have both files and respond", "remove one of them", at=("respond",)
         )
     elif route.fallback and route.upstream is not None:
-        hint = "remove one of them"
-        raise value_error(
-            "a route must not have both fallback and upstream, because each handles missing files",
-            hint,
-            at=("fallback",),
-        )
+        message = "a route must not have both fallback and upstream, because each handles missing files"
+        raise value_error(message, "remove one of them", at=("fallback",))
     elif route.fallback:
         name = non_hidden_file_name(route.fallback.encode(), "") or ""
         if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.

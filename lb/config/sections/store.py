@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Final, Literal, cast
+from typing import Any, Final, Literal, cast
 
 from pydantic import model_validator
 
 from lb.config.values.addresses import BadAddressError, parse_backend_address
-from lb.config.values.section import Section, require_cert_and_key, setting
-from lb.config.values.value_types import FileName, ValueType, quote_value, value_error
+from lb.config.values.section import FileOrEmpty, Section, require_cert_and_key, setting
+from lb.config.values.value_types import ValueType, quote_value, value_error
 from lb.support.fast_dataclass import dataclass
 
 StoreKind = Literal["etcd", "zookeeper", "redis"]
@@ -94,17 +94,15 @@ class StoreTls(Section):
 
     noun = "[cluster] store_tls"
 
-    ca: Annotated[str, FileName(allow_empty=True)] = setting(
+    ca: FileOrEmpty = setting(
         "",
         "CA certificates (PEM file) for verifying the store. Defaults to the system's CAs.",
         "store-ca.pem",
     )
-    cert: Annotated[str, FileName(allow_empty=True)] = setting(
+    cert: FileOrEmpty = setting(
         "", "Client certificate (PEM file) to present if the store requests one.", "a.pem"
     )
-    key: Annotated[str, FileName(allow_empty=True)] = setting(
-        "", "Private key of the client certificate (PEM file).", "a.key"
-    )
+    key: FileOrEmpty = setting("", "Private key of the client certificate (PEM file).", "a.key")
 
     @model_validator(mode="after")
     def _check_cert_and_key(self) -> StoreTls:

@@ -25,6 +25,7 @@ from lb.config.values.section import (
     Bool,
     Bytes,
     File,
+    FileOrEmpty,
     Fraction,
     NameStr,
     OneOrMany,
@@ -38,7 +39,6 @@ from lb.config.values.section import (
 from lb.config.values.value_types import (
     BackendAddress,
     Choice,
-    FileName,
     Integer,
     Text,
     quote_value,
@@ -426,7 +426,7 @@ class UpstreamTls(Section):
         " the upstream has a tls table.",
     )
     verify: Bool = setting(True, "Verify the backend's certificate and host name.")
-    ca: Annotated[str, FileName(allow_empty=True)] = setting(
+    ca: FileOrEmpty = setting(
         "",
         "CA certificates (PEM file) for verifying backends. Defaults to the system's CAs.",
         "backends-ca.pem",
@@ -439,12 +439,8 @@ class UpstreamTls(Section):
         ' "{host}" takes the name from each request\'s Host header.',
         "api.internal",
     )
-    cert: Annotated[str, FileName(allow_empty=True)] = setting(
-        "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.pem"
-    )
-    key: Annotated[str, FileName(allow_empty=True)] = setting(
-        "", "Private key of the client certificate (PEM file).", "lb.key"
-    )
+    cert: FileOrEmpty = setting("", "Client certificate (PEM file) to present to backends (mTLS).", "lb.pem")
+    key: FileOrEmpty = setting("", "Private key of the client certificate (PEM file).", "lb.key")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> UpstreamTls:
@@ -614,7 +610,7 @@ class Upstream(UpstreamKeys):
 
     @model_validator(mode="after")
     def _check_unique_backends(self) -> Upstream:
-        seen: dict[str, int] = {}
+        seen: set[str] = set()
         for index, backend in enumerate(self.backends or ()):
             if backend.key in seen:
                 raise value_error(
@@ -622,7 +618,7 @@ class Upstream(UpstreamKeys):
                     "give them different names, or list the backend once with a higher weight",
                     at=("backends", str(index)),
                 )
-            seen[backend.key] = index
+            seen.add(backend.key)
         return self
 
     @model_validator(mode="after")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field
 
@@ -132,12 +133,10 @@ class _Certificates:
 
 def add_certificates(expansion: Expansion) -> None:
     """Add the certificates of all sites to their TLS listeners, after the listeners' own."""
-    by_listener: dict[str, _Certificates] = {}
+    by_listener: dict[str, _Certificates] = defaultdict(_Certificates)
     custom_ca = _has_custom_ca(expansion.tree)
     for site in expansion.sites:
         for listener in site.secure if site.settings.tls is not None else ():
-            if listener not in by_listener:
-                by_listener[listener] = _Certificates()
             by_listener[listener].add(site, custom_ca=custom_ca)
     for listener, certificates in by_listener.items():
         table = expansion.tree["listener"][listener]

@@ -64,9 +64,8 @@ def _find_useless_allow_patterns(config: Config, sites: list[PlacedSite]) -> Ite
     accepting = [(site, site.settings.runtime_hosts.allow) for site in sites if site.settings.runtime_hosts]
     routed = {host for route in config.route.values() for host in route.host} if accepting else set()
     for site, patterns in accepting:
-        for pattern, item in zip(
-            patterns, site.written.get("runtime_hosts").get("allow").items(), strict=True
-        ):
+        items = site.written.get("runtime_hosts").get("allow").items()
+        for pattern, item in zip(patterns, items, strict=True):
             if host := next((each for each in patterns_that_cover(pattern) if each in routed), ""):
                 yield ConfigErrorAtKey(
                     item.path,

@@ -31,6 +31,10 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
     """
     unset: list[UnresolvedVariable] = []
 
+    def keep_unresolved(reference: str, message: str, hint: str) -> str:
+        unset.append(UnresolvedVariable(reference, message, hint))
+        return reference
+
     def substitute(found: re.Match[str]) -> str:
         reference, name, default = found[0], found["name"], found["default"]
         if reference == "$$":
@@ -38,28 +42,15 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
         if name is None:
             # Do not quote the text: it may be a secret that happens to contain "${".
             hint = 'write "$${" for a literal "${", or a variable such as "${PORT:-80}"'
-            unset.append(
-                UnresolvedVariable(reference, '"${" is not followed by a valid variable name and "}"', hint)
-            )
-            return reference
+            return keep_unresolved(reference, '"${" is not followed by a valid variable name and "}"', hint)
         current = environ.get(name)
         if current is None and default is None:
-            unset.append(
-                UnresolvedVariable(
-                    reference,
-                    f"environment variable {name} is not set",
-                    f'set it, or give a default: "${{{name}:-...}}"',
-                )
-            )
-            return reference
+            hint = f'set it, or give a default: "${{{name}:-...}}"'
+            return keep_unresolved(reference, f"environment variable {name} is not set", hint)
         if current is not None and not _is_valid_utf8(current):
-            unset.append(
-                UnresolvedVariable(
-                    reference, f"environment variable {name} is not valid UTF-8", "set it to a UTF-8 value"
-                )
-            )
-            return reference
-        return (current or default or "") if default is not None else (current or "")
+            hint = "set it to a UTF-8 value"
+            return keep_unresolved(reference, f"environment variable {name} is not valid UTF-8", hint)
+        return current or default or ""
 
     return (_VARIABLE.sub(substitute, text), unset) if "${" in text else (text, unset)
 

@@ -39,7 +39,6 @@ _STRING: Final = re.compile(
     r"|'(?P<d>[^'\n]*)'",
     re.DOTALL,
 )
-_REST_OF_LINE: Final = re.compile(r"[^\n]*")
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
 _SECRET_WORD: Final = re.compile(r"secret|token|password|credential|_key|headers")
@@ -144,7 +143,7 @@ class _TomlMasker:
             while self._offset < len(self._text) and self._text[self._offset] != "\n":
                 self._copy_match_unmasked(_SPACE)
                 if not self._consume_token():
-                    self._mask_match(_REST_OF_LINE)
+                    self._mask_rest_of_line()
             self._pieces.append("\n" if self._offset < len(self._text) else "")
             self._offset += 1
         return "".join(self._pieces)
@@ -206,12 +205,12 @@ class _TomlMasker:
         self._offset += length
         return True
 
-    def _mask_match(self, pattern: re.Pattern[str]) -> None:
-        found = pattern.match(self._text, self._offset)
-        if found is not None:
-            mark = "#" if found[0].startswith("#") else ""
-            self._pieces.append(mark + _mask_with_stars(found[0][len(mark) :]))
-            self._offset = found.end()
+    def _mask_rest_of_line(self) -> None:
+        end = self._text.find("\n", self._offset)
+        rest = self._text[self._offset : end if end >= 0 else None]
+        mark = "#" if rest.startswith("#") else ""
+        self._pieces.append(mark + _mask_with_stars(rest.removeprefix(mark)))
+        self._offset += len(rest)
 
 
 def _mask_with_stars(text: str) -> str:

@@ -359,14 +359,11 @@ class ConfigFiles:
             text = content.decode()
         except UnicodeDecodeError as error:
             before = SourceFile(name, content[: error.start].decode())
-            position = before.position_at(len(before.text))
+            line, column, _ = before.position_at(len(before.text))
             message = f"invalid UTF-8: byte 0x{content[error.start]:02x}"
-            self.problems.append(
-                Problem(name, position.line, position.column, message, hint="save it as UTF-8")
-            )
+            self.problems.append(Problem(name, line, column, message, hint="save it as UTF-8"))
             return None
-        if text.startswith("\ufeff"):
-            text = text[1:]  # Some editors write a byte order mark.
+        text = text.removeprefix("\ufeff")  # Some editors write a byte order mark.
         return SourceFile(name, text.replace("\r\n", "\n"))
 
     def _expand_variables(self, source: SourceFile) -> dict[Path, list[str]]:
@@ -528,10 +525,8 @@ def _nesting_depth_error(source: SourceFile) -> Problem | None:
 def _toml_problem(source: SourceFile, text: str) -> Problem:
     found = _TOML_ERROR.fullmatch(text)
     message = found[1] if found else text
-    if message.startswith(("Cannot", "Duplicate")):
-        repeat = _duplicate_key_problem(source)
-        if repeat is not None:
-            return repeat
+    if message.startswith(("Cannot", "Duplicate")) and (repeat := _duplicate_key_problem(source)):
+        return repeat
     if found and found[2]:
         position = Position(int(found[2]), int(found[3]), 1)
     else:

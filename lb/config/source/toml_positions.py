@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_right
+from collections.abc import Callable
 from dataclasses import field
 from typing import NamedTuple
 
@@ -156,10 +157,8 @@ class _Scanner:
             name = self._consume(_STRING)
             if name:
                 name = _unquote(name, start)
-            else:
-                name = self._consume(_BARE_KEY)
-                if not name:
-                    raise ScanError("expected a key", start)
+            elif not (name := self._consume(_BARE_KEY)):
+                raise ScanError("expected a key", start)
             parts.append((name, self._span_from_offset(start)))
             self._skip(_SPACE)
             if not self._text.startswith(".", self._offset):
@@ -171,9 +170,9 @@ class _Scanner:
         if len(path) > PATH_PARTS_MAX:
             raise TooDeepError(f"values are nested more than {PATH_PARTS_MAX} levels deep", start)
         if self._text.startswith("[", start):
-            self._scan_array(path)
+            self._scan_items("]", lambda index: self._scan_value((*path, index)))
         elif self._text.startswith("{", start):
-            self._scan_inline_table(path)
+            self._scan_items("}", lambda _: self._scan_key_value(path))
         elif not self._consume(_STRING):
             scalar = self._consume(_SCALAR)
             if not scalar:
@@ -181,20 +180,13 @@ class _Scanner:
             self._offset = start + len(scalar.rstrip())
         self.positions.values[path] = self._span_from_offset(start)
 
-    def _scan_array(self, path: Path) -> None:
+    def _scan_items(self, closing: str, scan_item: Callable[[int], object]) -> None:
+        """Read an array or an inline table. `scan_item` reads the item with the given index."""
         self._offset += 1
         index = 0
-        while not self._text.startswith("]", self._skip(_SPACE_AND_COMMENTS)):
-            self._scan_value((*path, index))
+        while not self._text.startswith(closing, self._skip(_SPACE_AND_COMMENTS)):
+            scan_item(index)
             index += 1
-            if self._text.startswith(",", self._skip(_SPACE_AND_COMMENTS)):
-                self._offset += 1
-        self._offset += 1
-
-    def _scan_inline_table(self, path: Path) -> None:
-        self._offset += 1
-        while not self._text.startswith("}", self._skip(_SPACE_AND_COMMENTS)):
-            self._scan_key_value(path)
             if self._text.startswith(",", self._skip(_SPACE_AND_COMMENTS)):
                 self._offset += 1
         self._offset += 1

@@ -113,12 +113,13 @@ def _expand_sites(files: ConfigFiles, directory: str, cache: TableCache | None) 
     raise build_config_errors(files, findings, max(0, len(details) - FINDINGS_MAX))
 
 
-def _with_written_key(files: ConfigFiles, finding: ConfigErrorAtKey) -> str:
-    """Return the message of a finding. An upstream's `tls` is called `backend_tls` if a site has set it."""
-    is_backend_tls = (
-        finding.message.startswith("tls ") and "backend_tls" in files.written_path(finding.path)[2:]
-    )
-    return f"backend_{finding.message}" if is_backend_tls else finding.message
+def _to_problem(files: ConfigFiles, finding: ConfigErrorAtKey) -> Problem:
+    path, message = finding.path, finding.message
+    # An upstream's `tls` is called `backend_tls` if a site has set it.
+    if message.startswith("tls ") and "backend_tls" in files.written_path(path)[2:]:
+        message = f"backend_{message}"
+    quoted = not (finding.secret or is_secret_setting(path))
+    return files.make_problem(path, message, finding.hint, at_key=finding.at_key, quoted=quoted)
 
 
 def build_config_errors(
@@ -132,31 +133,27 @@ def build_config_errors(
         if files.written_path(each.path) not in files.unresolved:  # Otherwise an unset variable is the cause.
             found.setdefault((files.sort_key(each.path, at_key=each.at_key), each.message), each)
     first = sorted(found.items(), key=lambda item: item[0])[:PROBLEMS_MAX]
-    problems = [
-        each
-        if isinstance(each, Problem)
-        else files.make_problem(
-            each.path,
-            _with_written_key(files, each),
-            each.hint,
-            at_key=each.at_key,
-            quoted=not (each.secret or is_secret_setting(each.path)),
-        )
-        for _, each in first
-    ]
+    problems = [each if isinstance(each, Problem) else _to_problem(files, each) for _, each in first]
     return ConfigErrors(map(files.redact_variables, problems), len(found) + omitted)
 
 
 def section_class_at_path(path: Sequence[str | int]) -> type[Section]:
     """Return the innermost section class along a key path."""
+    return _follow_key_path(path)[0]
+
+
+def _follow_key_path(path: Sequence[str | int]) -> tuple[type[Section], list[object]]:
+    """Return the innermost section class along a key path, and the type annotations of all its keys."""
     section: type[Section] = Config
+    annotations: list[object] = []
     steps = iter(path)
     for part in steps:
-        _, inner, named = _lookup_field(section, str(part))
+        metadata, inner, named = _lookup_field(section, str(part))
+        annotations += metadata
         section = inner or section
         if named:
             next(steps, None)  # Skip the NAME in `listener.NAME`, which is not a schema key.
-    return section
+    return section, annotations
 
 
 def is_secret_setting(path: Path) -> bool:
@@ -164,31 +161,25 @@ def is_secret_setting(path: Path) -> bool:
     return _has_annotation(path, lambda kind: isinstance(kind, Secret))
 
 
-def find_secrets(tree: Any, path: Path = ()) -> Iterator[str]:
+def find_secrets(tree: Any) -> Iterator[str]:
     """Yield the values in `tree` that the schema marks as secrets."""
-    inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
-    for key, value in inner:
-        if isinstance(value, dict | list):
-            yield from find_secrets(value, (*path, key))
-        elif isinstance(value, str) and value and is_secret_setting((*path, key)):
-            yield value
+    return (value for path, value in _non_empty_strings(tree) if is_secret_setting(path))
 
 
-def find_referenced_files(tree: Any, directory: str, path: Path = ()) -> Iterator[str]:
+def find_referenced_files(tree: Any, directory: str) -> Iterator[str]:
     """Yield the files that a config names, except those that are served to clients."""
-    inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
-    for key, value in inner:
-        key_path = (*path, key)
-        if without_nesting(key_path)[2:3] in (("files",), ("error_pages",)):
-            continue
-        if isinstance(value, dict | list):
-            yield from find_referenced_files(value, directory, key_path)
-        elif (
-            isinstance(value, str)
-            and value
-            and (is_file_setting(key_path) or is_plugin_file_setting(key_path))
-        ):
+    for path, value in _non_empty_strings(tree):
+        is_served = without_nesting(path)[2:3] in (("files",), ("error_pages",))
+        if not is_served and (is_file_setting(path) or is_plugin_file_setting(path)):
             yield os.path.join(directory, value)
+
+
+def _non_empty_strings(tree: Any, path: Path = ()) -> Iterator[tuple[Path, str]]:
+    for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+        if isinstance(value, dict | list):
+            yield from _non_empty_strings(value, (*path, key))
+        elif isinstance(value, str) and value:
+            yield (*path, key), value
 
 
 def is_file_setting(path: Path) -> bool:
@@ -242,16 +233,7 @@ def _fields_that_may_name_files(section: type[Section]) -> list[tuple[str, bool]
 
 
 def _has_annotation(path: Path, predicate: Callable[[object], bool]) -> bool:
-    section: type[Section] = Config
-    steps = iter(path)
-    for part in steps:
-        metadata, inner, named = _lookup_field(section, str(part))
-        if any(map(predicate, metadata)):
-            return True
-        section = inner or section
-        if named:
-            next(steps, None)
-    return False
+    return any(map(predicate, _follow_key_path(path)[1]))
 
 
 @cache

@@ -52,8 +52,7 @@ class Address:
         if self.service:
             return f"{self.service}{self.host}"
         scheme = "https://" if self.secure else ""
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{scheme}{host}:{self.port}"
+        return scheme + join_host_port(self.host, self.port)
 
     @property
     def is_local(self) -> bool:

@@ -57,14 +57,11 @@ TYPO_CUTOFF = 0.75  # Names this similar to a built-in option are typos, not plu
 _STATUSES = re.compile(r"(\d{3})(?:-(\d{3}))?")
 
 
-class KeywordOrPluginName(ValueType):
+class KeywordOrPluginName(Choice):
     """A built-in keyword, or a name that a plugin defines."""
 
-    options: tuple[str, ...]
-    aliases: tuple[tuple[str, str], ...] = ()
-
     def describe(self) -> str:
-        return f"{Choice(self.options, self.aliases).describe()}, or a name defined by a plugin"
+        return f"{Choice.describe(self)}, or a name defined by a plugin"
 
     def parse(self, value: object) -> str:
         """Parse a keyword or name. Whether a plugin defines the name is checked later."""
@@ -72,9 +69,7 @@ class KeywordOrPluginName(ValueType):
         if text in self.options:
             return text
         misspelt = closest_match(text, self.options, TYPO_CUTOFF)
-        if misspelt or NAME.fullmatch(text) is None:
-            return str(Choice(self.options, self.aliases).parse(value))
-        return text
+        return Choice.parse(self, value) if misspelt or NAME.fullmatch(text) is None else text
 
     def schema(self) -> dict[str, Any]:
         return enum_or_other_schema((*self.options, *dict(self.aliases)), Name().schema())
@@ -409,15 +404,10 @@ class HostHeader(ValueType):
         return text
 
 
-class BackendHostHeader(ValueType):
+class BackendHostHeader(HostHeader):
     """The Host header for backends: `preserve`, `backend`, or a name with an optional port."""
 
     description = '"preserve", "backend" or a host name'
-
-    def parse(self, value: object) -> str:
-        """Accept a keyword or a valid Host value."""
-        text = self.require_str(value)
-        return HostHeader().parse(text)
 
     def schema(self) -> dict[str, Any]:
         return enum_or_other_schema(("preserve", "backend"), {"type": "string", "pattern": r"^[\w.:\[\]-]+$"})

@@ -32,6 +32,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 String = Annotated[str, Text()]
 NameStr = Annotated[str, Name()]
 File = Annotated[str, FileName()]
+FileOrEmpty = Annotated[str, FileName(allow_empty=True)]
 Bool = Annotated[bool, Flag()]
 Seconds = Annotated[float, Duration()]
 PositiveSeconds = Annotated[float, Duration(allow_zero=False)]

@@ -274,10 +274,8 @@ class LogOutput(FileName):
 
     def describe(self) -> str:
         """List the keywords."""
-        return (
-            ", ".join(f'"{option}"' for option in self.options)
-            + ', "syslog", "journald", a syslog URL or a path'
-        )
+        keywords = ", ".join(f'"{option}"' for option in self.options)
+        return f'{keywords}, "syslog", "journald", a syslog URL or a path'
 
     def _resolve_path(self, name: str, info: core_schema.ValidationInfo) -> str:
         return name if parse_receiver(name) else FileName._resolve_path(self, name, info)
