@@ -116,13 +116,8 @@ class ActiveConfig:
         """Deserialise the result of `part`."""
         data: _SavedConfig = orjson.loads(body)
         rename_running_config(data["loaded"]["config"])
-        return cls(
-            loaded=loaded_config_from_dict(data["loaded"]),
-            generation=data["generation"],
-            path=data["path"],
-            since=data["since"],
-            rolled_back_digest=data["rolled_back_digest"],
-        )
+        loaded = loaded_config_from_dict(data["loaded"])
+        return cls(loaded, data["generation"], data["path"], data["since"], data["rolled_back_digest"])
 
 
 def read_saved_snapshot(fds: list[int]) -> ConfigSnapshot | None:

@@ -90,13 +90,11 @@ class LastAppliedStore:
             ) from error
         except (CorruptFileError, KeyError, TypeError, ValueError, AttributeError) as error:
             reason = str(error) if isinstance(error, CorruptFileError) else repr(error)
-            return cls(
-                path,
-                {},
-                disk,
+            warning = (
                 f"cannot load {path}: {reason}; the record of the last-applied config is "
-                "lost; run `lb reload --reapply` to apply the backends in the config file",
+                "lost; run `lb reload --reapply` to apply the backends in the config file"
             )
+            return cls(path, {}, disk, warning)
 
     def last_applied(self, upstream: str, registry: Registry, member: str) -> FileBackends | None:
         """Return the backends that this member's file last applied to an upstream, or None."""
@@ -181,11 +179,9 @@ def runtime_change_warnings(before: Container[str], file: FileUpstreams, registr
             elif backend.ttl is None and backend.state is not State.ACTIVE:
                 drift.append(f"{key} is {backend.state.value}")
         if drift:
-            more = f" and {len(drift) - LISTED_MAX} more" if len(drift) > LISTED_MAX else ""
             yield (
                 f"upstream {name} was changed at runtime before it was added to the config file, "
-                f"and those changes are kept: {', '.join(drift[:LISTED_MAX])}{more}; see `lb "
-                f"backend list {name}`"
+                f"and those changes are kept: {_list_first(drift)}; see `lb backend list {name}`"
             )
 
 
@@ -217,15 +213,19 @@ def kept_backend_warnings(
             if is_kept:
                 kept.append(key)
         if kept:
-            more = f" and {len(kept) - LISTED_MAX} more" if len(kept) > LISTED_MAX else ""
             hint = (
                 f"to remove a backend, stop any agent that registers it, and run `lb backend remove {name}`"
             )
             reason = "the running deploy needs both versions" if is_deploying else hint
             yield (
-                f"upstream {name} keeps {', '.join(kept[:LISTED_MAX])}{more}, although the config has "
+                f"upstream {name} keeps {_list_first(kept)}, although the config has "
                 f"dropped {'it' if len(kept) == 1 else 'them'}; {reason}"
             )
+
+
+def _list_first(items: Sequence[str]) -> str:
+    more = f" and {len(items) - LISTED_MAX} more" if len(items) > LISTED_MAX else ""
+    return ", ".join(items[:LISTED_MAX]) + more
 
 
 def plan_apply_file_commands(

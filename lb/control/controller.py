@@ -243,7 +243,7 @@ class Controller:
         components = self._components
 
         def own_report() -> InstanceReport:
-            status = self._instance.status()
+            status, listeners = self._instance.status(), components.config.listener.values()
             return InstanceReport(
                 version=__version__,
                 uptime_s=round(max(0.0, wall_time() - status.started), 1),
@@ -252,9 +252,7 @@ class Controller:
                 alarms=admin.alarms.for_peers,
                 admin_addresses=tuple(components.backends.policy.admins.own_admin_addresses()),
                 relay_addresses=components.backends.policy.admins.own_relay_addresses(),
-                listener_addresses=tuple(
-                    a for each in components.config.listener.values() for a in each.address
-                ),
+                listener_addresses=tuple(a for each in listeners for a in each.address),
                 can_reach_backends=components.isolation.can_reach,
             )
 

@@ -43,10 +43,6 @@ RETRY_POLLS = 30  # Polls until a failed parse or reload is retried with unchang
 SAME = "same"
 CHANGED = "changed"
 
-# Log messages for any state other than `SAME` and `CHANGED`.
-DIFFERS_MESSAGE = "the config on disk differs from the running config: %s"
-UNKNOWN_MESSAGE = "cannot compare the config on disk with the running config: %s"
-
 
 class FileWatcher:
     """
@@ -174,9 +170,7 @@ class FileWatcher:
         self._retry_polls = 0 if found in (SAME, CHANGED) else RETRY_POLLS
         if found not in (SAME, before):
             _log_difference(found)
-        if found == SAME or found.startswith("unknown"):
-            return
-        if disk_digest == self._rolled_back_digest:
+        if found == SAME or found.startswith("unknown") or disk_digest == self._rolled_back_digest:
             return
         try:
             await self._on_change()
@@ -211,8 +205,10 @@ def _log_difference(on_disk: str) -> None:
     """Log a new value of `FileWatcher.on_disk` other than `SAME`."""
     if on_disk == CHANGED:
         log.warning("the config on disk has changed, and differs from the running config until a reload")
+    elif on_disk.startswith("unknown"):
+        log.warning("cannot compare the config on disk with the running config: %s", on_disk)
     else:
-        log.warning(UNKNOWN_MESSAGE if on_disk.startswith("unknown") else DIFFERS_MESSAGE, on_disk)
+        log.warning("the config on disk differs from the running config: %s", on_disk)
 
 
 def _latest_ctime(files: tuple[str, ...]) -> float:

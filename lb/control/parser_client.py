@@ -122,9 +122,8 @@ class ParserClient:
         try:
             if not (at_start and self._unread):
                 assert process.stdin is not None, "internal error: the config parser has no pipe"
-                send_parse_request(
-                    process.stdin, ParseRequest(self._path, proposed, at_start, self._last_digest)
-                )
+                request = ParseRequest(self._path, proposed, at_start, self._last_digest)
+                send_parse_request(process.stdin, request)
                 self._unread += 1
             response = b""
             while self._unread:
@@ -192,7 +191,7 @@ def _decode_loaded_config(data: LoadedConfigJson, known: Config | None, tables: 
 
 def _spawn_parser() -> ParserProcess:
     try:
-        process = subprocess.Popen(
+        return subprocess.Popen(
             [sys.executable, "-m", "lb.control.parser_process"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -204,7 +203,6 @@ def _spawn_parser() -> ParserProcess:
             f"cannot start the config parser process: {error.strerror or error}",
             "the running config is unchanged; free memory or file descriptors, and reload again",
         ) from None
-    return process
 
 
 def _lower_priority(pid: int) -> None:

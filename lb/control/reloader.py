@@ -91,12 +91,21 @@ class ReloaderDeps:
     member: str = ""  # This instance's name, as in `Actor`.
 
 
+@dataclass(frozen=True, slots=True)
+class _ProposalOptions:
+    """Who proposes the file's backend changes, and how. See `Reloader.reload`."""
+
+    by: Actor
+    force: bool = False
+    reapply: bool = False
+
+
 class Reloader:
     """The only way to change the active config. Reloads run one at a time."""
 
     def __init__(self, deps: ReloaderDeps, active: ActiveConfig) -> None:
         self._deps = deps
-        self._active = active
+        self.active = active  # The active config and its origin. Only this object replaces it.
         self._lock = asyncio.Lock()
         self._queue_length = 0
         self._retry_task: asyncio.Task[None] | None = None
@@ -104,15 +113,10 @@ class Reloader:
         self._last: tuple[Config, Config, list[str]] | None = None
         self._previous = b""  # The previous config for undo, as `ActiveConfig.part`.
 
-    @property
-    def active(self) -> ActiveConfig:
-        """The active config and its origin."""
-        return self._active
-
     async def start(self) -> FileSyncResult:
         """At startup, propose the backend changes made since the file was last applied."""
         async with self._lock:
-            return await self._propose(Actor(member=self._deps.member, source="file"), force=False)
+            return await self._propose(_ProposalOptions(Actor(member=self._deps.member, source="file")))
 
     async def call_after_pending_reloads(self, then: Callable[[], None]) -> None:
         """Call `then` once all previously requested reloads have finished."""
@@ -151,29 +155,25 @@ class Reloader:
             if loaded.rollout is not None and loaded.rollout.edited_since:
                 raise RefusedError(
                     "rollout-active",
-                    f"{self._active.path} changes settings that the active rollout "
+                    f"{self.active.path} changes settings that the active rollout "
                     "overrides (a rollout is a config deployed to all instances)",
                     "apply the change with `lb rollout apply`, or run `lb rollout detach` first",
                 )
             self._refuse_rename(loaded.config)
             changes, config = await self._diff_with_active(loaded.config)
             loaded = replace(loaded, config=config)
+            options = _ProposalOptions(by, force, reapply)
             if dry_run:
-                return await self._dry_run(loaded, changes, by, force=force, reapply=reapply)
-            rolled_back_digest = self._active.loaded.digest if undo else ""
-            return await self._apply_config(
-                loaded, changes, by, force=force, reapply=reapply, rolled_back_digest=rolled_back_digest
-            )
+                return await self._dry_run(loaded, changes, options)
+            rolled_back_digest = self.active.loaded.digest if undo else ""
+            return await self._apply_config(loaded, changes, options, rolled_back_digest)
 
     def _refuse_rename(self, wanted: Config) -> None:
         """Raise RefusedError for a new `instance.name` with which the next start would fail."""
-        name, running = self._deps.member, self._active.loaded.config
+        name, running = self._deps.member, self.active.loaded.config
         is_shared = len(self._deps.store.registry.members) > 1 or (running.cluster and running.cluster.store)
-        if (
-            is_shared
-            and wanted.instance.is_renamed_from(name)
-            and wanted.instance.name != running.instance.name
-        ):
+        is_renamed = wanted.instance.is_renamed_from(name) and wanted.instance.name != running.instance.name
+        if is_shared and is_renamed:
             raise RefusedError("conflict", *describe_refused_rename(name, wanted.instance.name))
 
     async def _diff_with_active(self, wanted: Config) -> tuple[ConfigDiff, Config]:
@@ -182,7 +182,7 @@ class Reloader:
 
         If that config is already active, the same object is returned, so components can skip work.
         """
-        running = self._active.loaded.config
+        running = self.active.loaded.config
         if wanted is running:
             return ConfigDiff(), running
         if self._last is not None and self._last[0] is wanted and self._last[1] is running:
@@ -198,24 +198,21 @@ class Reloader:
             self._check_undoable()
 
     def _check_undoable(self) -> None:
-        if self._active.loaded.rollout is not None:
-            hint = "run `lb rollout rollback` to restore the previous config on all instances"
+        if self.active.loaded.rollout is not None:
             raise RefusedError(
                 "rollout-active",
                 "cannot undo a reload while a rollout is active: this instance uses the "
                 "config from `lb rollout apply`",
-                hint,
+                "run `lb rollout rollback` to restore the previous config on all instances",
             )
-        if self._active.rolled_back_digest and not self._previous:
-            what = "the last reload has already been undone"
-            raise RefusedError("no-previous-config", what, "edit the config file and reload it")
         if not self._previous:
-            raise RefusedError(
-                "no-previous-config",
-                "there is no reload to undo: none has changed the config since the controller "
-                "started or the last rollout ended",
-                "edit the config file and reload it",
+            reason = (
+                "the last reload has already been undone"
+                if self.active.rolled_back_digest
+                else "there is no reload to undo: none has changed the config since the controller "
+                "started or the last rollout ended"
             )
+            raise RefusedError("no-previous-config", reason, "edit the config file and reload it")
 
     async def _load_previous_config(self) -> LoadedConfig:
         self._check_undoable()
@@ -226,7 +223,7 @@ class Reloader:
         Bind the additional sockets that `config` needs. Return their addresses for
         `release_sockets`.
         """
-        held = listener_addresses(self._active.loaded.config)
+        held = listener_addresses(self.active.loaded.config)
         new = [address for address in listener_addresses(config) if address not in held]
         await self._deps.supervisor.bind_listeners(new)
         return new
@@ -234,26 +231,26 @@ class Reloader:
     async def release_sockets(self, addresses: Iterable[str]) -> None:
         """Release sockets bound by `bind_sockets`, except those that the active config uses."""
         async with self._lock:
-            used = listener_addresses(self._active.loaded.config)
+            used = listener_addresses(self.active.loaded.config)
             self._deps.supervisor.unbind(each for each in addresses if each not in used)
 
     async def apply_rollout(self, loaded: LoadedConfig) -> api.Reload:
         """Activate a rollout on this instance. Fails like `reload`, changing nothing."""
         async with self._lock:
             await self._deps.prepare(loaded.config)
-            running = self._active.loaded.config
+            running = self.active.loaded.config
             changes = await asyncio.to_thread(diff, running, loaded.config)
             loaded = replace(loaded, config=keep_restart_only_settings(running, loaded.config))
             by = Actor(member=self._deps.member, source="rollout")
-            reply = await self._apply_config(loaded, changes, by, force=False)
+            reply = await self._apply_config(loaded, changes, _ProposalOptions(by))
             # Report its backend changes too, although the registry already had them.
             return reply | {"changed": changes.changed}
 
     async def detach_rollout(self) -> None:
         """Detach the active config from its rollout. The next reload reads the local file."""
         async with self._lock:
-            loaded = replace(self._active.loaded, rollout=None)
-            self._set_active(replace(self._active, loaded=loaded))
+            loaded = replace(self.active.loaded, rollout=None)
+            self._set_active(replace(self.active, loaded=loaded))
 
     async def close(self) -> None:
         """Stop retrying pending proposals."""
@@ -283,13 +280,10 @@ class Reloader:
         self,
         loaded: LoadedConfig,
         changes: ConfigDiff,
-        by: Actor,
-        *,
-        force: bool,
-        reapply: bool = False,
+        options: _ProposalOptions,
         rolled_back_digest: str = "",
     ) -> api.Reload:
-        loop, deps, before = asyncio.get_running_loop(), self._deps, self._active
+        loop, deps, before = asyncio.get_running_loop(), self._deps, self.active
         start = loop.time()
         after = before.next_generation(loaded, deps.wall(), rolled_back_digest)
         await asyncio.to_thread(after.precompute_part_and_hash)
@@ -305,8 +299,8 @@ class Reloader:
                 deps.publisher.dry_run()
                 undo.pop_all()
             # From here on the config is active, even if the registry refuses the backend changes.
-            outcome = await self._propose(by, force=force, reapply=reapply)
-            outcome.warnings += await self._reset_splits(before.loaded.config, loaded, by)
+            outcome = await self._propose(options)
+            outcome.warnings += await self._reset_splits(before.loaded.config, loaded, options.by)
             outcome.warnings += runtime_change_warnings(
                 before.loaded.config.upstream, FileUpstreams.from_config(loaded.config), deps.store.registry
             )
@@ -339,12 +333,12 @@ class Reloader:
         }
 
     def _set_active(self, active: ActiveConfig) -> None:
-        self._active = active
+        self.active = active
         self._deps.activate(active)
 
     def _build_reply(self, changes: ConfigDiff, outcome: FileSyncResult, loaded: LoadedConfig) -> api.Reload:
         reply: api.Reload = {
-            "generation": self._active.generation,
+            "generation": self.active.generation,
             "changed": describe_reload(changes, outcome),
             "needs_restart": changes.needs_restart,
             "refused": outcome.refused(),
@@ -352,41 +346,40 @@ class Reloader:
             "differs": outcome.differing_backends(),
             "warnings": [*loaded.warnings, *outcome.warnings],
         }
-        _add_pending_upstreams(reply, outcome)
+        if outcome.pending:
+            reply["pending"] = {"upstreams": outcome.pending, "reason": outcome.pending_reason}
         return reply
 
     async def _dry_run(
-        self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool, reapply: bool
+        self, loaded: LoadedConfig, changes: ConfigDiff, options: _ProposalOptions
     ) -> api.Reload:
         """Return the response that a reload would give, as far as a dry run can tell."""
-        commands = self._plan_proposals(loaded, by, force=force, reapply=reapply)
+        commands = self._plan_proposals(loaded, options)
         _, registry = dry_run_file_commands(
             self._deps.store.registry, await self._plan_evictions(loaded, commands)
         )
         outcome, after = dry_run_file_commands(registry, commands)
-        outcome.warnings += _kept_backends(self._active.loaded, loaded, after, outcome)
-        live = _describe_backend_drift(
-            loaded.config, after
-        )  # The file's own changes are reported under `changed`.
+        outcome.warnings += _kept_backends(self.active.loaded, loaded, after, outcome)
+        # The file's own changes are reported under `changed`.
+        live = _describe_backend_drift(loaded.config, after)
         return {**self._build_reply(changes, outcome, loaded), "live": live, "dry_run": True}
 
     # Backend changes from the config file
 
     def _plan_proposals(
-        self, loaded: LoadedConfig, by: Actor, *, force: bool, reapply: bool
+        self, loaded: LoadedConfig, options: _ProposalOptions
     ) -> Sequence[ApplyFile | SyncFile]:
         deps, file = self._deps, FileUpstreams.from_config(loaded.config)
-        at = deps.wall()
+        by, force, at = options.by, options.force, deps.wall()
         commands: dict[str, ApplyFile | SyncFile] = {}
         if loaded.rollout is None:  # A rollout's backends were applied in the revision that activated it.
             edits = plan_apply_file_commands(
                 deps.memory, file, deps.store.registry, by=by, at=at, force=force
             )
             commands |= {each.upstream: each for each in edits}
-        if reapply:
-            commands |= {
-                each.upstream: each for each in plan_sync_file_commands(file, by=by, at=at, force=force)
-            }
+        if options.reapply:
+            resets = plan_sync_file_commands(file, by=by, at=at, force=force)
+            commands |= {each.upstream: each for each in resets}
         return list(commands.values())
 
     async def _plan_evictions(
@@ -395,16 +388,16 @@ class Reloader:
         deps, own = self._deps, loaded.config.upstream
         return await plan_evictions(deps.store.registry, commands, own, deps.query_members)
 
-    async def _propose(self, by: Actor, *, force: bool, reapply: bool = False) -> FileSyncResult:
+    async def _propose(self, options: _ProposalOptions) -> FileSyncResult:
         """Propose the backend changes, and retry undecided ones in the background."""
         await self.close()
-        outcome = await self._propose_backend_changes_once(by, force=force, reapply=reapply)
+        outcome = await self._propose_backend_changes_once(options)
         _log_file_sync_warnings(outcome)
-        if outcome.pending and reapply:  # A later retry could overwrite a file that really is newer.
+        if outcome.pending and options.reapply:  # A later retry could overwrite a file that really is newer.
             outcome.warnings.append("only the file's edits are retried; run `lb reload --reapply` again")
         if outcome.pending:
             loop = asyncio.get_running_loop()
-            self._retry_task = loop.create_task(self._retry_proposals(by, force=force))
+            self._retry_task = loop.create_task(self._retry_proposals(replace(options, reapply=False)))
         return outcome
 
     async def _reset_splits(self, before: Config, loaded: LoadedConfig, by: Actor) -> list[str]:
@@ -412,21 +405,19 @@ class Reloader:
         written = at if loaded.rollout else await asyncio.to_thread(latest_mtime, loaded.files)
         return await reset_superseded_splits(deps.store, before, loaded, written, by, at)
 
-    async def _retry_proposals(self, by: Actor, *, force: bool) -> None:
+    async def _retry_proposals(self, options: _ProposalOptions) -> None:
         while True:
             await asyncio.sleep(PENDING_RETRY_S)
             # Plan again: a proposal with an unknown outcome may have been committed by now.
-            outcome = await self._propose_backend_changes_once(by, force=force)
+            outcome = await self._propose_backend_changes_once(options)
             if not outcome.pending:
                 _log_file_sync_warnings(outcome)
                 log.info("pending backend changes from the config file have been processed")
                 return
 
-    async def _propose_backend_changes_once(
-        self, by: Actor, *, force: bool, reapply: bool = False
-    ) -> FileSyncResult:
-        deps, loaded = self._deps, self._active.loaded
-        commands = self._plan_proposals(loaded, by, force=force, reapply=reapply)
+    async def _propose_backend_changes_once(self, options: _ProposalOptions) -> FileSyncResult:
+        deps, loaded = self._deps, self.active.loaded
+        commands = self._plan_proposals(loaded, options)
         await evict_upstreams(deps.store, await self._plan_evictions(loaded, commands))
         return await propose_file_commands(deps.store, deps.memory, commands)
 
@@ -503,12 +494,9 @@ def _backend_addresses(config: Config) -> Collection[str]:
 
 def _log_file_sync_warnings(outcome: FileSyncResult) -> None:
     for refusal in outcome.refused():
-        about = {"upstream": refusal["upstream"]}
+        name, detail = refusal["upstream"], refusal["detail"]
         log.warning(
-            "upstream %s: backend changes were not applied: %s",
-            refusal["upstream"],
-            refusal["detail"],
-            extra=about,
+            "upstream %s: backend changes were not applied: %s", name, detail, extra={"upstream": name}
         )
     for stale in outcome.stale():
         log.warning(
@@ -542,11 +530,6 @@ def _describe_backend_drift(config: Config, registry: Registry) -> list[str]:
         for name, each in registry.upstreams.items()
     ]
     return find_backend_drift(config, upstreams)
-
-
-def _add_pending_upstreams(reply: api.Reload, outcome: FileSyncResult) -> None:
-    if outcome.pending:
-        reply["pending"] = {"upstreams": outcome.pending, "reason": outcome.pending_reason}
 
 
 def _format_backend_change(change: dict[str, Any]) -> str:

@@ -163,7 +163,7 @@ class RolloutManager:
         voting, active = registry.voting_rollout, registry.active_rollout
         if voting is not None and self._cluster.name in voting.pending_voters:
             await self._vote(voting.id)
-        wanted = pending_rollout_id(registry, self._active_rollout_id, self._failed_rollout_id)
+        wanted = self._pending_rollout_id(registry)
         if wanted is not None or (active is None and self._is_stored):
             await self._apply_decision(wanted or 0)
         await self._release_unused_prepared_configs()
@@ -174,15 +174,14 @@ class RolloutManager:
         rollout = self._reloader.active.loaded.rollout
         return 0 if rollout is None else rollout.id
 
-    @property
-    def _failed_rollout_id(self) -> int | None:
-        """The ID of the rollout that this instance failed to apply, if any."""
-        return None if self._problem is None else self._problem.rollout
+    def _pending_rollout_id(self, registry: Registry) -> int | None:
+        """Return the decision that this instance has neither applied nor failed to apply, if any."""
+        failed = None if self._problem is None else self._problem.rollout
+        return pending_rollout_id(registry, self._active_rollout_id, failed)
 
     async def _vote(self, id_: int) -> None:
-        await (
-            self._cluster.require_replica().read_barrier()
-        )  # A replayed log contains votes that ended long ago.
+        # A replayed log contains votes that ended long ago.
+        await self._cluster.require_replica().read_barrier()
         rollout = self._cluster.registry.voting_rollout
         if rollout is None or rollout.id != id_:
             return
@@ -258,10 +257,8 @@ class RolloutManager:
         await asyncio.to_thread(self._disk.remove, self._data_dir / ROLLOUT_FILE)
         self._is_stored = False
         self._problem = None
-        ended = [(each.ended.revision, each) for each in registry.rollouts if each.ended]
-        _, last = max(
-            (each for each in ended if each[1].activated), default=(0, None), key=lambda each: each[0]
-        )
+        ended = [(each.ended.revision, each) for each in registry.rollouts if each.ended and each.activated]
+        _, last = max(ended, default=(0, None), key=lambda each: each[0])
         if last is not None and last.state is RolloutState.REVERTED:
             try:
                 reply = await self._reloader.reload(self._audit_actor())
@@ -302,10 +299,7 @@ class RolloutManager:
         """Release the resources prepared for configs that are no longer needed."""
         registry = self._cluster.registry
         needed = {registry.voting_rollout.config} if registry.voting_rollout else set()
-        if (
-            registry.active_rollout
-            and pending_rollout_id(registry, self._active_rollout_id, self._failed_rollout_id) is not None
-        ):
+        if registry.active_rollout and self._pending_rollout_id(registry) is not None:
             needed.add(registry.active_rollout.config)
         for config in self._prepared.keys() - needed - self._offering:
             ready = self._prepared.pop(config)
@@ -419,7 +413,7 @@ class RolloutManager:
     def _has_handled_decision(self, revision: int) -> bool:
         """Return whether this instance has handled the decision as of `revision` or later."""
         registry = self._cluster.registry
-        settled = pending_rollout_id(registry, self._active_rollout_id, self._failed_rollout_id) is None
+        settled = self._pending_rollout_id(registry) is None
         return registry.revision >= revision and not self._applying and settled
 
 

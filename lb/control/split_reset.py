@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 
 from lb.cluster.log.registry_store import RegistryStore
 from lb.config.load import LoadedConfig
@@ -65,8 +66,6 @@ def latest_mtime(files: Iterable[str]) -> float:
     """Return the latest modification time of the files, or 0 if none of them exists."""
     times = [0.0]
     for file in files:
-        try:
+        with suppress(OSError):
             times.append(os.stat(file).st_mtime)
-        except OSError:
-            continue
     return max(times)
