@@ -15,10 +15,7 @@ from lb.cluster.member import ClusterMember
 from lb.cluster.operations.operations import ClusterOperations
 from lb.config.sections.schema import Config
 from lb.control.audit import format_requester
-from lb.control.components import (
-    Components,
-    InstanceState,
-)
+from lb.control.components import Components, InstanceState
 from lb.control.reloader import Wait
 from lb.control.rollouts import RolloutManager
 from lb.discovery.endpoint_budget import EndpointBudget

@@ -37,11 +37,7 @@ from lb.cluster.membership.calls import InstanceReport
 from lb.control.active_config import ActiveConfig, read_saved_snapshot
 from lb.control.admin_interface import AdminInterface
 from lb.control.assembly import AssemblyDeps, build_components
-from lb.control.components import (
-    Components,
-    CurrentConfig,
-    InstanceState,
-)
+from lb.control.components import Components, CurrentConfig, InstanceState
 from lb.control.file_watcher import CHANGED
 from lb.control.local_admin import bind_local_admin_socket, recreate_deleted_socket
 from lb.control.parser_client import ParserClient

@@ -6,10 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 
 from lb.control.active_config import ActiveConfig
-from lb.control.components import (
-    Components,
-    InstanceState,
-)
+from lb.control.components import Components, InstanceState
 from lb.control.saved_state import save_state
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotInputs
 from lb.registry.state import Registry

@@ -14,11 +14,7 @@ import orjson
 from lb.balance.outlier import Ejections
 from lb.certificates import store as certificates
 from lb.control.active_config import PART, ActiveConfig
-from lb.control.components import (
-    BackendComponents,
-    Components,
-    TlsComponents,
-)
+from lb.control.components import BackendComponents, Components, TlsComponents
 from lb.ipc.config_snapshot import PURGES, ConfigSnapshot
 from lb.ipc.purge_history import PurgeHistory
 from lb.support.json_bytes import dumps_to_keep

@@ -41,13 +41,7 @@ from lb.config.values.value_types import (
 )
 from lb.plugin import Plugin
 from lb.plugin.config_types import ParserTag
-from lb.plugin.loader import (
-    PLUGIN_FAILURES,
-    PluginError,
-    build_config,
-    field_types,
-    format_error,
-)
+from lb.plugin.loader import PLUGIN_FAILURES, PluginError, build_config, field_types, format_error
 
 SECRET_CHARS_MAX: Final = 16_384  # Some secrets are long tokens.
 INT_MAX: Final = 2**53

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pydantic import (
-    Field,
-    field_validator,
-    model_validator,
-)
+from pydantic import Field, field_validator, model_validator
 
 from lb.config.sections.acme import Certificate
 from lb.config.sections.plugin_sections import PluginEntry, SectionWithInternalFields
@@ -45,8 +41,7 @@ class ListenerLimits(Section):
     noun = "a listener's limits"
 
     connections: Annotated[int, Integer(1, CONNECTIONS_MAX)] = setting(
-        10_000,
-        "Maximum number of open client connections on this instance.",
+        10_000, "Maximum number of open client connections on this instance."
     )
     header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
         32 * 1024, "Maximum total size of a request line and its headers. Larger requests get a 431 response."
@@ -239,9 +234,7 @@ class Listener(SectionWithInternalFields):
     def _check_http3(self) -> Listener:
         if not self.http3 and self.http3_port is not None:
             raise value_error(
-                "http3_port has no effect without http3",
-                "remove it, or set http3 = true",
-                at=("http3_port",),
+                "http3_port has no effect without http3", "remove it, or set http3 = true", at=("http3_port",)
             )
         if self.http3 and self.protocol == "http" and (problem := self._http3_problem()):
             raise value_error(*problem, at=("http3",))

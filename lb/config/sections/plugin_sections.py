@@ -81,9 +81,7 @@ class PluginEntry(SectionWithInternalFields):
         'If the plugin fails, "closed" returns a 500 response, and "open" continues without the plugin.',
     )
     id: NameStr | None = setting(
-        None,
-        "Name that a site's route can list in `skip` to run without this plugin.",
-        "staff",
+        None, "Name that a site's route can list in `skip` to run without this plugin.", "staff"
     )
     # Set if a route inherits this entry, as in "site.shop#2". Equal entries share one plugin instance.
     owner: str = internal_field("", "*owner")

@@ -95,9 +95,7 @@ class RouteCache(Section):
         "1m",
     )
     stale_if_error: Seconds = setting(
-        0.0,
-        "Like `stale`, but applies only while the backends are failing.",
-        "1h",
+        0.0, "Like `stale`, but applies only while the backends are failing.", "1h"
     )
     ignore_cookies: OneOrMany[Annotated[str, CookieOrQueryNamePattern("cookie")]] = setting(
         list,
@@ -323,8 +321,7 @@ class RouteHandling(Section):
         ["websocket"],
     )
     access_log: Bool = setting(
-        True,
-        "Write this route's requests to the access log. The metrics count them either way.",
+        True, "Write this route's requests to the access log. The metrics count them either way."
     )
     cache: RouteCache | None = setting(
         None,

@@ -30,10 +30,7 @@ from lb.config.sections.plugin_sections import PluginEntry, Plugins, SectionWith
 from lb.config.sections.routes import Route
 from lb.config.sections.runtime_hosts import describe_divided_upstream
 from lb.config.sections.sites_schema import Site
-from lb.config.sections.upstreams import (
-    Health,
-    Upstream,
-)
+from lb.config.sections.upstreams import Health, Upstream
 from lb.config.values.http_types import HeaderName
 from lb.config.values.secrets import redact_passwords
 from lb.config.values.section import (
@@ -179,8 +176,7 @@ class AccessLog(Section):
         ["default", "user_agent", "header:x-tenant", "response_header:content-type"],
     )
     reveal: OneOrMany[Annotated[str, HeaderName()]] = setting(
-        [],
-        'Credential headers, such as Authorization, to log in full instead of as "***".',
+        [], 'Credential headers, such as Authorization, to log in full instead of as "***".'
     )
     redact: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],

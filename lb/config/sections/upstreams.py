@@ -36,14 +36,7 @@ from lb.config.values.section import (
     require_cert_and_key,
     setting,
 )
-from lb.config.values.value_types import (
-    BackendAddress,
-    Choice,
-    Integer,
-    Text,
-    quote_value,
-    value_error,
-)
+from lb.config.values.value_types import BackendAddress, Choice, Integer, Text, quote_value, value_error
 from lb.model import FOLLOW, SNI_FROM_HOST, STOP
 
 WEIGHT_MAX = 1000
@@ -172,9 +165,7 @@ class Health(Section):
         None, 'Text that a "tcp" health check sends after it has connected.', "PING\r\n"
     )
     username: String | None = setting(
-        None,
-        'User name for a "redis" health check. Omit it to use the Redis default user.',
-        "health",
+        None, 'User name for a "redis" health check. Omit it to use the Redis default user.', "health"
     )
     password: Annotated[str, UnhashedSecret()] = setting(
         "", 'Password for a "redis" health check.', "${REDIS_PASSWORD}"
