@@ -13,6 +13,7 @@ from harness.admin_api import AdminHarness
 from lb.admin.endpoints.agents import CONCURRENT_RENEWALS_MAX
 from lb.cluster.log.registry_store import NoQuorum, RefusedError
 from lb.cluster.membership.calls import RenewBackendLease
+from lb.registry.commands import LEASE_ACTOR
 
 pytestmark = pytest.mark.core
 
@@ -119,6 +120,23 @@ def test_agent_has_only_its_leased_backends_in_the_tokens_upstreams(
     renewals = [call for call in admin_api.instance.cluster.called if call[0] == "renew"]
     assert renewals == ([("renew", "app", "own")] if method == "POST" else [])
     assert not admin_api.ask(method, path, **bearer("write")).plain["upstreams"]["images"]["has_health_check"]
+
+
+@pytest.mark.parametrize("key", ["named", "10.0.0.9:80"])
+def test_agent_renewal_does_not_make_its_token_the_author(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    """Another token could otherwise label a protected address, and have this agent publish it."""
+    add_labelled(admin_api, "app", key, "one")
+    sources = []
+
+    async def renew(request: RenewBackendLease) -> None:
+        sources.append(request.by.source)
+
+    monkeypatch.setattr(admin_api.instance.cluster, "call_leader", renew)
+
+    assert admin_api.ask("POST", "/v1/agents/one/renew", **MINE).status == 200
+    assert sources == [LEASE_ACTOR.source]
 
 
 @pytest.mark.parametrize(

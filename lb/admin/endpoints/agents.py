@@ -8,6 +8,7 @@ renew all of them with one request.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 from aiohttp import web
 
@@ -23,6 +24,7 @@ from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.membership.calls import RenewBackendLease
 from lb.ipc.worker_config import has_health_check
 from lb.model import AGENT_LABEL
+from lb.registry.commands import LEASE_ACTOR
 from lb.registry.host_backends import serves_foreign_name
 from lb.registry.values import BackendEntry
 
@@ -44,7 +46,8 @@ class AgentHandlers(InstanceHandlers):
         await read_fields(request)
         # An agent registers a missing backend again, so a stale list could undo an operator's change.
         await linearize_read(self._instance)
-        by = request_actor(request, self._instance)
+        # Another token may have given its backend this label, and must not gain the caller's scope.
+        by = replace(request_actor(request, self._instance), source=LEASE_ACTOR.source)
         leases = [(name, each.key) for name, found in self._backends(request).items() for each in found]
         for start in range(0, len(leases), CONCURRENT_RENEWALS_MAX):
             batch = leases[start : start + CONCURRENT_RENEWALS_MAX]
