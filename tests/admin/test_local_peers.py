@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
-from lb.admin.framework.local_peers import PeerRefusedError, check_peer
+from lb.admin.framework.local_peers import PeerRefusedError, admit_local_peer, check_peer
 from lb.support.local_socket import Peer
 
 OWN = 900
@@ -53,3 +55,15 @@ def test_processes_of_any_instance_are_refused(uid: int, lineage: list[str]) -> 
 def test_hidden_process_is_admitted_only_if_it_is_the_lb_command() -> None:
     assert "is hidden" in refusal(0)
     assert refusal(0, is_cli=True) == ""
+
+
+def test_closed_connection_is_refused_because_its_process_id_may_have_been_reused() -> None:
+    accepted, client = socket.socketpair()
+    with accepted, client:
+        client.sendall(b"POST /v1/stop HTTP/1.0\r\n\r\n")
+        client.shutdown(socket.SHUT_WR)
+        assert admit_local_peer(accepted, "")
+
+        client.close()
+        with pytest.raises(PeerRefusedError, match="closed the connection"):
+            admit_local_peer(accepted, "")

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import select
 import socket
 from collections.abc import Sequence
 from functools import lru_cache
@@ -34,6 +35,10 @@ def admit_local_peer(sock: socket.socket, peer_name: object) -> str:
     peer = get_peer(sock)
     is_cli = isinstance(peer_name, bytes) and peer_name.startswith(CLI_NAME_PREFIX)
     check_peer(peer, os.geteuid(), () if is_cli else _read_lineage(peer.pid), is_cli=is_cli)
+    poller = select.poll()
+    poller.register(sock, select.POLLHUP)
+    if not is_cli and poller.poll(0):  # If the process has exited, another one may have its ID by now.
+        raise PeerRefusedError(f"process {peer.pid} closed the connection before it could be identified")
     return _user_name(peer.uid)
 
 
