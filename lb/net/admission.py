@@ -25,9 +25,10 @@ class PerNetworkQueue(Generic[EntryT]):
         # Networks by entry count. The maximum changes by at most one per operation.
         self._by_count: dict[int, dict[str, None]] = {}
         self._max_count = 0
+        self._size = 0
 
-    def __bool__(self) -> bool:
-        return bool(self._entries)
+    def __len__(self) -> int:
+        return self._size
 
     @property
     def largest_network_size(self) -> int:
@@ -60,6 +61,7 @@ class PerNetworkQueue(Generic[EntryT]):
         return next(iter(entries))
 
     def _update_count(self, network: str, before: int, after: int) -> None:
+        self._size += after - before
         if before:
             del self._by_count[before][network]
             if not self._by_count[before]:
@@ -71,11 +73,16 @@ class PerNetworkQueue(Generic[EntryT]):
 
 
 class AdmissionQueue(Generic[EntryT]):
-    """Admits up to `capacity` entries. A `known` entry is from a client that has authenticated."""
+    """
+    Admits up to `capacity` entries. A `known` entry is from a client that has authenticated.
 
-    def __init__(self, capacity: int) -> None:
+    Up to `unknown_reserve` unknown entries displace known ones, so that new clients can still authenticate.
+    """
+
+    def __init__(self, capacity: int, unknown_reserve: int = 0) -> None:
         self.capacity: Final = capacity
         self._queues = PerNetworkQueue[EntryT](), PerNetworkQueue[EntryT]()  # Unknown, then known.
+        self._unknown_reserve = unknown_reserve
         self._entries: dict[EntryT, tuple[str, bool]] = {}
         self._busy: set[EntryT] = set()
 
@@ -89,7 +96,8 @@ class AdmissionQueue(Generic[EntryT]):
         if len(self._entries) <= self.capacity:
             return None
         unknown, trusted = self._queues  # Not both empty: one holds the new entry.
-        evicted = (unknown or trusted).eviction_candidate()
+        is_reserved = trusted and len(unknown) <= self._unknown_reserve
+        evicted = (trusted if is_reserved else unknown).eviction_candidate()
         self.remove(evicted)
         return evicted
 

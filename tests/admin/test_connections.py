@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import logging
 import socket
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 from aiohttp import web
 
-from admin.conftest import TOKENS, admin_with_tokens
+from admin.conftest import TOKENS, admin_with_tokens, bearer
 from harness.admin_api import WAIT_TIMEOUT_S
 from lb.admin.framework import connections
 from lb.admin.framework.connections import KEPT_BODY_BYTES_MAX, AdminListener
@@ -106,3 +107,52 @@ def test_idle_connections_are_evicted_and_authenticated_ones_stay(
         rest = agent.recv(65536)
         assert b"\r\n\r\n" in rest
         assert ask(agent) == b"HTTP/1.1 200"
+
+
+def test_idle_connections_of_a_token_do_not_keep_a_new_network_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "CONNECTIONS_MAX", 8)
+    with admin_with_tokens(tmp_path) as admin_api, contextlib.ExitStack() as stack:
+        for source, role in [("127.0.0.1", "register")] * 8 + [("127.0.0.2", "admin")]:
+            client = HTTPConnection("127.0.0.1", admin_api.port, WAIT_TIMEOUT_S, (source, 0))
+            stack.callback(client.close)
+            client.request("GET", "/v1/session", headers=bearer(role))
+            assert role.encode() in client.getresponse().read()
+
+
+GET = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
+PADDING = b"X-Padding: %b\r\n" % (b"x" * 10_000)
+
+
+@pytest.mark.parametrize("sent", [GET + PADDING * 4, (GET + PADDING + b"\r\n") * 4], ids=["head", "pipeline"])
+async def test_unanswered_input_is_limited(sent: bytes) -> None:
+    """Anyone who can connect could otherwise occupy 60 megabytes with each connection."""
+    finished = asyncio.Event()
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        await finished.wait()
+        return web.Response()
+
+    server = web.Server(cast("Any", handle))
+    listener, listening = AdminListener(server), socket.create_server(("127.0.0.1", 0))
+    await listener.open(listening)
+    reader, writer = await asyncio.open_connection(*listening.getsockname())
+    writer.write(sent)
+    response = await asyncio.wait_for(reader.read(), WAIT_TIMEOUT_S)
+    finished.set()
+    writer.close()
+    listener.close()
+    await server.shutdown(WAIT_TIMEOUT_S)
+
+    assert response == connections.HEADERS_TOO_LARGE or (not response and sent.endswith(b"\r\n\r\n"))
+
+
+def test_the_input_limit_spares_bodies_and_later_requests(tmp_path: Path) -> None:
+    with admin_with_tokens(tmp_path) as admin_api:
+        client = HTTPConnection("127.0.0.1", admin_api.port, WAIT_TIMEOUT_S)
+        headers = {**bearer("write"), "X-Padding": "x" * 10_000, "Content-Type": "application/json"}
+        for body in [b"{}"] * 4 + [iter([b"{}", *[b" " * 100] * 9_000])]:
+            client.request("PUT", "/v1/upstreams/app/backends/10.0.0.9:80", body, headers)
+            assert b'"revision"' in client.getresponse().read()
+        client.close()

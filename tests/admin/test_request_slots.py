@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from admin.conftest import admin_with_tokens, bearer
-from harness.admin_api import AdminHarness
+from admin.conftest import TOKENS, admin_with_tokens, bearer
+from harness.admin_api import WAIT_TIMEOUT_S, AdminHarness
 from harness.waiting import until
+from lb.admin import server
 from lb.admin.auth import request_slots
+from lb.admin.framework import connections
 from lb.ipc.backend_endpoints import token_owner
 from lb.net.admission import AdmissionQueue
+from lb.support import fair_limiter
 
 BACKEND = "/v1/upstreams/app/backends/10.0.0.9:80"
 
@@ -83,11 +87,32 @@ def test_only_a_small_request_waits_behind_hundreds_of_others(
         assert reply.result().status == status
 
 
-def test_the_token_with_the_most_idle_connections_loses_one() -> None:
-    connections: AdmissionQueue[int] = AdmissionQueue(3)
-    for number, token in enumerate(["modest", "greedy", "greedy"]):
-        connections.admit(number, "127.0.0.1", known=True)
-        connections.mark_busy(number, token)
-        connections.mark_idle(number)
+@pytest.mark.parametrize("times_out", [False, True])
+def test_an_unread_response_counts_until_it_is_sent_or_times_out(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, times_out: bool
+) -> None:
+    """A token could otherwise leave megabytes behind on each of a thousand connections."""
+    monkeypatch.setattr(server, "openapi_document", lambda: {"text": "x" * 20_000_000})
+    monkeypatch.setattr(connections, "SEND_TIMEOUT_S", 0.1 if times_out else 600.0)
+    monkeypatch.setattr(fair_limiter, "PAUSE_MAX_S", 0.0)
+    [limiter] = [each for each in admin_api.admin.alarms.limiters() if each.name == "admin_requests"]
+    with socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as client:
+        head = f"GET /openapi.json HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKENS['register']}"
+        client.sendall(head.encode() + b"\r\n\r\n")
+        assert client.recv(12) == b"HTTP/1.1 200"
+        if times_out:
+            until(lambda: not limiter.used, "the timeout")
+        else:
+            assert admin_api.get("/livez", **bearer("admin")).status == 200  # This takes several iterations.
+            assert limiter.used
+    until(lambda: not limiter.used, "the release")
 
-    assert connections.admit(3, "127.0.0.1", known=True) == 1
+
+def test_the_token_with_the_most_idle_connections_loses_one() -> None:
+    queue: AdmissionQueue[int] = AdmissionQueue(3)
+    for number, token in enumerate(["modest", "greedy", "greedy"]):
+        queue.admit(number, "127.0.0.1", known=True)
+        queue.mark_busy(number, token)
+        queue.mark_idle(number)
+
+    assert queue.admit(3, "127.0.0.1", known=True) == 1

@@ -54,7 +54,10 @@ class RequestSlots:
                         await self.limiter.acquire(owner, cost)
                 except TimeoutError:
                     raise self.limiter.refuse(owner) from None
-                stack.callback(self.limiter.release_paced, owner, cost)
+                # The request's task also sends the response, which takes memory until the client reads it.
+                task = asyncio.current_task()
+                assert task is not None
+                task.add_done_callback(lambda _: self.limiter.release_paced(owner, cost))
                 stack.callback(CURRENT_OWNER.reset, CURRENT_OWNER.set(owner))
             stack.enter_context(connection.protect_from_eviction(owner.name))
             yield
@@ -71,6 +74,6 @@ def _cost_of(request: web.Request) -> int:
 def _body_size(request: web.Request) -> int:
     """Return the most bytes that a request's body can take once it has been read."""
     size = request.content_length or 0
-    if request.body_exists and (not size or "Content-Encoding" in request.headers):
+    if request.body_exists and not size:
         return BODY_BYTES_MAX
     return min(size, BODY_BYTES_MAX)

@@ -1,9 +1,9 @@
 """
 The admin API's listener and connections: aiohttp with additional limits.
 
-aiohttp limits the size of request headers, but not how long they take to arrive or how many
-connections are sending them. It also responds to invalid HTTP with its own text, which echoes the
-input. This module adds those limits and replaces that response.
+aiohttp limits the size of each header, but not their total size, how long they take to arrive, how long
+a response takes to leave, or the number of connections. It also responds to invalid HTTP with its own
+text, which echoes the input. This module adds those limits and replaces that response.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from aiohttp import web
+from aiohttp import StreamReader, web
 
 from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.framework.local_peers import PeerRefusedError, admit_local_peer
@@ -33,9 +33,13 @@ TRUSTED_TTL_S: Final = 86_400.0  # How long such a network has priority over unk
 HEADER_TIMEOUT_S = 10.0  # From connecting to the end of the first request's headers.
 KEEPALIVE_S = 75.0  # From a response to the end of the next request's headers.
 LINGER_S = 2.0  # For draining the rest of a rejected request body.
-HEAD_BYTES_MAX = 16 * 1024
+HEAD_BYTES_MAX = 16 * 1024  # For the request line, and for each header.
+INPUT_BYTES_MAX: Final = 32 * 1024  # For all of a request's headers, and any requests pipelined behind it.
+SLICE_BYTES: Final = 64 * 1024  # A larger response is sent in parts of this size.
+SEND_TIMEOUT_S = 10.0  # For the client to accept each part.
 KEPT_BODY_BYTES_MAX: Final = 16 * 1024  # After a larger request body, the connection is closed.
 HEAD_END = b"\r\n\r\n"
+HEADERS_TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n"
 # Per event loop iteration, because the loop also runs leases and health checks.
 ACCEPT_BATCH: Final = 16
 TLS_SHUTDOWN_S = 1.0  # For a clean TLS shutdown.
@@ -65,7 +69,9 @@ class AdminListener:
         self._sock: socket.socket | None = None
         # These count towards `CONNECTIONS_MAX` too.
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._admission: AdmissionQueue[AdminConnection] = AdmissionQueue(CONNECTIONS_MAX)
+        self._admission: AdmissionQueue[AdminConnection] = AdmissionQueue(
+            CONNECTIONS_MAX, unknown_reserve=CONNECTIONS_MAX // 8
+        )
         self._trusted: RecentlyAuthenticated[str] = RecentlyAuthenticated(TRUSTED_MAX, TRUSTED_TTL_S)
         self._resume_timer: asyncio.TimerHandle | None = None
         self._refusal_throttle = LogThrottle(REFUSAL_LOG_INTERVAL_S)
@@ -162,7 +168,17 @@ class AdminConnection(web.RequestHandler):
     `local_user` is the name of the user who has connected to the local admin socket, and otherwise "".
     """
 
-    __slots__ = ("_deadline", "_listener", "_lost", "_sock", "_tail", "local_user", "network")
+    __slots__ = (
+        "_body",
+        "_deadline",
+        "_listener",
+        "_lost",
+        "_received",
+        "_sock",
+        "_tail",
+        "local_user",
+        "network",
+    )
 
     def __init__(
         self, listener: AdminListener, sock: socket.socket, network: str, local_user: str = ""
@@ -176,7 +192,10 @@ class AdminConnection(web.RequestHandler):
             lingering_time=LINGER_S,
             max_line_size=HEAD_BYTES_MAX,
             max_field_size=HEAD_BYTES_MAX,
+            auto_decompress=False,  # A few bytes on the wire would otherwise occupy a lot of memory.
         )
+        self._received = 0  # Bytes, since the connection last had no unanswered request.
+        self._body: StreamReader | None = None  # That of the first request in those bytes.
         self._deadline: asyncio.TimerHandle | None = None
         self._lost: asyncio.Future[None] | None = None
         self._tail = b""
@@ -213,13 +232,28 @@ class AdminConnection(web.RequestHandler):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        assert self.transport is not None
+        self.transport.set_write_buffer_limits(SLICE_BYTES)  # The default is much larger with TLS.
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(HEADER_TIMEOUT_S, self._on_header_timeout)
 
     def data_received(self, data: bytes) -> None:
         if self._deadline is not None:
             self._scan_for_headers_end(data)
+        was_idle = self._body is None
         super().data_received(data)
+        self._received += len(data)
+        if was_idle and self._messages:
+            self._body = self._messages[0][1]
+        # The body has its own limits. It counts twice, to allow for chunk headers and for unparsed chunks.
+        if self._received <= INPUT_BYTES_MAX + 2 * (self._body.total_bytes if self._body else 0):
+            return
+        if was_idle and self.transport is not None and self._task_handler is not None:
+            self._task_handler.cancel()  # A refused request must have no effect.
+            self.transport.write(HEADERS_TOO_LARGE)
+            self.force_close()
+        else:
+            self.evict()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._cancel_header_timer()
@@ -232,11 +266,19 @@ class AdminConnection(web.RequestHandler):
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
         """Send the response, and free large bodies, which aiohttp would keep until the next request."""
-        if request.content.total_bytes > KEPT_BODY_BYTES_MAX and isinstance(resp, web.Response):
+        if not request.content.is_eof() or request.content.total_bytes > KEPT_BODY_BYTES_MAX:
             resp.force_close()
-        sent, was_reset = await super().finish_response(request, resp, start_time)
+        try:
+            async with asyncio.timeout(SEND_TIMEOUT_S) as deadline:
+                await _send_large_body(request, resp, deadline)
+                sent, was_reset = await super().finish_response(request, resp, start_time)
+        except (TimeoutError, ConnectionError):
+            self.evict()
+            sent, was_reset = resp, True
         if isinstance(sent, web.Response):
             sent.body = None
+        if sent.keep_alive and not self._messages:
+            self._received, self._body = 0, None
         return sent, was_reset
 
     def handle_error(
@@ -281,3 +323,17 @@ def connection_of(request: web.Request) -> AdminConnection:
     connection = request.protocol
     assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
     return connection
+
+
+async def _send_large_body(
+    request: web.BaseRequest, response: web.StreamResponse, deadline: asyncio.Timeout
+) -> None:
+    """Send a large body as the client accepts it. A TLS transport would buffer a single write at once."""
+    if not isinstance(response, web.Response) or request.method == "HEAD":
+        return
+    if isinstance(body := response.body, bytes) and len(body) > SLICE_BYTES:
+        await response.prepare(request)
+        response.body = None
+        for start in range(0, len(body), SLICE_BYTES):
+            await response.write(body[start : start + SLICE_BYTES])
+            deadline.reschedule(asyncio.get_running_loop().time() + SEND_TIMEOUT_S)
