@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cli.harness import run
-from harness.admin_api import AdminHarness
+from harness.admin_api import AdminHarness, admin_harness_in
 from lb.cli.cluster import rollout
 
 
@@ -34,6 +35,13 @@ def test_error_leads_to_the_fix(words: list[str], status: int, text: str) -> Non
 
 def test_note_may_be_empty(admin_api: AdminHarness) -> None:
     assert run("backend", "enable", "images", "one", "--note", "", admin_api=admin_api).exit_code == 0
+
+
+def test_empty_token_gets_no_access_on_a_unix_socket(tmp_path: Path) -> None:
+    with admin_harness_in(tmp_path, unix=True) as admin_api:
+        result = run("backup", "-", admin_api=admin_api, LB_TOKEN="")
+
+    assert (result.exit_code, "$LB_TOKEN is empty" in result.stderr) == (12, True)
 
 
 def test_refusal_names_an_empty_token(admin_api: AdminHarness) -> None:

@@ -467,7 +467,7 @@ def _path_with_query(path: str, query: Query) -> str:
 def _default_headers(address: str) -> dict[str, str]:
     """Return the headers for every request: User-Agent and, if there is a token, Authorization."""
     headers = {"User-Agent": f"lb/{__version__}"}
-    if (token := _load_token()) or (is_local_admin_socket(address) and _is_token_set()):
+    if (token := _load_token()) or (address.startswith("unix:") and _is_token_set()):
         headers["Authorization"] = f"Bearer {token}"
     return headers
 
