@@ -18,7 +18,7 @@ from lb.registry.revision_bump import REVISION_BUMP
 from lb.registry.state import Registry
 from lb.support.fast_dataclass import dataclass
 
-_FIRST_BATCH_KEY: Final = re.compile(r".*/[0-9a-f]{64}-0")  # See `host_batches`.
+FIRST_BATCH_KEY: Final = re.compile(r".*/[0-9a-f]{64}-0")  # See `host_batches`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class PendingRestore:
         # A restore in batches does not bump the revision if it changes only host names.
         later = takewhile(self.key.__ne__, reversed(list(registry.idempotency_results)))
         own = self.batches[0].idempotency_cache_key
-        return any(key != own for key in filter(_FIRST_BATCH_KEY.fullmatch, later))
+        return any(key != own for key in filter(FIRST_BATCH_KEY.fullmatch, later))
 
     @staticmethod
     def superseded_reply(registry: Registry) -> Reply:

@@ -159,3 +159,12 @@ def test_agent_renewal_skips_an_expired_lease_but_reports_other_failures(
 
     assert admin_api.ask("POST", "/v1/agents/one/renew", **MINE).status == status
     assert status != 200 or renewed == names - {"backend0"}
+
+
+@pytest.mark.parametrize("prefix", ["", "ops/"])
+def test_token_cannot_end_a_restore_with_the_key_of_a_batch(admin_api: AdminHarness, prefix: str) -> None:
+    headers = {**MINE, "Idempotency-Key": prefix + "a" * 64 + "-0"}
+
+    refused = admin_api.ask("PUT", "/v1/upstreams/app/backends/10.0.0.9:80", {"ttl": "15s"}, **headers)
+
+    assert (refused.status, "reserved" in refused.plain["detail"]) == (400, True)

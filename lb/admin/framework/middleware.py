@@ -31,6 +31,7 @@ from lb.errors import AccordError, BusyError
 from lb.http.routes.route_patterns import host_matches
 from lb.net.ip import unmap_ipv4_network
 from lb.registry.commands import RefusalError
+from lb.registry.pending_restore import FIRST_BATCH_KEY
 from lb.support.error_text import truncate_for_error
 from lb.support.fair_limiter import LimitReachedError
 from lb.support.host_port import split_host_port
@@ -109,7 +110,10 @@ def respond_encoded_json(text: str, status: int, headers: Mapping[str, str]) -> 
 
 def idempotency_key(request: web.Request) -> str:
     """Return the caller's Idempotency-Key, or generate one so that a retry can still be safe."""
-    return request.headers.get("Idempotency-Key") or secrets.token_hex(16)
+    key = request.headers.get("Idempotency-Key") or secrets.token_hex(16)
+    if FIRST_BATCH_KEY.fullmatch(f"/{key}"):  # It would look like a new restore, and end a running one.
+        raise BadRequest("this form of Idempotency-Key is reserved", "use a UUID instead")
+    return key
 
 
 def problem_response(problem: ApiProblem) -> web.Response:
