@@ -145,7 +145,6 @@ class Exchange(FilterExchange):
         "_counted_active",
         "_endpoint",
         "_key",
-        "_outgoing_head",
         "_preferred",
         "_queue_entry",
         "_request_sent",
@@ -163,7 +162,7 @@ class Exchange(FilterExchange):
         "request_filter",
         "upstream",
     )  # fmt: skip
-    __deletable__ = ("_outgoing_head", "_route", "_upstream")  # For mypyc.
+    __deletable__ = ("_route", "_upstream")  # For mypyc.
 
     def __init__(
         self,
@@ -199,7 +198,7 @@ class Exchange(FilterExchange):
         self.worker = worker
         self._route = route
         self._client = client
-        self._outgoing_head = head  # the request headers to forward
+        self.outgoing_head = head
         has_request_body = fields.chunked or fields.length > 0
         self._body = RequestBody(fields, worker) if has_request_body else None
         self._state = _CONNECTING
@@ -239,7 +238,7 @@ class Exchange(FilterExchange):
     ) -> None:
         """Try the route's static files, then its cache, and otherwise call `start`."""
         watch_write = self._route.watch_write
-        if watch_write is not None and self._outgoing_head.method != b"GET":
+        if watch_write is not None and self.outgoing_head.method != b"GET":
             watch_write(self)
         if not self._route.has_files_or_cache:
             self.start(key, preferred, excluded, now)
@@ -251,7 +250,7 @@ class Exchange(FilterExchange):
             self.deadline = self.started + self._route.timeout
             self.worker.deadlines.watch(self)
         files = self._route.files
-        if files is None or not files(self, self._outgoing_head.target):
+        if files is None or not files(self, self.outgoing_head.target):
             self.try_cache_or_proxy(now or monotonic())
 
     def try_cache_or_proxy(self, now: float) -> None:
@@ -301,10 +300,10 @@ class Exchange(FilterExchange):
             self._body.collecting = False
         self._backend = origin
         self._state = _SENT
-        origin.send_request(self, self._outgoing_head, b"", b"", None, monotonic())
+        origin.send_request(self, self.outgoing_head, b"", b"", None, monotonic())
 
     def _start_with_body(self, body: RequestBody, now: float) -> None:
-        limit, fields = self._route.body_max, self._outgoing_head.fields
+        limit, fields = self._route.body_max, self.outgoing_head.fields
         if limit is not None and fields.length > limit:
             self._reject_large_body(limit)
             return
@@ -312,7 +311,7 @@ class Exchange(FilterExchange):
             body.collecting = False  # HTTP/2 needs no length, and gRPC may stream both ways.
         if self._upstream.policy.buffer is not None:
             body = self._body = maybe_buffer_request(
-                self, body, self._outgoing_head, self._upstream.policy.buffer
+                self, body, self.outgoing_head, self._upstream.policy.buffer
             )
         if body.collecting and not body.complete and fields.expects_continue and self.head.minor:
             self._send_continue()  # A buffered request is forwarded without Expect.
@@ -344,7 +343,7 @@ class Exchange(FilterExchange):
             self._reject_large_body(limit)
             return
         body.add(payload, end_stream=end_stream)
-        if end_stream and self._outgoing_head.fields.trailer and (trailers := self._client.trailers):
+        if end_stream and self.outgoing_head.fields.trailer and (trailers := self._client.trailers):
             body.trailers = filter_request_trailers(trailers, self.plugin_headers)
         if body.collecting:
             if self._counted_active and body.is_done_buffering(self.started):
@@ -388,8 +387,8 @@ class Exchange(FilterExchange):
 
     def _send_collected_body(self, body: RequestBody) -> None:
         body.collecting = False
-        length = body.size if body.complete else self._outgoing_head.fields.length
-        self._outgoing_head = with_body_length(self._outgoing_head, length)
+        length = body.size if body.complete else self.outgoing_head.fields.length
+        self.outgoing_head = with_body_length(self.outgoing_head, length)
         now = monotonic()
         note_body_wait(self, self.started, now)
         self._start_first_attempt(now)
@@ -531,7 +530,7 @@ class Exchange(FilterExchange):
         if pool.send_proxy:
             header = self._client.proxy_header(pool.send_proxy, self.client_info.address)
         if pool.sni_from_host:
-            original_host = self._outgoing_head.fields.host
+            original_host = self.outgoing_head.fields.host
             name = sni_from_host(
                 upstream_host_header(self._upstream.host_header, original_host, endpoint.authority)
             )
@@ -568,7 +567,7 @@ class Exchange(FilterExchange):
         self._backend = connection
         self._state = _SENT
         self._request_sent = True
-        head, body = self._outgoing_head, self._body
+        head, body = self.outgoing_head, self._body
         host = upstream_host_header(upstream.host_header, head.fields.host, endpoint.authority)
         via = self.worker.via
         if not upstream.default_headers:
@@ -936,7 +935,7 @@ class Exchange(FilterExchange):
         upstream, endpoint, backend = self._upstream, self._endpoint, self._backend
         assert endpoint is not None, "internal error: no response was received"
         assert backend is not None, "internal error: no response was received"
-        outgoing = self._outgoing_head
+        outgoing = self.outgoing_head
         range_mismatch = self.effective_status == 206 and if_range_mismatch(
             outgoing.fields.forwarded, head.fields.forwarded
         )
@@ -952,7 +951,7 @@ class Exchange(FilterExchange):
         ):
             return False
         if range_mismatch:
-            self._outgoing_head = with_headers(outgoing, strip_range_headers(outgoing.fields.forwarded))
+            self.outgoing_head = with_headers(outgoing, strip_range_headers(outgoing.fields.forwarded))
         elif upstream.pick([*self._tried, endpoint], self._key, now) is None:
             return False
         backend.close()
@@ -967,7 +966,7 @@ class Exchange(FilterExchange):
             body is None
             or (
                 body.stays_replayable
-                and (body.complete or 0 <= self._outgoing_head.fields.length <= REPLAY_BYTES_MAX)
+                and (body.complete or 0 <= self.outgoing_head.fields.length <= REPLAY_BYTES_MAX)
             )
         )
 
@@ -1181,7 +1180,7 @@ class Exchange(FilterExchange):
             self.hooks = self.request_filter = None
             hooks.run_finish_hooks(outcome, now)
         self._client = NULL_CLIENT
-        del self._route, self.head, self._outgoing_head
+        del self._route, self.head, self.outgoing_head
         self.upstream = self._preferred = None
         self._tried = self.excluded = ()
         self._key = b""
@@ -1251,24 +1250,20 @@ class Exchange(FilterExchange):
     def has_connection_auth(self) -> bool:
         return self._client.pinned is not None
 
-    @property
-    def outgoing_head(self) -> RequestHead:
-        return self._outgoing_head
-
     def forwarded_head(self) -> RequestHead:
         upstream = self.upstream
         if upstream is None or upstream.default_headers:
-            return self._outgoing_head
-        return _apply_header_policy(upstream.policy, self._outgoing_head, b"", self.plugin_headers)[0]
+            return self.outgoing_head
+        return _apply_header_policy(upstream.policy, self.outgoing_head, b"", self.plugin_headers)[0]
 
     def forwarded_host(self) -> bytes:
         upstream = self.upstream
         return upstream_host_header(
-            "preserve" if upstream is None else upstream.host_header, self._outgoing_head.fields.host, ""
+            "preserve" if upstream is None else upstream.host_header, self.outgoing_head.fields.host, ""
         )
 
     def forwarded_header_lines(self) -> bytes:
-        upstream, head, via = self.upstream, self._outgoing_head, self.worker.via
+        upstream, head, via = self.upstream, self.outgoing_head, self.worker.via
         if upstream is not None and not upstream.default_headers:
             head, via = _apply_header_policy(upstream.policy, head, via, self.plugin_headers)
         return build_request_headers(head, self.forwarded_host(), self.client_info, via)
@@ -1320,7 +1315,7 @@ class Exchange(FilterExchange):
         return self._state is _DONE
 
     def replace_request_head(self, head: RequestHead) -> None:
-        self._outgoing_head = head
+        self.outgoing_head = head
         if self._body is not None:
             self._drop_body()
             self._body = RequestBody(head.fields, self.worker)
@@ -1350,7 +1345,7 @@ class Exchange(FilterExchange):
     def replace_body(self, data: bytes) -> None:
         """Replace the entire request body with `data`."""
         self._drop_body()
-        self._body = RequestBody(self._outgoing_head.fields, self.worker)
+        self._body = RequestBody(self.outgoing_head.fields, self.worker)
         self._body.add(data, end_stream=True)
 
     def replace_response(self, reply: Reply, now: float) -> None:

@@ -44,7 +44,7 @@ def test_in_flight_responses_may_use_all_of_the_workers_memory(store: CacheStore
 def test_only_a_small_body_is_copied_without_room(store: CacheStore, size: int, loaded: bool) -> None:
     keep(store, b"/1", size)
     assert store.reserve(80_000)
-    entry = store.find(key(b"/1"), b"", b"")
+    entry = store.find(store.peek_slot(key(b"/1")), b"", b"")
     assert entry is not None
     assert store.load_body(entry) is loaded
     assert store.bytes == 80_000
@@ -55,7 +55,7 @@ def test_copy_that_a_fetch_holds_is_not_dropped(store: CacheStore) -> None:
     held.holders = 1
     keep(store, b"/2", 10_000)
     assert not store.reserve(50_000)
-    assert store.find(key(b"/1"), b"", b"") is held
+    assert store.find(store.peek_slot(key(b"/1")), b"", b"") is held
 
 
 def test_key_is_found_by_other_workers_after_the_memory_is_resized(store: CacheStore) -> None:

@@ -129,8 +129,10 @@ class HookFilter(ResponseFilter):
 class FilterExchange(QueuedExchange):
     """An in-flight request, as seen by response filters, the cache and static files."""
 
-    __slots__ = ("coalesced_waits", "filters", "first_miss_at")
+    __slots__ = ("coalesced_waits", "filters", "first_miss_at", "outgoing_head")
+    __deletable__ = ("outgoing_head",)  # For mypyc.
 
+    outgoing_head: RequestHead  # The request line and headers to forward, including changes made by plugins.
     filters: tuple[ResponseFilter, ...]  # the response filter chain, in order
     # Set on a cache miss only: when it first missed, and how many other fetches it has waited for.
     first_miss_at: float
@@ -228,11 +230,6 @@ class FilterExchange(QueuedExchange):
     @abstractmethod
     def has_connection_auth(self) -> bool:
         """Whether the client's connection is authenticated with NTLM or Negotiate."""
-
-    @property
-    @abstractmethod
-    def outgoing_head(self) -> RequestHead:
-        """The request line and headers to forward, including changes made by plugins."""
 
     @abstractmethod
     def forwarded_head(self) -> RequestHead:

@@ -282,7 +282,7 @@ class RouteCacheView:
         if found is None:
             self._pass(exchange)
             return False
-        key, identity, entry = found
+        slot, identity, entry = found
         if entry is not None:
             # A slow response can be stale on arrival. It still serves the requests that waited.
             usable = entry.ttl(now) > 0 or bool(exchange.cache and entry.stored_at >= exchange.first_miss_at)
@@ -295,7 +295,7 @@ class RouteCacheView:
             if usable and entry is not None:
                 self._serve_entry(exchange, entry, status)
                 return True
-        return self._handle_miss(exchange, key, identity, entry, now)
+        return self._handle_miss(exchange, slot.key, identity, entry, now)
 
     def explain(self, exchange: FilterExchange, now: float) -> CacheLookup:
         """Describe what `try_serve` would do with a request, without serving or fetching anything."""
@@ -303,12 +303,11 @@ class RouteCacheView:
         if found is None:
             reason = "the request's method or headers bypass the cache"
             return {"result": "pass", "detail": reason, "entry": None, "reason": ""}
-        key, identity, entry = found
-        slot = self.shared.store.slots.get(key) or CacheSlot(key)
+        slot, identity, entry = found
         result, detail = "hit", "the cached response is fresh"
         if entry is None or entry.ttl(now) <= 0:
             variant = _coalescing_key(slot, identity, exchange.forwarded_header_lines())
-            fetching = variant in slot.fetches or self.shared.claims.is_claimed(key, variant, now)
+            fetching = variant in slot.fetches or self.shared.claims.is_claimed(slot.key, variant, now)
             action = self._decide_miss(exchange, slot, identity, entry, now, fetching=fetching)
             result, detail = _EXPLANATIONS[action]
             if result == "miss":
@@ -345,9 +344,9 @@ class RouteCacheView:
 
     def _look_up(
         self, exchange: FilterExchange, now: float
-    ) -> tuple[CacheKey, IdentityKey, CacheEntry | None] | None:
+    ) -> tuple[CacheSlot, IdentityKey, CacheEntry | None] | None:
         """
-        Return a request's key, its identity, and the matching entry, which may be stale.
+        Return a request's slot (see `peek_slot`), its identity, and the matching entry, which may be stale.
 
         Return None if the request bypasses the cache. Ignored cookies and query parameters are
         removed from the request first, so the key describes what the backend would get.
@@ -377,17 +376,15 @@ class RouteCacheView:
         )  # fmt: skip
         identity = _client_identity_key(exchange, request, head)
         store = self.shared.store
-        slot = store.slots.get(key)
-        entry = None
-        if slot is not None:
-            lines = exchange.forwarded_header_lines() if slot.varies else b""
-            entry = find_variant(slot.entries, identity, lines)
+        slot = store.peek_slot(key)
+        lines = exchange.forwarded_header_lines() if slot.varies else b""
+        entry = find_variant(slot.entries, identity, lines)
         # Another worker may have replaced or disputed a stale entry.
         if entry is None or entry.ttl(now) <= 0 or not store.touch_if_current(entry):
-            entry = store.find(key, identity, exchange.forwarded_header_lines())
+            entry = store.find(slot, identity, exchange.forwarded_header_lines())
         if entry is not None and not self.shared.validate_or_evict(entry):
             entry = None
-        return key, identity, entry
+        return slot, identity, entry
 
     def _strip_ignored_cookies_and_query(self, exchange: FilterExchange) -> tuple[bytes, bytes]:
         """Strip the forwarded request. Return the received headers and target, stripped likewise."""

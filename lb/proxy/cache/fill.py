@@ -438,7 +438,7 @@ class CacheFill(ResponseFilter):
     def _remove_matched_entry(self) -> None:
         """Remove the entry that this request matched, because the new response is too large to store."""
         store = self._cache.shared.store
-        previous = store.find(self._slot.key, self._identity, self._lines)
+        previous = store.find(store.peek_slot(self._slot.key), self._identity, self._lines)
         if previous is not None:
             store.remove(previous)
 

@@ -118,10 +118,12 @@ class CacheStore(EntryPins):
 
     def variants(self, key: CacheKey) -> list[CacheEntry]:
         """Return all responses in shared memory for a key, without their bodies, newest last."""
+        return self._read_variants(self.peek_slot(key))
+
+    def _read_variants(self, slot: CacheSlot) -> list[CacheEntry]:
         ring = self.ring
         if ring is None:
             return []
-        slot = self.slots.get(key) or CacheSlot(key)
         entries = [decode_entry(slot, record) for record in ring.find(_digest(ring, slot))]
         if len(entries) > 1:
             entries.sort(key=_stored_at)
@@ -136,16 +138,16 @@ class CacheStore(EntryPins):
         record.ring.mark_used(record)
         return True
 
-    def find(self, key: CacheKey, identity: IdentityKey, lines: bytes) -> CacheEntry | None:
+    def find(self, slot: CacheSlot, identity: IdentityKey, lines: bytes) -> CacheEntry | None:
         """
         Return the newest response in shared memory that matches a request, even if it is stale.
 
-        If the worker has no copy of the response, the result lacks its body. See `load_body`.
+        `slot` comes from `peek_slot`. If the worker has no copy of the response, the result lacks its
+        body. See `load_body`.
         """
-        found = find_variant(self.variants(key), identity, lines)
+        found = find_variant(self._read_variants(slot), identity, lines)
         record = None if found is None else found.record
-        slot = self.slots.get(key)
-        for copy in tuple(slot.entries) if slot is not None else ():
+        for copy in tuple(slot.entries):
             if found is not None and _is_same_response(copy, found):
                 copy.record, copy.disputed, copy.used = record, found.disputed, True
                 found = copy
@@ -247,6 +249,10 @@ class CacheStore(EntryPins):
             self._drop_copy(copy)
 
     # The worker's own memory.
+
+    def peek_slot(self, key: CacheKey) -> CacheSlot:
+        """Return the `CacheSlot` for a key, or else a new one that the store does not keep."""
+        return self.slots.get(key) or CacheSlot(key)
 
     def get_or_create_slot(self, key: CacheKey) -> CacheSlot:
         """

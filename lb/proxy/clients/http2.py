@@ -486,7 +486,7 @@ class Http2Connection(Http2Socket):
                 stream.set_memory_charge(stream.header_bytes + size, stream.body_bytes)
             elif stream is not None:
                 stream.on_trailers(event.headers)
-        elif isinstance(event, SettingsReceived | PingReceived):
+        elif isinstance(event, (SettingsReceived, PingReceived)):
             if not self._got_settings and isinstance(event, SettingsReceived):
                 settings = event.settings
                 self._goaway_fragile = all(settings.get(key) == value for key, value in PYTHON_H2_SETTINGS)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import replace
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
@@ -199,11 +200,11 @@ class PluginHooks(HookFilter):
             self._handle_request_outcome(outcome)
 
     def _handle_request_outcome(self, outcome: HookResult) -> None:
-        if isinstance(outcome, Reply):
+        if outcome is None:
+            self._forward_request()
+        elif isinstance(outcome, Reply):
             self.plugin = self._chain.plugins[self._req.request_index].name
             self._exchange.respond(outcome)
-        elif outcome is None:
-            self._forward_request()
         else:
             self._start_async_hook("on_request", self._req.request_index, outcome, self._resume_request_hooks)
 
@@ -359,8 +360,7 @@ class PluginHooks(HookFilter):
     def send_data(self, payload: BytesLike) -> None:
         """Pass response body data through the plugins' transforms, and forward it."""
         if self._deferred is not None:
-            data = as_bytes(payload)
-            self._deferred.append(lambda: self.send_data(data))
+            self._deferred.append(partial(self.send_data, as_bytes(payload)))
             return
         if self._replacement is not None:
             self._discarded += len(payload)
@@ -379,7 +379,7 @@ class PluginHooks(HookFilter):
     def send_end(self, now: float) -> None:
         """Flush the response transforms, and end the response."""
         if self._deferred is not None:
-            self._deferred.append(lambda: self.send_end(now))
+            self._deferred.append(partial(self.send_end, now))
             return
         if self._replacement is not None:
             self._exchange.replace_response(self._replacement, now)
@@ -397,7 +397,7 @@ class PluginHooks(HookFilter):
     def fail_attempt(self, failure: Failure, detail: str) -> None:
         """Forward the failure of an attempt, after any response events that are queued."""
         if self._deferred is not None:
-            self._deferred.append(lambda: self.fail_attempt(failure, detail))
+            self._deferred.append(partial(self.fail_attempt, failure, detail))
         elif self._replacement is not None:
             self._exchange.replace_response(self._replacement, monotonic())
         else:
@@ -423,19 +423,17 @@ class PluginHooks(HookFilter):
         if exchange.upstream is not None:
             exchange.upstream.in_plugins -= 1
         if chain.has_finish_hooks and self._state.request_index >= 0:
-            chain.run_finish_hooks(
-                self._req,
-                make_result(
-                    exchange.status,
-                    outcome,
-                    now - exchange.started,
-                    exchange.bytes_in,
-                    exchange.bytes_out,
-                    exchange.backend_key,
-                    exchange.route_labels[2],
-                    self._tries,
-                ),
+            result = make_result(
+                exchange.status,
+                outcome,
+                now - exchange.started,
+                exchange.bytes_in,
+                exchange.bytes_out,
+                exchange.backend_key,
+                exchange.upstream_name,
+                self._tries,
             )
+            chain.run_finish_hooks(self._req, result)
 
     # Applying the plugins' changes to responses.
 
@@ -635,6 +633,6 @@ def _transform_last_chunk(transforms: tuple[Any, ...], payload: BytesLike) -> by
 
 
 def _require_bytes(value: object) -> bytes:
-    if not isinstance(value, bytes | bytearray | memoryview):
+    if not isinstance(value, (bytes, bytearray, memoryview)):
         raise TypeError(f"a plugin's body transform returned {type(value).__name__}, not bytes")
     return bytes(value)
