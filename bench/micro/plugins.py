@@ -88,7 +88,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     meters = MetricsWriter(memory)
     os.close(memory)
     worker = WorkerState(loop, meters, random.Random(1), 0)
-    upstream = LiveUpstream("app", loop, worker.deadlines, meters, random.Random(1))
+    upstream = LiveUpstream("app", worker)
     upstream.install(Upstream("app"), (Endpoint("a", "127.0.0.1:1"),), {}, {})
     stub: Any = NullStub()
     for live in upstream._endpoints.values():
@@ -106,7 +106,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
         now = monotonic()
         exchange = Exchange(worker, route, upstream, stub, client, head, now)
         if route.chain is None:
-            exchange.start(b"")
+            exchange.dispatch(b"")
         else:
             run_request_plugins(exchange, route.chain, b"")
         exchange.on_response_head(response, None, b"", now)

@@ -22,11 +22,12 @@ last filter calls `send_head`, `send_data` and `send_end`.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Container, Sequence
 from enum import Enum
 from math import ceil
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.balance.client_deadline_failures import failed_at_client_deadline, may_result_from_deadline
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
@@ -64,12 +65,16 @@ from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http1.parser import GRPC_OK_TRAILERS, grpc_to_http_status, with_body_length, with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.http2.translate import with_underscore_headers
-from lb.model import route_key_path, sni_from_host
+from lb.model import Upstream, route_key_path, sni_from_host
 from lb.net.tls import HTTP2
 from lb.proxy.access_log import FLUSH_LINES
-from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
+from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey, ResponseSource
+from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
+from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.backends.pinned_connections import PinnedConnections
+from lb.proxy.backends.pool import ConnectionWaiter
+from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer import ResponseBufferFilter, maybe_buffer_request
 from lb.proxy.bodies.filters import FilterExchange, HookFilter, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
@@ -82,14 +87,6 @@ from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.static.accel_redirect import AccelFilter
 from lb.proxy.worker_state import WorkerState
 from lb.telemetry.request_record import delays_of, note_body_wait
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from lb.model import Upstream
-    from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
-    from lb.proxy.backends.pool import ConnectionWaiter
-    from lb.proxy.backends.upstream import LiveUpstream
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
 # disconnects after waiting this long counts as "abandoned" for the backend; a backend that closes
@@ -128,10 +125,11 @@ class Exchange(FilterExchange):
     and buffers when it finishes.
     """
 
-    # Set by `start`.
+    # Set by `dispatch` and `start`.
     _upstream: LiveUpstream  # fixed for the rest of the request
     _preferred: LiveEndpoint | None
     _key: bytes  # hash key, for hash load balancing
+    excluded: Sequence[LiveEndpoint]
     _tried: Sequence[LiveEndpoint]
     effective_status: int  # HTTP status, or its equivalent for a gRPC status: see `ResponseHead`
 
@@ -158,6 +156,7 @@ class Exchange(FilterExchange):
         "deadline",
         "effective_status",
         "endpoint_name",
+        "excluded",
         "hooks",
         "request_filter",
         "upstream",
@@ -214,7 +213,7 @@ class Exchange(FilterExchange):
         self._endpoint: LiveEndpoint | None = None
         self._queue_entry: QueuedRequest | None = None
         self._connecting: ConnectionWaiter | None = None
-        self._backend: BackendStream | None = None
+        self._backend: ResponseSource | None = None
         self._request_sent = False
         self.reused = False
         self.started = self._attempt_started = started
@@ -236,16 +235,25 @@ class Exchange(FilterExchange):
         excluded: Sequence[LiveEndpoint] = (),
         now: float = 0.0,
     ) -> None:
-        """Try the route's static files, then its cache, and otherwise call `start`."""
+        """
+        Try the route's static files, then its cache, and otherwise call `start`.
+
+        Args:
+            key: The hash key, for hash load balancing.
+            preferred: The endpoint to use for the first attempt.
+            excluded: Endpoints that must not receive the request.
+            now: Monotonic time, or 0 to read the clock. The request's arrival time would not do,
+                because slow request headers and plugins would then count as the backend's latency.
+        """
         watch_write = self._route.watch_write
         if watch_write is not None and self.outgoing_head.method != b"GET":
             watch_write(self)
-        if not self._route.has_files_or_cache:
-            self.start(key, preferred, excluded, now)
-            return
         self._key = key
         self._preferred = preferred
         self.excluded = excluded
+        if not self._route.has_files_or_cache:
+            self.start(now or monotonic())
+            return
         if self._route.timeout:
             self.deadline = self.started + self._route.timeout
             self.worker.deadlines.watch(self)
@@ -258,32 +266,15 @@ class Exchange(FilterExchange):
         self._state = _CONNECTING
         cache = self._route.cache
         if cache is None or not cache(self, now):
-            self.start(self._key, self._preferred, self.excluded, now)
+            self.start(now)
 
-    def start(
-        self,
-        key: bytes,
-        preferred: LiveEndpoint | None = None,
-        excluded: Sequence[LiveEndpoint] = (),
-        now: float = 0.0,
-    ) -> None:
-        """
-        Begin to proxy the request to the upstream.
-
-        Args:
-            key: The hash key, for hash load balancing.
-            preferred: The endpoint to use for the first attempt.
-            excluded: Endpoints that must not receive the request.
-            now: Monotonic time, or 0 to read the clock. The request's arrival time would not do,
-                because slow request headers and plugins would then count as the backend's latency.
-        """
+    def start(self, now: float) -> None:
+        """Begin to proxy a request that `dispatch` or `fork` has prepared. `now` is monotonic time."""
         assert self.upstream is not None, "internal error: the route has no upstream"
         upstream = self._upstream = self.upstream
         upstream.active += 1
         self._counted_active = True
-        self._key = key
-        self._preferred = preferred
-        self.excluded = self._tried = excluded
+        self._tried = self.excluded
         if self._route.timeout:
             self.deadline = self.started + self._route.timeout
             self.worker.deadlines.watch(self)
@@ -291,16 +282,16 @@ class Exchange(FilterExchange):
         if limits is not None and limits.response:
             self.set_filters(*self.filters, ResponseBufferFilter(self, self._client, limits))
         if self._body is None:
-            self._start_first_attempt(now or monotonic())
+            self._start_first_attempt(now)
         else:
-            self._start_with_body(self._body, now or monotonic())
+            self._start_with_body(self._body, now)
 
-    def serve_locally(self, origin: BackendStream) -> None:
+    def serve_locally(self, origin: LocalOrigin) -> None:
         if self._body is not None:
             self._body.collecting = False
         self._backend = origin
         self._state = _SENT
-        origin.send_request(self, self.outgoing_head, b"", b"", None, monotonic())
+        origin.serve(self, self.outgoing_head, monotonic())
 
     def _start_with_body(self, body: RequestBody, now: float) -> None:
         limit, fields = self._route.body_max, self.outgoing_head.fields
@@ -457,10 +448,8 @@ class Exchange(FilterExchange):
         """Select the endpoint for the first attempt."""
         upstream, endpoint, pinned = self._upstream, self._preferred, self._client.pinned
         if pinned is not None:
-            pinned_endpoint = pinned.pinned_endpoint(upstream)
-            if (
-                pinned_endpoint is not None and pinned_endpoint not in self.excluded
-            ):  # A plugin may have excluded it.
+            pinned_endpoint = pinned.pinned_endpoint(upstream)  # A plugin may have excluded it.
+            if pinned_endpoint is not None and pinned_endpoint not in self.excluded:
                 endpoint = pinned_endpoint
         if upstream.trials and endpoint is None and not self.excluded:
             safe = self.request_complete and self.is_retryable
@@ -483,10 +472,12 @@ class Exchange(FilterExchange):
             delays_of(self).queued_at = monotonic()
 
     def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
+        """Leave the upstream's queue and start an attempt on `endpoint`."""
         self._leave_queue()
         self._start_attempt(endpoint, now)
 
     def on_queue_timeout(self) -> None:
+        """Return 503 because no endpoint became free within `limits.queue_timeout`."""
         self._leave_queue()
         self.respond(
             Reply(503, "queue_timeout", "timed out in the queue while waiting for an available backend")
@@ -630,11 +621,8 @@ class Exchange(FilterExchange):
         if redirects.enabled or not self.client_info.trusted:
             # A file needs no buffering, which would only copy it to another file.
             filters = [each for each in self.filters if not isinstance(each, ResponseBufferFilter)]
-            at = (
-                filters.index(self.hooks)
-                if self.hooks is not None and self.hooks in filters
-                else len(filters)
-            )
+            hooks = self.hooks
+            at = filters.index(hooks) if hooks is not None and hooks in filters else len(filters)
             self.set_filters(*filters[:at], AccelFilter(self, redirects, head), *filters[at:])
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
@@ -907,9 +895,7 @@ class Exchange(FilterExchange):
         )
         # The retry budget limits duplicated work, so it does not apply to unsent requests.
         if decision is RetryDecision.YES and self._request_sent and not self._retrying:
-            return (
-                RetryDecision.YES if upstream.budget.allows_retry(upstream.active, now) else RetryDecision.NO
-            )
+            return decision if upstream.budget.allows_retry(upstream.active, now) else RetryDecision.NO
         return decision
 
     def _retry_after_backoff(self) -> None:
@@ -1334,7 +1320,7 @@ class Exchange(FilterExchange):
 
     def start_background_request(self) -> None:
         if self._state is not _DONE:
-            self.start(self._key, self._preferred, self.excluded, monotonic())
+            self.start(monotonic())
 
     def detach_client(self) -> None:
         self._client = _background_client(self._client, self.upstream, self.client_info.address)

@@ -5,7 +5,6 @@ The first of the interfaces through which other components drive an in-flight re
 
 - `ClientExchange`, in this module: client connections and streams.
 - `BackendExchange`, in `backends/connection.py`: pools, backend connections and local origins.
-- `QueuedExchange`, in `backends/endpoint.py`: the upstream's queue.
 - `FilterExchange`, in `bodies/filters.py`: response filters, the cache and static files.
 
 Each interface extends the previous one, because mypyc compiles the cheapest calls for a single

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.balance import POLICIES
 from lb.balance.outlier import Ejection
@@ -31,7 +31,8 @@ from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.cache.cache import RouteCacheView, WorkerCache
 from lb.proxy.cache.purges import PurgeLog
-from lb.proxy.clients.blocklist import Blocklist, abort_if_blocked
+from lb.proxy.clients.admission import AnyClient
+from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_REPLY, Blocklist
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.host import PluginHost
@@ -45,10 +46,6 @@ from lb.proxy.tcp.client import TcpConnection
 from lb.proxy.tcp.routes import TcpRoutes
 from lb.proxy.worker_state import WorkerState
 from lb.telemetry.metrics import OwnerKey
-
-if TYPE_CHECKING:
-    from lb.proxy.clients.http1 import ClientConnection
-    from lb.proxy.clients.http2 import Http2Connection
 
 SERIES_GC_INTERVAL_S: Final = 30.0
 UPSTREAMS_PER_TICK = 250  # Maximum upstreams for every tick to visit all. Not Final: tests patch it.
@@ -65,32 +62,21 @@ class ResolvedRoute:
 
     __slots__ = ("context", "needs_key", "ready_path", "trusts_proxies", "upstream")
 
-    def __init__(
-        self,
-        context: RouteContext,
-        upstream: LiveUpstream | None,
-        ready_path: str | None,
-        *,
-        trusts_proxies: bool,
-    ) -> None:
-        self.trusts_proxies = trusts_proxies  # whether the listener has `trusted_proxies`
+    def __init__(self, context: RouteContext, upstream: LiveUpstream | None, listener: Listener) -> None:
+        self.trusts_proxies = bool(listener.trusted_proxies)
         self.context = context
         self.upstream = upstream
         self.needs_key = upstream is not None and (
             upstream.deploy is not None or upstream.policy.balance == "hash"
         )
-        self.ready_path = (ready_path or "").encode()
+        self.ready_path = (listener.ready_path or "").encode()
 
 
 class LiveConfig:
     """A worker's active config, and the runtime state that survives config changes."""
 
     def __init__(
-        self,
-        worker: WorkerState,
-        workers: int,
-        clients: set[ClientConnection | Http2Connection | TcpConnection],
-        table: Callable[[str], Table],
+        self, worker: WorkerState, workers: int, clients: set[AnyClient], table: Callable[[str], Table]
     ) -> None:
         self.router = Router((), (), ())
         self.runtime_hosts = RuntimeHosts()
@@ -112,13 +98,13 @@ class LiveConfig:
         self.purges = PurgeLog()
         self.ejections = EjectionReporter(worker.worker, worker.rng)
         self._static_roots = StaticRoots(worker.loop, worker.meters)
-        self.plugins = PluginHost(worker.loop, worker.meters, worker.rng, table)
-        self.cache = WorkerCache(worker.loop, worker.meters, self.purges, workers)
+        self.plugins = PluginHost(worker, table)
+        self.cache = WorkerCache(worker, self.purges, workers)
         self._worker = worker
         self._clients = clients
         self._listeners: dict[str, Listener] = {}
         self._by_address: dict[str, str] = {}  # includes addresses that were removed
-        self._configured: dict[str, str] = {}
+        self.addresses: dict[str, str] = {}  # The name of the listener for each configured address.
         self._route_contexts: dict[tuple[str, str, str], RouteContext] = {}
         self._log: AccessLogWriter | None = None
         self._config: WorkerConfig | None = None
@@ -146,14 +132,9 @@ class LiveConfig:
         """Whether the listener is configured, or was removed but may still have clients."""
         return listener in self._listeners
 
-    @property
-    def addresses(self) -> Mapping[str, str]:
-        """The name of the listener for each configured address."""
-        return self._configured
-
     def is_address_removed(self, address: str) -> bool:
         """Whether `address` has been removed from the config."""
-        return address not in self._configured
+        return address not in self.addresses
 
     def upstream_for(self, name: str, host: str) -> LiveUpstream | None:
         """Return an upstream or, if its site has `own_backends`, its child for a normalised host."""
@@ -231,7 +212,7 @@ class LiveConfig:
             if name not in self.upstreams and policy.balance in POLICIES:
                 if any(each.serves for each in endpoints.get(name, ())):
                     continue  # Only `install` creates children.
-                upstream = self._next_upstreams[name] = self._create_upstream(name)
+                upstream = self._next_upstreams[name] = LiveUpstream(name, self._worker, self.ejections)
                 ejections = None if change.ejections is None else change.ejections.get(name, {})
                 upstream.install(policy, endpoints.get(name, ()), health.get(name, {}), pem_data, ejections)
                 yield None
@@ -242,12 +223,6 @@ class LiveConfig:
         prepared = self._next_upstreams if self._next_upstreams_complete else {}
         self._next_upstreams, self._next_upstreams_complete = {}, False
         return prepared
-
-    def _create_upstream(self, name: str) -> LiveUpstream:
-        worker = self._worker
-        return LiveUpstream(
-            name, worker.loop, worker.deadlines, worker.meters, worker.rng, worker.counts, self.ejections
-        )
 
     def _take_tables(self, config: WorkerConfig) -> PreparedConfig:
         """Return the lookup tables for `config`, and build them now if it was not prepared."""
@@ -358,7 +333,7 @@ class LiveConfig:
         self.acme_hosts, self.acme_thumbprint = frozenset(config.acme_hosts), config.acme_thumbprint
         names = {upstream.name for upstream in config.upstreams}
         self._install_listeners(config.listeners, names)
-        self._worker.own_sockets.configure(self._configured, config.control_addresses)
+        self._worker.own_sockets.configure(self.addresses, config.control_addresses)
         self._install_tls(tables)
         self.plugins.apply_config(config, sources, self._listeners.values())
         self._static_roots.apply_config(config, tables.guards)
@@ -374,7 +349,7 @@ class LiveConfig:
             self.removed_upstreams.append(removed)
         worker = self._worker
         for name in names - self.upstreams.keys():
-            self.upstreams[name] = self._create_upstream(name)
+            self.upstreams[name] = LiveUpstream(name, self._worker, self.ejections)
         worker.error_pages = {
             (listener.name, status): sources[digest].decode()
             for listener in self._listeners.values()
@@ -410,10 +385,8 @@ class LiveConfig:
         They use the current listener of the same name, or else its last known settings.
         """
         previous = self._listeners
-        in_use = {client.listener.name for client in self._clients} | set(self._configured.values())
-        self._configured = {
-            address: listener.name for listener in listeners for address in listener.addresses
-        }
+        in_use = {client.listener.name for client in self._clients} | set(self.addresses.values())
+        self.addresses = {address: listener.name for listener in listeners for address in listener.addresses}
         self._listeners = {listener.name: listener for listener in listeners}
         for name in previous.keys() & in_use - self._listeners.keys():
             removed = previous[name]
@@ -421,7 +394,7 @@ class LiveConfig:
             self._listeners[name] = replace(removed, upstream=known)
         self._by_address = {
             address: name for address, name in self._by_address.items() if name in self._listeners
-        } | self._configured
+        } | self.addresses
         self.trusted_proxies = {
             name: Networks(listener.trusted_proxies)
             for name, listener in self._listeners.items()
@@ -434,7 +407,7 @@ class LiveConfig:
         for name, listener in self._listeners.items():
             if listener.tls is not None:
                 tls = previous.get(name) or ServerTls(self._worker, name, self._tls_revocations)
-                if name in self._configured.values():
+                if name in self.addresses.values():
                     tls.configure(listener, listener.tls, tables.certificates[name], self._pem_data)
                 self.tls[name] = tls
 
@@ -457,11 +430,7 @@ class LiveConfig:
             if name is not None or (route is not None and route.files and not route.split):
                 context = self.route_context(listener.name, route, name or "")
                 upstream = self.upstreams[name] if name is not None else None
-                trusts_proxies = bool(listener.trusted_proxies)
-                yield (
-                    listener.name,
-                    ResolvedRoute(context, upstream, listener.ready_path, trusts_proxies=trusts_proxies),
-                )
+                yield listener.name, ResolvedRoute(context, upstream, listener)
 
     def _checks_each_client(self, route: Route) -> bool:
         """Whether the route admits only some clients, so that no request may take a precomputed result."""
@@ -483,10 +452,7 @@ class LiveConfig:
             return
         if len(self.route_cache) >= ROUTE_CACHE_MAX:
             self.route_cache.clear()
-        trusts_proxies = bool(listener.trusted_proxies)
-        self.route_cache[route_key] = ResolvedRoute(
-            context, upstream, listener.ready_path, trusts_proxies=trusts_proxies
-        )
+        self.route_cache[route_key] = ResolvedRoute(context, upstream, listener)
 
     def _configure_access_log(self, config: WorkerConfig) -> None:
         settings, log, worker = config.access_log, self._log, self._worker
@@ -548,20 +514,28 @@ class LiveConfig:
         return row
 
     def set_blocklist(self, until: Mapping[str, float]) -> None:
-        """Replace the block list, and disconnect the clients that are on it."""
+        """Replace the block list, and abort the requests that it covers, or a flood could last for hours."""
         self.blocks.replace(until, self._wall_time())
         blocked = self.blocks.clients
-        if blocked is not None:
-            for client in tuple(self._clients):
-                abort_if_blocked(client, blocked, self.block_exemptions_for(client))
+        if blocked is None:
+            return
+        for client in tuple(self._clients):
+            if self.is_blocked(client):
+                client.kill(BLOCKED)
+                continue
+            for exchange in client.exchanges:
+                if exchange.client_info.address in blocked:
+                    exchange.end_early(BLOCKED_REPLY)
 
-    def block_exemptions_for(
-        self, client: ClientConnection | Http2Connection | TcpConnection
-    ) -> Networks | None:
-        """Return the networks in which `client.peer` is a proxy for many clients, and so is not blocked."""
+    def is_blocked(self, client: AnyClient) -> bool:
+        """Whether the peer is blocked. Trusted proxies are exempt, because they carry many clients."""
+        blocked = self.blocks.clients
+        if blocked is None or client.peer not in blocked:
+            return False
         if isinstance(client, TcpConnection) and client.proxy_addresses is not None:
-            return None  # The PROXY header has named the real client.
-        return self.trusted_proxies_of(client.listener.name)
+            return True  # The PROXY header has named the real client.
+        trust = self.trusted_proxies_of(client.listener.name)
+        return not (trust and client.peer in trust)
 
     def trusted_proxies_of(self, listener: str) -> Networks | None:
         """Return a listener's `trusted_proxies`, or None if it has none."""
@@ -711,8 +685,3 @@ class LiveConfig:
         if self._config is not None:
             names.update(("route", each.name) for each in self._config.routes)
         return names
-
-
-def hash_key_setting(policy: Upstream) -> str:
-    """Return an upstream's `hash_by`, or "" if it does not use hash load balancing."""
-    return policy.hash_key if policy.balance == "hash" else ""

@@ -28,8 +28,8 @@ from lb.net.request_queue import anonymous_key, client_key, is_anonymous
 from lb.plugin import Table
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer_store import BufferBudget
-from lb.proxy.clients.admission import AdmissionServer, NewClient
-from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_MESSAGE, is_blocked
+from lb.proxy.clients.admission import AdmissionServer, AnyClient, NewClient
+from lb.proxy.clients.blocklist import BLOCKED_REPLY
 from lb.proxy.clients.client import Client
 from lb.proxy.clients.connection_limits import (
     FDS_PER_CLIENT,
@@ -43,11 +43,10 @@ from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
-from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_setting
+from lb.proxy.live_config import LiveConfig, RouteKey
 from lb.proxy.overload import FdBudget
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.hooks import run_request_plugins
-from lb.proxy.route_context import RouteContext
 from lb.proxy.shedder import OVERLOADED, LoadShedder
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
@@ -89,7 +88,7 @@ class ProxyServer(AdmissionServer):
         self._peak_clients = 0  # peak since memory was last returned to the kernel
         self.shutting_down = False  # Shutdown is imminent, so new connections start out draining.
         self.ready_probed = False  # Set by a readiness probe; the worker clears it at each heartbeat.
-        self.clients: set[ClientConnection | Http2Connection | TcpConnection] = set()
+        self.clients: set[AnyClient] = set()
         # These are not in `clients` yet. A drain waits for them, because a request may be on its way.
         self.quic_handshakes = 0
         self.config = LiveConfig(self.worker, workers, self.clients, table)
@@ -295,10 +294,7 @@ class ProxyServer(AdmissionServer):
             transport.data_received(data)
 
     def should_drop_blocked(self, client: ClientConnection) -> bool:
-        blocked = self.config.blocks.clients
-        if blocked is None or not is_blocked(
-            client, blocked, self.config.trusted_proxies_of(client.listener.name)
-        ):
+        if self.config.blocks.clients is None or not self.config.is_blocked(client):
             return False
         limit = self._worker_share(client.listener.limits.connections)
         return client.connection_limits.open > limit * BLOCKED_FRACTION or not self.fd_budget.has_headroom
@@ -356,10 +352,9 @@ class ProxyServer(AdmissionServer):
         return self.config.upstreams.get(name)
 
     def is_connection_blocked(self, client: TcpConnection) -> bool:
-        blocked = self.config.blocks.clients
-        return blocked is not None and is_blocked(client, blocked, self.config.block_exemptions_for(client))
+        return self.config.is_blocked(client)
 
-    def on_connection_closed(self, client: ClientConnection | Http2Connection | TcpConnection) -> None:
+    def on_connection_closed(self, client: AnyClient) -> None:
         if client in self.clients:
             self.clients.remove(client)
             if client.rejection is not None:
@@ -460,22 +455,16 @@ class ProxyServer(AdmissionServer):
         elif route is not None and route.requires_client_cert and client.info.certificate is None:
             upstream, reply, chain = None, _NO_CLIENT_CERT, None
         elif route is not None and self.config.maintenance.refuses(route, info.address):
-            upstream, reply, chain = (
-                None,
-                MAINTENANCE_REPLY,
-                self.config.maintenance_chain(listener.name, route),
-            )
+            upstream, reply = None, MAINTENANCE_REPLY
+            chain = self.config.maintenance_chain(listener.name, route)
         elif upstream is not None:
             key = self.balancer_key(upstream, info, path, fields)
         elif route is None or route.files is None:
             reply = _local_reply_for(match)
         if reply is None and not values.was_queried:
             self.config.memoise_route_match(route_key, listener, route, context, upstream)
-        sent = (
-            head
-            if normalised == received
-            else self._with_safe_target(head, listener.name, values, match, chain)
-        )
+        is_normal = normalised == received
+        sent = head if is_normal else self._with_safe_target(head, listener.name, values, match, chain)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, sent, started)
         exchange.target = head.target  # The access log shows what the client sent.
         _start_exchange(exchange, chain, key, reply, monotonic())
@@ -521,7 +510,8 @@ class ProxyServer(AdmissionServer):
     ) -> bytes:
         """Return the key for hash load balancing, which also has the client's group during a deploy."""
         assert upstream is not None, "internal error: the route has no upstream"
-        source, deploy = hash_key_setting(upstream.policy), upstream.deploy
+        policy, deploy = upstream.policy, upstream.deploy
+        source = policy.hash_key if policy.balance == "hash" else ""
         key = self._hash_key(source, info, target, fields) if source else b""
         if deploy is None:
             return key
@@ -550,7 +540,7 @@ class ProxyServer(AdmissionServer):
         blocked, info = self.config.blocks.clients, self._client_info(client, head.fields)
         if blocked is None or info.address not in blocked or _is_readiness_probe(client, head):
             return False
-        self.respond(client, head, started, Reply(403, BLOCKED, BLOCKED_MESSAGE), info)
+        self.respond(client, head, started, BLOCKED_REPLY, info)
         return True
 
     def _reject_if_shed(self, client: Client, head: RequestHead, started: float) -> bool:
@@ -618,7 +608,7 @@ class ProxyServer(AdmissionServer):
     def respond(
         self, client: Client, head: RequestHead, started: float, reply: Reply, info: ClientInfo | None = None
     ) -> None:
-        context, info = self._no_route_context(client), info or client.info
+        context, info = self.config.route_context(client.listener.name, None, ""), info or client.info
         client.exchange = Exchange(self.worker, context, None, client, info, head, started)
         client.exchange.target = mask_userinfo(head.target)
         client.exchange.respond(reply)
@@ -627,9 +617,6 @@ class ProxyServer(AdmissionServer):
         method, target = request_line_for_log(data)
         head = RequestHead(b"", method, target, 1, RequestFields(b"\r\n"))
         self.respond(client, head, monotonic(), reply)
-
-    def _no_route_context(self, client: Client) -> RouteContext:
-        return self.config.route_context(client.listener.name, None, "")
 
     def _readiness_reply(self, client: Client) -> Reply:
         self.ready_probed = True

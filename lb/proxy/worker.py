@@ -76,7 +76,6 @@ class Worker:
         self._active_snapshot = 0
         self._serving = False
         self._server: ProxyServer | None = None  # None until the `InitWorker` message.
-        self._meters: MetricsWriter | None = None  # None until the `InitWorker` message.
         self._stream: FrameStream | None = None
         self._default_drain_s = 0.0  # Default drain timeout, in seconds.
         self._shutdown_drain_s: float | None = None  # Drain timeout in seconds; set when shutdown begins.
@@ -212,20 +211,20 @@ class Worker:
 
     def _export_loop_lag(self, seconds: float) -> None:
         """Export the event loop lag, which indicates an overloaded worker."""
-        if self._meters is not None:
-            slot = self._meters.gauge("lb_worker_loop_lag_seconds", worker=str(self._slot))
-            self._meters.view[slot] = max(0, int(seconds * 1e6))
+        if self._server is not None:
+            meters = self._server.worker.meters
+            slot = meters.gauge("lb_worker_loop_lag_seconds", worker=str(self._slot))
+            meters.view[slot] = max(0, int(seconds * 1e6))
 
     def _initialise(self, message: msg.InitWorker, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
         metrics, counts, tables, cache, invalidations, rules, *snapshot = fds
         self._apply_settings(message.settings)
-        self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
             self._loop,
             self._slot,
             message.settings.workers,
-            meters,
+            MetricsWriter(metrics),
             random.Random(),
             SharedTableMemory(tables).table,
             SharedCounts(counts, self._slot, message.settings.workers),

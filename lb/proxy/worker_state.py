@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import random
 from time import CLOCK_REALTIME, clock_gettime, monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from wsgiref.handlers import format_date_time
 
 from lb.http.local_reply import render_reply
+from lb.http.message import RequestHead
 from lb.http.reply import Reply
 from lb.http2.memory_budget import MemoryBudget
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import Listener, TicketSecrets
 from lb.proxy.access_log import AccessLogWriter
+from lb.proxy.bodies.buffer_store import BufferBudget
 from lb.proxy.own_sockets import OwnSockets
 from lb.proxy.recent_requests import RecentRequests
 from lb.proxy.request_monitor import RequestMonitor
@@ -22,11 +24,7 @@ from lb.proxy.sockets.host_contexts import HostCertificateSource
 from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metric_names import method_label
 from lb.telemetry.metrics import MetricsWriter
-
-if TYPE_CHECKING:
-    from lb.http.message import RequestHead
-    from lb.proxy.bodies.buffer_store import BufferBudget
-    from lb.telemetry.request_record import Record
+from lb.telemetry.request_record import Record
 
 # Write buffer watermarks, in bytes. The data source is paused above WRITE_HIGH, and resumed at
 # WRITE_LOW.

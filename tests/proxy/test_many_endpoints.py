@@ -11,7 +11,7 @@ import trustme
 
 from lb.model import Endpoint, Upstream, UpstreamTls
 from lb.proxy.backends.upstream import LiveUpstream
-from lb.proxy.sockets.deadlines import DeadlineTimer
+from lb.proxy.worker_state import WorkerState
 from lb.telemetry.metrics import MetricsWriter
 
 MANY = 200
@@ -39,7 +39,7 @@ async def test_replacing_endpoints_is_not_quadratic() -> None:
     loop = asyncio.get_running_loop()
     with mmap.mmap(-1, 4 << 20) as memory:
         meters = MetricsWriter(memory)
-        upstream = LiveUpstream("app", loop, DeadlineTimer(loop), meters, random.Random(7))
+        upstream = LiveUpstream("app", WorkerState(loop, meters, random.Random(7), 0))
         upstream.install(Upstream("app"), endpoints(0), {}, {})
         first = upstream.endpoints_named(upstream.backend_keys)
         upstream.install(Upstream("app"), endpoints(1), {}, {})
@@ -64,9 +64,7 @@ async def test_upstreams_share_a_tls_context_until_their_ca_changes() -> None:
         return endpoint.pool._context
 
     with mmap.mmap(-1, 4 << 20) as memory, closing(MetricsWriter(memory)) as meters:
-        first, second = (
-            LiveUpstream(name, loop, DeadlineTimer(loop), meters, random.Random(7)) for name in "ab"
-        )
+        first, second = (LiveUpstream(name, WorkerState(loop, meters, random.Random(7), 0)) for name in "ab")
         old = install(first, "old")
         assert install(second, "old") is old
         new = install(first, "new")

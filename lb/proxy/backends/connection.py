@@ -7,9 +7,10 @@ reports the response to a `BackendExchange`.
 
 from __future__ import annotations
 
+import asyncio
 from abc import abstractmethod
 from time import monotonic
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from lb.balance.retry import Failure
 from lb.http.long_lived import is_long_poll, is_streaming
@@ -19,9 +20,6 @@ from lb.model import route_key_path
 from lb.proxy.bodies.request_body import BodySink, RequestBody
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER
-
-if TYPE_CHECKING:
-    import asyncio
 
 INTERIM_BYTES_MAX: Final = 128 * 1024  # Maximum bytes of 1xx responses that are forwarded for one request.
 LONG_POLL_MAX_S: Final = 660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
@@ -170,8 +168,8 @@ def grant_streaming_extension(exchange: BackendExchange, head: ResponseHead | No
     return extension
 
 
-class BackendStream(BodySink):
-    """Carries one attempt of a request. Every `now` argument is monotonic time in seconds."""
+class ResponseSource(BodySink):
+    """A `BackendStream` or a `LocalOrigin`. Every `now` argument is monotonic time in seconds."""
 
     __slots__ = ("reuse_delay_s",)
 
@@ -181,23 +179,6 @@ class BackendStream(BodySink):
     def unsent_bytes(self) -> int:
         """The bytes of the request that are buffered because the backend has not read them."""
         return 0
-
-    @abstractmethod
-    def send_request(
-        self,
-        exchange: BackendExchange,
-        head: RequestHead,
-        host: bytes,
-        via: bytes,
-        body: RequestBody | None,
-        now: float,
-    ) -> None:
-        """
-        Send the request headers and any buffered body. Response events go to `exchange`.
-
-        The response timeout runs only while the backend has the complete request or has stopped
-        reading it, so that a slow client does not count against the backend.
-        """
 
     def splice_target(self) -> asyncio.Transport | None:
         """Return the transport to splice the request body to, or None if that is not possible."""
@@ -216,21 +197,17 @@ class BackendStream(BodySink):
         A negative result is the time for which the backend has waited for more of the request.
         """
 
-    @abstractmethod
     def send_tunnel_data(self, data: bytes) -> None:
-        """Send tunnel data."""
+        """Send tunnel data. Only HTTP/1.1 connections carry tunnels."""
 
-    @abstractmethod
     def suspend_response_timeout(self) -> None:
         """Suspend the response timeout, because the client has been sent 100 Continue."""
 
-    @abstractmethod
     def half_close(self) -> None:
         """Half-close the request side. Reading continues, without timeout extensions."""
 
-    @abstractmethod
     def ensure_dead_peer_detection(self) -> None:
-        """Enable TCP keepalive, to detect a dead backend."""
+        """Enable TCP keepalive to detect a dead backend, unless the connection has its own checks."""
 
     @abstractmethod
     def pause_reading(self) -> None:
@@ -240,10 +217,32 @@ class BackendStream(BodySink):
     def resume_reading(self) -> None:
         """Resume reading."""
 
-    @abstractmethod
     def release(self, exchange: BackendExchange, now: float) -> None:
-        """Make the connection available for reuse after a complete response."""
+        """Free what a complete response has occupied, such as an HTTP/1.1 connection."""
 
     @abstractmethod
     def close(self) -> None:
         """Abort immediately, without notifying the request."""
+
+
+class BackendStream(ResponseSource):
+    """Carries one attempt of a request to a backend."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def send_request(
+        self,
+        exchange: BackendExchange,
+        head: RequestHead,
+        host: bytes,
+        via: bytes,
+        body: RequestBody | None,
+        now: float,
+    ) -> None:
+        """
+        Send the request headers and any buffered body. Response events go to `exchange`.
+
+        The response timeout runs only while the backend has the complete request or has stopped
+        reading it, so that a slow client does not count against the backend.
+        """

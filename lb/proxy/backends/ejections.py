@@ -12,13 +12,11 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from lb.balance.outlier import Ejection, Ejections
 from lb.ipc.worker_messages import EjectionReport, EndpointRecovered, OutlierDetected
-
-if TYPE_CHECKING:
-    from lb.model import Outlier
+from lb.model import Upstream
 
 log = logging.getLogger(__name__)
 
@@ -33,9 +31,7 @@ class EjectingUpstream(Protocol):
     id: str
     name: str
     ejections: Mapping[str, Ejection]
-
-    @property
-    def outlier_config(self) -> Outlier: ...
+    policy: Upstream
 
     def health_by_id(self) -> dict[str, bool]: ...
     def set_ejections(self, ejections: Mapping[str, Ejection]) -> None: ...
@@ -78,7 +74,7 @@ class EjectionReporter:
             address,
             cause,
             self.slot,
-            rule=upstream.outlier_config,
+            rule=upstream.policy.outlier,
             pool=upstream.health_by_id(),
             now=now,
             rng=self._rng,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -13,7 +12,6 @@ from lb.balance.failure_penalty import FailurePenalty
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
 from lb.ipc.shared_counts import SharedCount
 from lb.model import FAILING, HTTPS, Drain, Endpoint, Health, State, endpoint_authority
-from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
@@ -243,29 +241,15 @@ class LiveEndpoint:
 
 
 class EndpointWaiter(Protocol):
-    """A request or TCP connection in an upstream's queue. `QueuedExchange` documents the members."""
-
-    excluded: Sequence[LiveEndpoint]
-
-    def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None: ...
-
-    def on_queue_timeout(self) -> None: ...
-
-
-class QueuedExchange(BackendExchange):
-    """An in-flight request, as seen by the upstream's queue."""
-
-    __slots__ = ("excluded",)
+    """A request or TCP connection, as seen by the upstream's queue."""
 
     excluded: Sequence[LiveEndpoint]  # endpoints that must not receive the request
 
-    @abstractmethod
     def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
         """Leave the upstream's queue and start an attempt on `endpoint`."""
 
-    @abstractmethod
     def on_queue_timeout(self) -> None:
-        """Return 503 because no endpoint became free within `limits.queue_timeout`."""
+        """Fail because no endpoint became free within `limits.queue_timeout`."""
 
 
 class QueuedRequest:

@@ -39,10 +39,11 @@ from lb.proxy.backends.connection import (
     grant_streaming_extension,
 )
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
+from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.splice_download import DOWNLOAD_SPLICE_MIN, SPLICES_MAX, Splice
 from lb.proxy.bodies.tunnel import set_tcp_keepalive
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.read_after_reset import read_remaining
+from lb.proxy.sockets.raw_socket import read_remaining
 from lb.proxy.sockets.send_progress import (
     FIRST_CHECK_S,
     QUICKACK_BODY_MAX,
@@ -56,7 +57,6 @@ from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
     from lb.proxy.backends.http1_pool import Http1Pool
-    from lb.proxy.bodies.request_body import RequestBody
 
 COPIED_BYTES_MAX: Final = 8 * 1024  # Up to this size, copying is cheaper than a memoryview.
 _EMPTY: Final[BytesLike] = b""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from time import monotonic
 from typing import Final
 
@@ -11,12 +10,12 @@ from lb.balance.retry import Failure
 from lb.errors import InternalError
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.http1 import BackendConnection
-from lb.proxy.backends.pool import CONNECTS_MAX, ConnectionWaiter, Pool, format_connect_error
-from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
+from lb.proxy.backends.pool import CONNECTS_MAX, TIMED_OUT, ConnectionWaiter, Pool, format_connect_error
+from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.worker_state import WorkerState
 
 KEEPALIVE_REQUESTS_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
 IDLE_HINT_MAX_S: Final = 60.0
-TIMED_OUT: Final = "the upstream's timeouts.connect expired"
 FOLLOW_S_MAX: Final = 0.05  # An older pending connection says too little about a new one.
 SURPLUS_IDLE_S: Final = 1.0  # How long a worker that is behind keeps a connection beyond `idle_max`.
 
@@ -146,9 +145,7 @@ class Http1ConnectAttempt(ConnectionWaiter):
 class Http1Pool(Pool):
     """Reuses idle connections in LIFO order, so that surplus connections time out."""
 
-    def __init__(
-        self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
-    ) -> None:
+    def __init__(self, address: str, worker: WorkerState) -> None:
         self._idle: list[BackendConnection] = []
         self._pinned: set[BackendConnection] = set()  # idle, and pinned to one client each
         self._all: set[BackendConnection] = set()
@@ -157,7 +154,7 @@ class Http1Pool(Pool):
         self._leader: Http1ConnectAttempt | None = None  # the pending attempt that new ones may follow
         # The request counts at the last `close_unused_connections`.
         self._last_request_counts: dict[BackendConnection, int] = {}
-        super().__init__(address, loop, deadlines, rng)
+        super().__init__(address, worker)
 
     @property
     def idle_count(self) -> int:

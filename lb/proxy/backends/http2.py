@@ -47,6 +47,7 @@ from lb.proxy.backends.connection import (
     describe_expired_timeout,
     grant_streaming_extension,
 )
+from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.http2_socket import (
     BRIEF_PAUSE_S,
@@ -55,13 +56,12 @@ from lb.proxy.sockets.http2_socket import (
     RPC_IDLE_S,
     Http2Socket,
 )
-from lb.proxy.sockets.read_after_reset import has_unread_data
+from lb.proxy.sockets.raw_socket import has_unread_data
 from lb.proxy.sockets.tls import TlsAlertError
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
     from lb.proxy.backends.http2_pool import Http2Pool
-    from lb.proxy.bodies.request_body import RequestBody
 
 # Silence with open streams before a PING is sent. gRPC servers penalise four pings in 5 minutes.
 PING_AFTER_S: Final = 330.0
@@ -241,10 +241,6 @@ class Http2BackendConnection(Http2Socket):
     # Called by streams.
 
     @property
-    def stall_timeout(self) -> float:
-        return self.pool.stall_timeout
-
-    @property
     def got_goaway_after_response(self) -> bool:
         """Whether the backend has sent both a response and a GOAWAY on this connection."""
         return self._got_goaway and self.response_count > 0
@@ -266,9 +262,6 @@ class Http2BackendConnection(Http2Socket):
         self._resets.add(now)
         if code == ErrorCode.REFUSED_STREAM and self._resets.count > 1:
             self.expires = 0.0  # The handlers of cancelled streams may still occupy its slots.
-
-    def watch(self, stream: Http2BackendStream) -> None:
-        self.pool.watch(stream)
 
     def fail_stream_unprocessed_soon(self, stream: Http2BackendStream) -> None:
         """
@@ -485,7 +478,7 @@ class Http2BackendStream(BackendStream):
         connection.mark_awaiting_reply(now)
         if self.id >= 2 * LIFETIME_STREAMS_MAX:
             connection.expires = 0.0
-        connection.watch(self)
+        connection.pool.watch(self)
         if body is None:
             self._request_done = True
             # Server-sent events need no large window, and a large window needs free memory.
@@ -539,9 +532,6 @@ class Http2BackendStream(BackendStream):
         stream = self._connection.engine.find_stream(self.id)
         return 0 if stream is None else stream.memory
 
-    def send_tunnel_data(self, data: bytes) -> None:
-        """Do nothing: HTTP/2 streams are never used as tunnels."""
-
     def suspend_response_timeout(self) -> None:
         self._request_done = False
         self._update_deadline()
@@ -550,13 +540,10 @@ class Http2BackendStream(BackendStream):
         # The request is complete, so the stream is already half-closed.
         self._connection.arm_presumed_dead_timer()
         route_timeout = 0.0 if self._exchange is None else self._exchange.response_timeout
-        self._stall_s = min(self._stall_s, route_timeout or self._connection.stall_timeout)
+        self._stall_s = min(self._stall_s, route_timeout or self._connection.pool.stall_timeout)
         if self.deadline != NEVER:
             timeout = self._stall_s if self.has_response else self._response_s
             self.deadline = min(self.deadline, monotonic() + timeout)
-
-    def ensure_dead_peer_detection(self) -> None:
-        """Do nothing: the connection does its own liveness checks."""
 
     def pause_reading(self) -> None:
         if not self._paused:
@@ -571,9 +558,6 @@ class Http2BackendStream(BackendStream):
         read_ahead = self._exchange is not None and self._exchange.can_read_ahead
         self._release_window(flows=read_ahead and monotonic() < self._paused_at + BRIEF_PAUSE_S)
         self._update_deadline()
-
-    def release(self, exchange: BackendExchange, now: float) -> None:
-        """Do nothing: the stream closes on its own, and the connection stays in the pool."""
 
     def close(self) -> None:
         self._exchange = None
@@ -717,7 +701,6 @@ class Http2BackendStream(BackendStream):
 
     def on_deadline(self, now: float) -> None:
         """Time out the wait for the response headers or body, unless it may be extended."""
-        has_response = self._body is not None
         exchange = self._exchange
         extension = (
             0.0 if exchange is None else grant_streaming_extension(exchange, self._head, self._stall_s)
@@ -730,9 +713,8 @@ class Http2BackendStream(BackendStream):
         self.close()
         self.deadline = NEVER
         if exchange is not None:
-            exchange.on_backend_failure(
-                Failure.TIMEOUT, describe_expired_timeout(exchange, has_response=has_response)
-            )
+            detail = describe_expired_timeout(exchange, has_response=self.has_response)
+            exchange.on_backend_failure(Failure.TIMEOUT, detail)
 
     def fail_invalid_response(self, reason: str) -> None:
         """Cancel the stream because its response is invalid."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from time import monotonic
 from typing import Final
 
@@ -13,8 +12,9 @@ from lb.http2 import reset_budget
 from lb.http2.settings import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.http2 import Http2BackendConnection, Http2BackendStream
-from lb.proxy.backends.pool import CONNECTS_MAX, ConnectionWaiter, Pool, format_connect_error
-from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
+from lb.proxy.backends.pool import CONNECTS_MAX, TIMED_OUT, ConnectionWaiter, Pool, format_connect_error
+from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.worker_state import WorkerState
 
 LEARNED_LIMIT_TTL_S: Final = 600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
 
@@ -32,8 +32,7 @@ class StreamWaiter(ConnectionWaiter):
 
     def on_deadline(self, now: float) -> None:
         """Fail the request, because `timeouts.connect` has expired."""
-        detail = "the upstream's timeouts.connect expired"
-        self._pool.fail_waiter(self, Failure.CONNECT_TIMEOUT, detail)
+        self._pool.fail_waiter(self, Failure.CONNECT_TIMEOUT, TIMED_OUT)
 
 
 class Http2ConnectAttempt:
@@ -70,9 +69,7 @@ class Http2ConnectAttempt:
 class Http2Pool(Pool):
     """Opens streams on existing connections, and adds a connection when all of them are full."""
 
-    def __init__(
-        self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
-    ) -> None:
+    def __init__(self, address: str, worker: WorkerState) -> None:
         self._connections: list[Http2BackendConnection] = []
         self._waiters: dict[StreamWaiter, None] = {}  # There are at most CONNECTS_MAX waiters.
         self._connecting: set[Http2ConnectAttempt] = set()
@@ -80,9 +77,9 @@ class Http2Pool(Pool):
         self.resets_max = reset_budget.RESETS_MAX  # RST_STREAM limit per connection
         self._resets_max_until = NEVER  # when a lower limit expires
         self.silent_since = 0.0  # Connections that have received nothing since are presumed dead.
-        self.watch = deadlines.watch
-        self.unwatch = deadlines.unwatch
-        super().__init__(address, loop, deadlines, rng)
+        self.watch = worker.deadlines.watch
+        self.unwatch = worker.deadlines.unwatch
+        super().__init__(address, worker)
 
     # Called by `Exchange`.
 
@@ -170,7 +167,7 @@ class Http2Pool(Pool):
             return
         self._remove_attempt(attempt)
         if error is None:
-            self._fail_all_waiters(Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired")
+            self._fail_all_waiters(Failure.CONNECT_TIMEOUT, TIMED_OUT)
         else:
             self._fail_all_waiters(self.classify_connect_error(error), format_connect_error(error))
 

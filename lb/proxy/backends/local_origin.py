@@ -8,16 +8,19 @@ outlier detection and retries do not apply.
 
 from __future__ import annotations
 
+from abc import abstractmethod
+
+from lb.http.message import RequestHead
 from lb.http1.framing import BytesLike
-from lb.proxy.backends.connection import BackendExchange, BackendStream
+from lb.proxy.backends.connection import BackendExchange, ResponseSource
 from lb.proxy.bodies.request_body import RequestBody
 
 
-class LocalOrigin(BackendStream):
+class LocalOrigin(ResponseSource):
     """
     Base class for an object that produces the response to a request locally.
 
-    `send_request` must call `on_response_head`, then `on_response_data` for any further body data,
+    `serve` must call `on_response_head`, then `on_response_data` for any further body data,
     and finally `on_response_end`, either immediately or later. Between `pause_reading` and
     `resume_reading`, it may deliver at most one more piece of the body. `close` is called if the
     request ends early. An origin reports its own failures with `end_early`.
@@ -29,14 +32,15 @@ class LocalOrigin(BackendStream):
         self.write_paused = False
         self.reuse_delay_s = 0.0
 
+    @abstractmethod
+    def serve(self, exchange: BackendExchange, head: RequestHead, now: float) -> None:
+        """Start the response to `head`, which is the request as a backend would get it."""
+
     def pause_reading(self) -> None:
         """Stop delivering the body, because the client is slow."""
 
     def resume_reading(self) -> None:
         """Resume delivering the body."""
-
-    def release(self, exchange: BackendExchange, now: float) -> None:
-        """Release resources after the whole response has been delivered."""
 
     def close(self) -> None:
         """Release resources without delivering the rest of the response."""
@@ -47,7 +51,3 @@ class LocalOrigin(BackendStream):
         return 0.0
 
     def send_body(self, payload: BytesLike, body: RequestBody) -> None: ...
-    def send_tunnel_data(self, data: bytes) -> None: ...
-    def suspend_response_timeout(self) -> None: ...
-    def half_close(self) -> None: ...
-    def ensure_dead_peer_detection(self) -> None: ...

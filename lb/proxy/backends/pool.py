@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import random
 import socket
 import ssl
 from abc import ABC, abstractmethod
@@ -24,7 +23,7 @@ from lb.net.tls import CLIENT_CERT_ALERTS, alert_hint
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.sockets import tls
-from lb.proxy.sockets.deadlines import DeadlineTimer
+from lb.proxy.worker_state import WorkerState
 from lb.support.host_port import split_host_port
 from lb.support.linux import is_local_resource_error
 from lb.support.log_throttle import LogThrottle
@@ -35,6 +34,7 @@ CONNECTS_MAX: Final = 1024  # pending connections per endpoint
 LIFETIME_S: Final = 600.0
 LIFETIME_JITTER: Final = 0.2  # This fraction of jitter keeps connections from all expiring together.
 WARN_INTERVAL_S: Final = 60.0  # minimum interval between repeats of a warning
+TIMED_OUT: Final = "the upstream's timeouts.connect expired"
 
 
 A = TypeVar("A", bound=tls.AppProtocol)
@@ -53,19 +53,16 @@ class ConnectionWaiter:
 class Pool(ABC):
     """One worker's connections to one endpoint of an upstream."""
 
-    def __init__(
-        self, address: str, loop: asyncio.AbstractEventLoop, deadlines: DeadlineTimer, rng: random.Random
-    ) -> None:
+    def __init__(self, address: str, worker: WorkerState) -> None:
         self._address = address
         self._host, self._port = split_host_port(address.removeprefix(HTTPS))  # Unused for a Unix socket.
-        self._loop = loop
-        self._deadlines = deadlines
-        self._rng = rng
+        self._loop = worker.loop
+        self._deadlines = worker.deadlines
+        self._rng = worker.rng
         self._closing = False
         self._idle_estimator = IdleTimeoutEstimator()
-        self.avoid_race_until = (
-            0.0  # until then, avoid racing the backend's idle close: see `IdleTimeoutEstimator`
-        )
+        # Until then, avoid racing the backend's idle close: see `IdleTimeoutEstimator`.
+        self.avoid_race_until = 0.0
         self.send_proxy = ""  # the PROXY protocol version to send, or ""
         self._context: ssl.SSLContext | None = None
         self._server_name = ""
@@ -137,8 +134,7 @@ class Pool(ABC):
             pool_key: The PROXY header and SNI name that the connection must have used.
             now: Monotonic time, in seconds.
             avoid_race: Skip connections that the backend may be about to close (RFC 9112 9.3.1).
-                Set for
-                requests that cannot be retried.
+                Set for requests that cannot be retried.
         """
 
     @abstractmethod

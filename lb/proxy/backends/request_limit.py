@@ -14,9 +14,8 @@ from lb.proxy.backends.endpoint import LiveEndpoint
 
 POLL_S: Final = 0.005  # The interval at which a worker with queued requests looks for a free place.
 REFRESH_S: Final = 0.000_1  # The minimum interval between two looks, for each saturated endpoint.
-OVERTAKE_MAX_MS: Final = (
-    50  # A worker leaves a place for one whose first request has waited this much longer.
-)
+# A worker leaves a place for one whose first request has waited this much longer.
+OVERTAKE_MAX_MS: Final = 50
 
 
 class RequestLimit:

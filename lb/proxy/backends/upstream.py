@@ -11,7 +11,6 @@ as it is in the snapshot, and after that until its last request ends.
 from __future__ import annotations
 
 import asyncio
-import random
 import ssl
 from collections import OrderedDict, deque
 from collections.abc import Collection, Container, Mapping, Sequence
@@ -27,14 +26,12 @@ from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
 from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.relay_rules import UNRESTRICTED, RelayRule
-from lb.ipc.shared_counts import SharedCounts
 from lb.model import (
     FAILING,
     HTTPS,
     SNI_FROM_HOST,
     Endpoint,
     Health,
-    Outlier,
     State,
     Upstream,
     UpstreamTls,
@@ -50,8 +47,8 @@ from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
 from lb.proxy.backends.preferred_endpoint import PreferredEndpointIndex
 from lb.proxy.backends.request_limit import POLL_S, RequestLimit
-from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
-from lb.telemetry.metrics import MetricsWriter
+from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.worker_state import WorkerState
 
 QUEUE_MAX: Final = 100_000  # hard limit on queued requests, regardless of the config
 SLOW_START_STEP_S: Final = 1.0  # interval between weight updates during slow start
@@ -72,16 +69,8 @@ class LiveUpstream:
         children: The child of each host name.
     """
 
-    def __init__(
-        self,
-        name: str,
-        loop: asyncio.AbstractEventLoop,
-        deadlines: DeadlineTimer,
-        meters: MetricsWriter,
-        rng: random.Random,
-        counts: SharedCounts | None = None,
-        reporter: EjectionReporter | None = None,
-    ) -> None:
+    def __init__(self, name: str, worker: WorkerState, reporter: EjectionReporter | None = None) -> None:
+        meters, rng = worker.meters, worker.rng
         self.id = self.name = name
         self.children: dict[str, LiveUpstream] = {}
         self._parent: LiveUpstream | None = None
@@ -94,8 +83,7 @@ class LiveUpstream:
         self._installed = False
         self._warming: dict[LiveEndpoint, float] = {}  # when each one's slow start began
         self._warm_at = NEVER
-        self._counts = counts or SharedCounts()
-        self._requests = RequestLimit(name, self._counts)
+        self._requests = RequestLimit(name, worker.counts)
         self._limit = 0  # concurrent requests per endpoint in all workers together; 0 means no limit
         self._saturated = self._requests.saturated
         self._poll_timer: asyncio.TimerHandle | None = None
@@ -116,10 +104,7 @@ class LiveUpstream:
         self.panicking = False
         self.deploy: LiveDeploy | None = None
         self.versions = Versions(0, None)
-        self._loop = loop
-        self._deadlines = deadlines
-        self._meters = meters
-        self._rng = rng
+        self._worker = worker
         self._endpoints: dict[tuple[str, str], LiveEndpoint] = {}
         self._usable: Sequence[LiveEndpoint] = ()
         self._preferred_index: PreferredEndpointIndex | None = None  # Built when a plugin first needs it.
@@ -134,11 +119,9 @@ class LiveUpstream:
 
     def add_child(self, host: str) -> LiveUpstream:
         """Create the child for a host name. It is unusable until its `install` is called."""
-        child = LiveUpstream(
-            self.name, self._loop, self._deadlines, self._meters, self._rng, self._counts, self._reporter
-        )
+        child = LiveUpstream(self.name, self._worker, self._reporter)
         child.id, child._parent = f"{self.name}/{host}", self
-        child._requests = RequestLimit(child.id, self._counts)
+        child._requests = RequestLimit(child.id, self._worker.counts)
         child._saturated = child._requests.saturated
         self.children[host] = child
         return child
@@ -349,11 +332,6 @@ class LiveUpstream:
             live.next_report_at = now + REPORT_EVERY_S
             self._reporter.report_outlier(self, live.id, cause)
 
-    @property
-    def outlier_config(self) -> Outlier:
-        """The outlier detection settings."""
-        return self.policy.outlier
-
     def health_by_id(self) -> dict[str, bool]:
         """Map the ID of each active endpoint with a non-zero weight to whether it is healthy."""
         return {
@@ -400,7 +378,7 @@ class LiveUpstream:
         """Count the start of an attempt. Pair this with `end_attempt` or `end_failed_attempt`."""
         endpoint.in_flight += 1
         if not endpoint.has_metrics:
-            endpoint.init_metrics(self.name, self._meters)
+            endpoint.init_metrics(self.name, self._worker.meters)
         if self._limit:
             self._requests.update(endpoint)
         if self.balancer.counts:
@@ -447,11 +425,11 @@ class LiveUpstream:
     def _release_place(self, endpoint: LiveEndpoint) -> None:
         self._requests.update(endpoint)
         if self._queue and endpoint not in self._saturated:
-            self._loop.call_soon(self._dispatch_queued)
+            self._worker.loop.call_soon(self._dispatch_queued)
 
     def _start_polling(self) -> None:
         if self._limit and self._queue and self._requests.is_shared and self._poll_timer is None:
-            self._poll_timer = self._loop.call_later(POLL_S, self._poll_for_capacity)
+            self._poll_timer = self._worker.loop.call_later(POLL_S, self._poll_for_capacity)
 
     def _poll_for_capacity(self) -> None:
         """Give queued requests the places that other workers have freed."""
@@ -496,12 +474,12 @@ class LiveUpstream:
         if not self.is_worth_waiting(unreachable):
             return None
         if not self._requests.queued.claim(len(self._queue) + 1, min(self.policy.limits.queue, QUEUE_MAX)):
-            self._meters.view[self._queue_rejections] += 1
+            self._worker.view[self._queue_rejections] += 1
             return None
         self.unreachable.update(each for each in unreachable if each not in exchange.excluded)
         entry = QueuedRequest(exchange, key, deadline)
         self._queue[entry] = None
-        self._deadlines.watch(entry)
+        self._worker.deadlines.watch(entry)
         self._start_polling()
         return entry
 
@@ -509,14 +487,14 @@ class LiveUpstream:
         """Release the requests that wait for `endpoint`, because it has accepted a connection."""
         if endpoint in self.unreachable:
             self.unreachable.remove(endpoint)
-            self._loop.call_soon(self._dispatch_queued)
+            self._worker.loop.call_soon(self._dispatch_queued)
 
     def leave_queue(self, entry: QueuedRequest) -> None:
         """Remove a request from the queue."""
         del self._queue[entry]
         self._requests.queued.set(len(self._queue))
         entry.deadline = NEVER  # Its deadline may already be due in the current tick.
-        self._deadlines.unwatch(entry)
+        self._worker.deadlines.unwatch(entry)
 
     def _dispatch_queued(self) -> None:
         """Assign endpoints with free capacity to queued requests, in FIFO order."""
@@ -638,7 +616,7 @@ class LiveUpstream:
             endpoints, deploy = [*self._usable, *zero_weight], self.deploy
             if deploy is not None:
                 endpoints = [live for live in endpoints if deploy.may_keep_clients(live)]
-            index = PreferredEndpointIndex(endpoints, self.policy.balance, self._rng)
+            index = PreferredEndpointIndex(endpoints, self.policy.balance, self._worker.rng)
             self._preferred_index = index
         return index
 
@@ -649,15 +627,15 @@ class LiveUpstream:
         for child in self.children.values():
             queued += len(child._queue)
             panicking = panicking or child.panicking
-        self._meters.view[self._queue_length] = queued
-        self._meters.view[self._panic] = panicking
+        self._worker.view[self._queue_length] = queued
+        self._worker.view[self._panic] = panicking
 
     def _init_metrics_batch(self) -> None:
         """Allocate metrics for one batch of endpoints. Others wait for a tick or a request."""
         for _ in range(min(METRICS_INIT_BATCH, len(self._awaiting_metrics))):
-            self._awaiting_metrics.popleft().init_metrics(self.name, self._meters)
+            self._awaiting_metrics.popleft().init_metrics(self.name, self._worker.meters)
         if self._awaiting_metrics:
-            self._deadlines.wake()
+            self._worker.deadlines.wake()
 
     def _rebuild_balancer(self, now: float) -> None:
         """Rebuild the balancer from the currently eligible endpoints and their weights."""
@@ -678,10 +656,10 @@ class LiveUpstream:
         self._usable, self._preferred_index = usable, None
         self.versions.label(self._endpoints.values(), usable)
         self.balancer = make_upstream_balancer(
-            self.policy.balance, usable, self._rng, self.balancer, self.balancers, self.deploy
+            self.policy.balance, usable, self._worker.rng, self.balancer, self.balancers, self.deploy
         )
         if self._queue:
-            self._loop.call_soon(self._dispatch_queued)  # The change may have added capacity.
+            self._worker.loop.call_soon(self._dispatch_queued)  # The change may have added capacity.
 
     def _open_primary(self) -> list[LiveEndpoint]:
         """Return the agreed primary if it may get connections. This instance's own check has no say."""
@@ -760,8 +738,8 @@ class LiveUpstream:
             return
         live.pool.close_idle_connections()
         if ejection.slot == self._reporter.slot and self._installed:
-            live.init_metrics(self.name, self._meters)
-            self._meters.view[live.ejections[ejection.cause]] += 1
+            live.init_metrics(self.name, self._worker.meters)
+            self._worker.view[live.ejections[ejection.cause]] += 1
 
     def _update_due_trials(self, now: float) -> None:
         """List the ejected endpoints that are due a trial request."""
@@ -796,7 +774,7 @@ class LiveUpstream:
 
     def _create_pool(self, address: str) -> Pool:
         kind = Http2Pool if self.policy.protocol == HTTP2 else Http1Pool
-        return kind(address, self._loop, self._deadlines, self._rng)
+        return kind(address, self._worker)
 
     def _replace_pool_if_protocol_changed(self, live: LiveEndpoint) -> None:
         """Replace an endpoint's pool if the upstream's protocol has changed."""

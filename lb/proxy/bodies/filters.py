@@ -17,8 +17,8 @@ from lb.balance.retry import Failure
 from lb.http.message import RequestHead, ResponseHead
 from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
-from lb.proxy.backends.connection import BackendStream
-from lb.proxy.backends.endpoint import QueuedExchange
+from lb.proxy.backends.connection import BackendExchange
+from lb.proxy.backends.local_origin import LocalOrigin
 
 
 class ResponseFilter:
@@ -126,7 +126,7 @@ class HookFilter(ResponseFilter):
         """Run the `on_finish` hooks. `outcome` is the request's outcome."""
 
 
-class FilterExchange(QueuedExchange):
+class FilterExchange(BackendExchange):
     """An in-flight request, as seen by response filters, the cache and static files."""
 
     __slots__ = ("coalesced_waits", "filters", "first_miss_at", "outgoing_head")
@@ -219,7 +219,7 @@ class FilterExchange(QueuedExchange):
         """Send a local reply through the response filters, which ends the request."""
 
     @abstractmethod
-    def serve_locally(self, origin: BackendStream) -> None:
+    def serve_locally(self, origin: LocalOrigin) -> None:
         """Serve the request from a local origin instead of a backend."""
 
     @abstractmethod

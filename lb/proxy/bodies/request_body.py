@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.balance.retry import REPLAY_BYTES_MAX
 from lb.http.message import RequestFields
 from lb.http1.framing import BytesLike
 from lb.http2.sender import OBJECT_BYTES
-
-if TYPE_CHECKING:
-    from lb.proxy.worker_state import WorkerState
+from lb.proxy.worker_state import WorkerState
 
 COLLECT_TIMEOUT_S: Final = 5.0  # maximum wait for a chunked body to complete
 # Bytes retained per body once the worker's memory budget is used up: a form, but not a file.
@@ -20,7 +18,7 @@ LOW_MEMORY_BYTES_MAX: Final = 4 * 1024
 
 
 class BodySink(ABC):
-    """The part of a `BackendStream` that takes the request body."""
+    """The part of a `ResponseSource` that takes the request body."""
 
     __slots__ = ("write_paused",)
 

@@ -14,7 +14,8 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from lb.proxy.bodies.splice_upload import FLAGS, PIPE_BYTES, close_fds, make_pipe, socket_fd
+from lb.proxy.bodies.splice_upload import FLAGS, PIPE_BYTES, close_fds, make_pipe
+from lb.proxy.sockets.raw_socket import socket_fd
 
 DOWNLOAD_SPLICE_MIN: Final = PIPE_BYTES  # minimum number of body bytes remaining
 # Maximum splices per process, at four file descriptors each. Other bodies are copied.

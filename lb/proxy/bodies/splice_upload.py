@@ -17,6 +17,8 @@ from collections.abc import Iterable
 from fcntl import F_SETPIPE_SZ, fcntl
 from typing import Final
 
+from lb.proxy.sockets.raw_socket import socket_fd
+
 UPLOAD_SPLICE_MIN: Final = 32 * 1024  # with fewer body bytes remaining, copying is faster
 PIPE_BYTES: Final = 512 * 1024  # pipe capacity
 FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
@@ -58,12 +60,6 @@ def splice_pending_bytes(
             close_fds(pipe)
         else:
             _spare_pipes.append(pipe)
-
-
-def socket_fd(transport: asyncio.Transport) -> int:
-    """Return the file descriptor of the transport's socket."""
-    descriptor: int = transport.get_extra_info("socket").fileno()
-    return descriptor
 
 
 def make_pipe() -> tuple[int, int]:

@@ -12,16 +12,14 @@ from __future__ import annotations
 import asyncio
 import socket
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.http.reply import Reply
 from lb.http.websocket import GOING_AWAY, FrameTracker
 from lb.http1.framing import BytesLike
+from lb.proxy.backends.connection import ResponseSource
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.sockets.deadlines import NEVER
-
-if TYPE_CHECKING:
-    from lb.proxy.backends.connection import BackendStream
 
 KEEPALIVE_IDLE_S: Final = 60
 KEEPALIVE_INTERVAL_S: Final = 10
@@ -41,7 +39,7 @@ class Tunnel(ResponseFilter):
     )  # fmt: skip
     __deletable__ = ("_backend", "_exchange")  # For mypyc.
 
-    def __init__(self, exchange: FilterExchange, backend: BackendStream, now: float) -> None:
+    def __init__(self, exchange: FilterExchange, backend: ResponseSource, now: float) -> None:
         self._exchange, self._backend = exchange, backend
         self._idle_s = exchange.tunnel_timeout_s
         self.deadline = now + self._idle_s

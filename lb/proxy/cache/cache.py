@@ -11,7 +11,7 @@ import os
 from collections.abc import Collection
 from enum import Enum
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.http.caching.cache_ignore import CookieAndQueryFilter
 from lb.http.caching.cache_policy import (
@@ -35,7 +35,8 @@ from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.ipc.invalidations import Invalidations, create_invalidation_memory
 from lb.ipc.worker_reports import CachedEntry, CacheLookup
-from lb.model import route_key_path
+from lb.model import Route, route_key_path
+from lb.model import RouteCache as Settings
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.bypass import ProxyHeaderRemover, WriteInvalidator
@@ -45,15 +46,9 @@ from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry, Cach
 from lb.proxy.cache.fill import BACKGROUND, CacheFill
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheStore, find_variant
+from lb.proxy.plugins.chain import PluginChain
+from lb.proxy.worker_state import WorkerState
 from lb.telemetry.local_counters import CounterSlotsByLabel
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from lb.model import Route
-    from lb.model import RouteCache as Settings
-    from lb.proxy.plugins.chain import PluginChain
-    from lb.telemetry.metrics import MetricsWriter
 
 PARSED_REQUESTS_MAX: Final = 1024  # parsed request header blocks that are memoised
 REQUEST_BYTES_MAX: Final = 8192  # A request with larger headers bypasses the cache.
@@ -92,17 +87,11 @@ _EXPLANATIONS: Final = {
 class WorkerCache:
     """A worker's access to the instance's cache, which all its routes share."""
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        meters: MetricsWriter,
-        purges: PurgeLog,
-        workers: int,
-    ) -> None:
+    def __init__(self, worker: WorkerState, purges: PurgeLog, workers: int) -> None:
         self.store = CacheStore()
-        self.claims = FetchClaims(loop, self.store, enabled=workers > 1)
+        self.claims = FetchClaims(worker.loop, self.store, enabled=workers > 1)
         self.background = BackgroundFetches()
-        self._meters = meters
+        self.meters = meters = worker.meters
         self._bytes = meters.gauge("lb_cache_bytes")
         self._evicted = meters.counter("lb_cache_evicted_total")
         self.purges = purges
@@ -152,7 +141,7 @@ class WorkerCache:
 
     def on_tick(self, now: float) -> None:
         """Update the cache metrics, and drop the copies that clients have finished reading."""
-        view, ring = self._meters.view, self.store.ring
+        view, ring = self.meters.view, self.store.ring
         if ring is None:
             view[self._bytes] = 0
             return
@@ -167,7 +156,7 @@ class WorkerCache:
         """Return a route's view of the cache, or None. See `Plugin.routing_cookies` for the cookies."""
         if route.cache is None:
             return None
-        view = RouteCacheView(self, self._meters, route.name, route.cache, routing_cookies, route.site)
+        view = RouteCacheView(self, route.name, route.cache, routing_cookies, route.site)
         plugins = chain.plugins if chain is not None else ()
         view.session_headers = [name.encode() for each in plugins for name in each.declared.session_headers]
         view.uncacheable = UncacheableMemo(view.session_headers)
@@ -249,15 +238,9 @@ class RouteCacheView:
     """The cache as used by one route with that route's settings."""
 
     def __init__(
-        self,
-        cache: WorkerCache,
-        meters: MetricsWriter,
-        route: str,
-        settings: Settings,
-        routing_cookies: Collection[str],
-        site: str,
+        self, cache: WorkerCache, route: str, settings: Settings, routing_cookies: Collection[str], site: str
     ) -> None:
-        self.shared = cache
+        self.shared, meters = cache, cache.meters
         self._view = meters.view
         self._counters: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda result: meters.counter("lb_cache_requests_total", route=route, result=result)
@@ -453,9 +436,8 @@ class RouteCacheView:
             if stale.is_usable_while_revalidating(now) and not (passes and identity is None):
                 if fetching:
                     return MissAction.SERVE_STALE
-                if not is_long_poll(exchange.head) and self._may_fetch_in_background(
-                    exchange, abandoned=False
-                ):
+                may_fetch = self._may_fetch_in_background(exchange, abandoned=False)
+                if may_fetch and not is_long_poll(exchange.head):
                     return MissAction.REFRESH
         if exchange.outgoing_head.method != b"GET" or not self.shared.invalidations.is_owner:
             return MissAction.PASS

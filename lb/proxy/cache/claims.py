@@ -11,15 +11,13 @@ Timers run only while this worker has a claim or follows one. All times are mono
 
 from __future__ import annotations
 
+import asyncio
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.proxy.cache.coalescing import PendingFetch
 from lb.proxy.cache.entry import CacheKey, CacheSlot
 from lb.proxy.cache.store import CacheStore
-
-if TYPE_CHECKING:
-    import asyncio
 
 CLAIM_S = 1.0  # how long a claim lasts without renewal. Not Final: tests patch it.
 RENEW_S: Final = 0.25

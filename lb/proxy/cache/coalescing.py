@@ -10,16 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.http.caching.cache_policy import IdentityKey
+from lb.http.message import RequestHead
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.bodies.filters import FilterExchange
-
-if TYPE_CHECKING:
-    from lb.http.message import RequestHead
-    from lb.proxy.bodies.request_body import RequestBody
 
 WAIT_S_MAX: Final = 30.0  # After waiting this long, a request goes to the backend itself.
 # Fetches that one request may wait for. If the first is for another variant, is purged, or is
@@ -63,15 +60,7 @@ class Waiter(LocalOrigin):
         self.lines = lines
         self.deadline = exchange.first_miss_at + WAIT_S_MAX
 
-    def send_request(
-        self,
-        exchange: BackendExchange,
-        head: RequestHead,
-        host: bytes,
-        via: bytes,
-        body: RequestBody | None,
-        now: float,
-    ) -> None:
+    def serve(self, exchange: BackendExchange, head: RequestHead, now: float) -> None:
         self._fetch.waiting[self] = None
         exchange.worker.deadlines.watch(self)
 

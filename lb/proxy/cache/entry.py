@@ -12,7 +12,7 @@ from __future__ import annotations
 import marshal
 from abc import abstractmethod
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.http.caching.cache_policy import Freshness, IdentityKey, revalidation_headers, variant_key
 from lb.http.conditional import (
@@ -27,11 +27,8 @@ from lb.http.reply import Reply
 from lb.http1.framing import BytesLike, ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
+from lb.proxy.cache.coalescing import PendingFetch
 from lb.proxy.cache.ring import Record
-
-if TYPE_CHECKING:
-    from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.cache.coalescing import PendingFetch
 
 CHUNK_BYTES: Final = 64 * 1024  # body bytes that are sent to a client at a time
 # largest request header block to memoise; most browsers send less
@@ -274,15 +271,7 @@ class CacheEntry(LocalOrigin):
 
     # The `LocalOrigin` interface.
 
-    def send_request(
-        self,
-        exchange: BackendExchange,
-        head: RequestHead,
-        host: bytes,
-        via: bytes,
-        body: RequestBody | None,
-        now: float,
-    ) -> None:
+    def serve(self, exchange: BackendExchange, head: RequestHead, now: float) -> None:
         """Serve the whole response synchronously."""
         response, at, end = self.select_head_and_range(exchange, head, now)
         if at == end or head.method != b"GET":
@@ -387,21 +376,13 @@ class CachedBodyStream(LocalOrigin):
         """`part` has the response headers, and the offsets in `entry.body` of the bytes to send."""
         super().__init__()
         self._part = part
-        self._entry: CacheEntry | None = entry  # The entry is held until `send_request`.
+        self._entry: CacheEntry | None = entry  # The entry is held until `serve`.
         self._store = store
         self._paused = False
         self._reader: EntryReader | None = None
         self._exchange: BackendExchange | None = None
 
-    def send_request(
-        self,
-        exchange: BackendExchange,
-        head: RequestHead,
-        host: bytes,
-        via: bytes,
-        body: RequestBody | None,
-        now: float,
-    ) -> None:
+    def serve(self, exchange: BackendExchange, head: RequestHead, now: float) -> None:
         entry, self._entry = self._entry, None
         assert entry is not None, "internal error: a cached response was served twice"
         response, at, end = self._part

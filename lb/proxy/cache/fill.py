@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from enum import Enum
 from time import monotonic
@@ -30,17 +31,14 @@ from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike, ContentLengthReader, as_bytes
-from lb.http1.parser import copy_request_with_changes
+from lb.http1.parser import with_headers
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.cache.background_fetch import BackgroundSink
-from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader
+from lb.proxy.cache.coalescing import PendingFetch
+from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, CacheSlot, EntryReader
 
 if TYPE_CHECKING:
-    import asyncio
-
     from lb.proxy.cache.cache import RouteCacheView
-    from lb.proxy.cache.coalescing import PendingFetch
-    from lb.proxy.cache.entry import CacheSlot
 
 PARTIAL_STATUSES: Final = frozenset({206, 304, 412, 416})  # results of a request's Range or preconditions
 # These may concern only one client, or mean that the resource is no longer available to any client.
@@ -256,9 +254,8 @@ class CacheFill(ResponseFilter):
 
     def try_continue_without_client(self) -> bool:
         exchange, fetches = self._exchange, self._cache.shared.background
-        if exchange in fetches.exchanges or not (
-            exchange.has_backend and self.needs_response_without_client()
-        ):
+        is_wanted = exchange.has_backend and self.needs_response_without_client()
+        if exchange in fetches.exchanges or not is_wanted:
             return False
         if not self._cache.admit_background_fetch(exchange, abandoned=True):
             return False
@@ -639,12 +636,4 @@ def _has_other_validator(stale: CacheEntry, lines: bytes) -> bool:
 
 def _revalidation_request(head: RequestHead, stale: CacheEntry) -> RequestHead:
     """Return a conditional request that revalidates `stale`, without the client's conditions."""
-    fields = head.fields
-    return copy_request_with_changes(
-        head,
-        target=head.target,
-        forwarded=strip_conditionals(fields.forwarded) + stale.conditional_header_lines,
-        host=fields.host,
-        length=fields.length,
-        chunked=fields.chunked,
-    )
+    return with_headers(head, strip_conditionals(head.fields.forwarded) + stale.conditional_header_lines)

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.http.client_info import ClientInfo, direct_client
 from lb.net.ip import UNIX, normalise_peer_ip
 from lb.net.proxy_protocol import ProxyAddresses, TlsDetails, encode_proxy_header
-
-if TYPE_CHECKING:
-    from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.sockets.tls import TlsTransport
 
 HTTPS_PORT: Final = 443
 UNKNOWN_ADDRESS: Final = "unknown"  # the address of a client that disconnected before getpeername(2)

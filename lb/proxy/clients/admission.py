@@ -1,4 +1,4 @@
-"""The interface through which a new connection is admitted, once its client's address is known."""
+"""The kinds of client connections, and the interface that admits one once its address is known."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from abc import abstractmethod
 from typing import TypeAlias
 
 from lb.proxy.clients.http1 import ClientConnection
+from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.tcp.client import TcpConnection, TcpServer
 
 NewClient: TypeAlias = ClientConnection | TcpConnection
+AnyClient: TypeAlias = ClientConnection | Http2Connection | TcpConnection
 
 
 class AdmissionServer(TcpServer):

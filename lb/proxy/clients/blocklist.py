@@ -7,49 +7,15 @@ would cost a new handshake for each request.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from math import inf
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final
 
 from lb.http.reply import Reply
 from lb.net.cidr import Networks
 
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ClientExchange
-
 BLOCKED: Final = "denied"  # the outcome in the access log
-BLOCKED_MESSAGE: Final = "this client address is temporarily blocked"
-
-
-class BlockableClient(Protocol):
-    """An HTTP/1 or HTTP/2 client connection."""
-
-    @property
-    def peer(self) -> str:
-        """The client's address."""
-
-    @property
-    def exchanges(self) -> Sequence[ClientExchange]:
-        """The in-flight requests on this connection."""
-
-    def kill(self, outcome: str) -> None:
-        """Close the connection immediately, logging `outcome` as the outcome of its requests."""
-
-
-def is_blocked(client: BlockableClient, blocked: Networks, trust: Networks | None) -> bool:
-    """Whether the peer is blocked. Trusted proxies are exempt, because they carry many clients."""
-    address = client.peer
-    return address in blocked and not (trust and address in trust)
-
-
-def abort_if_blocked(client: BlockableClient, blocked: Networks, trust: Networks | None) -> None:
-    """Abort the in-flight requests of newly blocked clients, or a flood could last for hours."""
-    if is_blocked(client, blocked, trust):
-        client.kill(BLOCKED)
-        return
-    for exchange in client.exchanges:
-        if exchange.client_info.address in blocked:
-            exchange.end_early(Reply(403, BLOCKED, BLOCKED_MESSAGE))
+BLOCKED_REPLY: Final = Reply(403, BLOCKED, "this client address is temporarily blocked")
 
 
 class Blocklist:

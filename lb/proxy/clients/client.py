@@ -6,9 +6,9 @@ The interface between a request (exchange) and its client, shared by HTTP/1 and 
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
@@ -17,15 +17,11 @@ from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Listener
 from lb.proxy.backends.pinned_connections import PinnedConnections
+from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
+from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
-    from lb.proxy.exchange_interface import ClientExchange
-    from lb.proxy.sockets.tls_contexts import ServerTls
-    from lb.proxy.worker_state import WorkerState
+from lb.proxy.sockets.tls_contexts import ServerTls
+from lb.proxy.worker_state import WorkerState
 
 BODY_PAUSE_S = 0.2  # a pause this long in a request body suggests that the client is waiting for us
 RATE_GRACE_S = 5.0  # how far a client may fall behind `limits.body_rate_min`
@@ -220,15 +216,12 @@ class Client(ABC):
         """Fail a request whose body has stalled or is slower than `limits.body_rate_min`."""
         if now >= self._rate_deadline:
             self.count_limit_hit("body_rate_min")
-            detail = (
-                "the request body is arriving more slowly than "
-                f"{self.listener_setting_path('limits.body_rate_min')}"
-            )
+            setting = self.listener_setting_path("limits.body_rate_min")
+            detail = f"the request body is arriving more slowly than {setting}"
             exchange.on_client_timeout("client_slow", detail)
         else:
-            detail = (
-                f"{self.listener_setting_path('timeouts.stall')} expired while waiting for the request body"
-            )
+            setting = self.listener_setting_path("timeouts.stall")
+            detail = f"{setting} expired while waiting for the request body"
             exchange.on_client_timeout("client_timeout", detail)
 
     def listener_setting_path(self, key: str) -> str:

@@ -78,20 +78,15 @@ class ConnectionCounters:
         self._floor = 0  # See `FLOOR_DIVISOR`.
         self._by_network: dict[str, SharedCount] = {}
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
-        name = "lb_connections_refused_total"
-        self._refused: CounterSlotsByLabel[str] = CounterSlotsByLabel(
-            lambda reason: meters.counter(name, listener=listener, reason=reason)
-        )
-        self.limits: CounterSlotsByLabel[str] = CounterSlotsByLabel(
-            lambda limit: meters.counter("lb_limit_rejections_total", listener=listener, limit=limit)
-        )
         self.streams = meters.counter("lb_http2_streams_total", listener=listener)
-        self._resets: CounterSlotsByLabel[str] = CounterSlotsByLabel(
-            lambda reason: meters.counter("lb_http2_resets_total", listener=listener, reason=reason)
-        )
-        self._goaways: CounterSlotsByLabel[str] = CounterSlotsByLabel(
-            lambda reason: meters.counter("lb_http2_goaways_total", listener=listener, reason=reason)
-        )
+
+        def counters(name: str, label: str) -> CounterSlotsByLabel[str]:
+            return CounterSlotsByLabel(lambda key: meters.counter(name, listener=listener, **{label: key}))
+
+        self._refused = counters("lb_connections_refused_total", "reason")
+        self.limits = counters("lb_limit_rejections_total", "limit")
+        self._resets = counters("lb_http2_resets_total", "reason")
+        self._goaways = counters("lb_http2_goaways_total", "reason")
 
     @property
     def descriptors(self) -> int:

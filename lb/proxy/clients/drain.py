@@ -10,15 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from heapq import nsmallest
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final
 
+from lb.proxy.clients.admission import AnyClient
 from lb.proxy.tcp.client import TcpConnection
-
-if TYPE_CHECKING:
-    from lb.proxy.clients.http1 import ClientConnection
-    from lb.proxy.clients.http2 import Http2Connection
-
-    AnyClient: TypeAlias = ClientConnection | Http2Connection | TcpConnection
 
 CLOSE_START: Final = 0.5  # fraction of the drain period before the first connection is closed
 CLOSE_END: Final = 0.9  # fraction by which all are closed; the rest is for closing handshakes

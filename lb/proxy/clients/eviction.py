@@ -6,21 +6,17 @@ import select
 import socket
 import struct
 from collections.abc import Collection
-from typing import Final, TypeAlias
+from typing import Final
 
 from lb.net.ip import client_network
 from lb.net.occupancy import Occupancy, Occupant
 from lb.proxy.clients.addresses import UNKNOWN_ADDRESS
-from lb.proxy.clients.http1 import ClientConnection
-from lb.proxy.clients.http2 import Http2Connection
-from lb.proxy.tcp.client import TcpConnection
+from lb.proxy.clients.admission import AnyClient
 
 EVICTIONS_PER_TICK: Final = 256
 QUEUE_LENGTH_ESTIMATE: Final = 8  # For a socket that reveals only whether its accept queue is empty.
 _TCP_INFO_BYTES: Final = 28
 _QUEUE_LENGTH_OFFSET: Final = 24  # offset of `tcpi_unacked`: a listening socket's accept queue length
-
-AnyClient: TypeAlias = ClientConnection | Http2Connection | TcpConnection
 
 
 def accept_queue_length(sock: socket.socket) -> int | None:

@@ -10,7 +10,6 @@ Methods are grouped by caller: the event loop, the exchange and the listener.
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import select
 import socket
@@ -68,7 +67,8 @@ from lb.proxy.clients.client import Client, Server
 from lb.proxy.clients.connection_limits import EVICTED, ConnectionCounters
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.shedder import RequestGate
-from lb.proxy.sockets.deadlines import NEVER, HasDeadline
+from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.sockets.raw_socket import abort_transport, dup_socket, poll_socket
 from lb.proxy.sockets.send_progress import (
     FIRST_CHECK_S,
     QUICKACK_BODY_MAX,
@@ -79,7 +79,6 @@ from lb.proxy.sockets.send_progress import (
 )
 from lb.proxy.sockets.tls import TlsTransport, has_deferred_records
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
-from lb.support.linux import reset_on_close
 from lb.telemetry.request_record import delays_of
 
 JOIN_BYTES_MAX: Final = 8 * 1024  # up to this size, copying is faster than writelines()
@@ -175,11 +174,11 @@ class ClientConnection(Client):
         "_scanned",
         "_server",
         "_splice_enabled",
-        "_started",
         "_ticket",
         "_transport",
         "_unacked",
         "_worker",
+        "active_at",
         "address",
         "connection_limits",
         "draining",
@@ -201,7 +200,7 @@ class ClientConnection(Client):
         self._phase = _IDLE
         self._buffer = b""
         self._scanned = 0  # buffer bytes already searched for the end of the headers
-        self._started = monotonic()  # See `active_at`.
+        self.active_at = monotonic()  # when the connection was accepted, or its latest request started
         self._head_started = 0.0
         self._empty_bytes = 0  # bytes of empty lines before the next request
         self._body: BodyReader | None = None
@@ -267,11 +266,6 @@ class ClientConnection(Client):
         if self._phase is _LINGER:  # Input that arrives after a close would destroy the response.
             return Activity.BUSY if unacked_bytes(transport) else Activity.UNUSED
         return Activity.IDLE if self._request_count and self._phase is not _CLOSED else Activity.UNUSED
-
-    @property
-    def active_at(self) -> float:
-        """The monotonic time at which the connection was accepted, or its latest request started."""
-        return self._started
 
     @property
     def trailers(self) -> bytes:
@@ -588,20 +582,13 @@ class ClientConnection(Client):
         if self._phase is not _CLOSED:
             self._phase = _CLOSED
             # Send RST: some clients would take a FIN for a complete response.
-            self._abort_transport(reset=True)
+            abort_transport(self._transport, reset=True)
 
     # Called by the listener, and by the protocols that handle the socket before this one.
 
     def set_transport(self, transport: asyncio.Transport) -> None:
         """Record the transport before the PROXY header or TLS handshake, so `kill` can close it."""
         self._transport = transport
-
-    def watch(self, other: HasDeadline) -> None:
-        """Register another object's deadline on behalf of this connection."""
-        self._worker.deadlines.watch(other)
-
-    def unwatch_deadline(self, other: HasDeadline) -> None:
-        self._worker.deadlines.unwatch(other)
 
     def set_listener(self, listener: Listener) -> None:
         """Apply new listener settings from the next request on, and drop the cached headers."""
@@ -619,9 +606,9 @@ class ClientConnection(Client):
     def close_when_idle(self) -> None:
         """Close an idle connection, unless a request is already waiting in the socket buffer."""
         ready = self._phase is _IDLE and not self._buffer and self._transport is not None
-        if ready and not self.write_paused and not self._poll_socket(select.POLLIN):
+        if ready and not self.write_paused and not poll_socket(self._transport, select.POLLIN):
             if not self._is_tls():  # Send FIN now; close() takes another loop iteration.
-                with suppress(OSError), self._dup_socket() as sock:
+                with suppress(OSError), dup_socket(self._transport) as sock:
                     sock.shutdown(socket.SHUT_WR)
             self._close()
 
@@ -635,7 +622,7 @@ class ClientConnection(Client):
         if exchange is not None and exchange.is_tunnel:
             self._close()
         elif self._transport is not None:
-            self._abort_transport(reset=exchange is not None)
+            abort_transport(self._transport, reset=exchange is not None)
 
     def evict(self) -> None:
         """Release the connection's slot and socket for another client, whatever its state."""
@@ -772,7 +759,7 @@ class ClientConnection(Client):
     def _start_request(self, head: RequestHead, rest: BytesLike, started: float, now: float) -> None:
         fields = head.fields
         self._request_count += 1
-        self._started, self._empty_bytes = started, 0
+        self.active_at, self._empty_bytes = started, 0
         if fields.close or not head.minor or self._request_count >= REQUESTS_MAX:
             self._last_request = True
         self._body = body = request_body_reader(fields)
@@ -926,8 +913,8 @@ class ClientConnection(Client):
 
     def _poll_disconnect(self, now: float) -> None:
         """Poll for a disconnect or half-close while reading is paused."""
-        events = self._poll_socket(select.POLLRDHUP)
-        disconnected = events and events[0][1] & ~select.POLLRDHUP
+        events = poll_socket(self._transport, select.POLLRDHUP)
+        disconnected = events & ~select.POLLRDHUP
         is_tunnel = isinstance(self._body, UntilCloseReader)  # In a tunnel, a half-close is not a disconnect.
         if not disconnected and not self._half_closed and (is_tunnel or not events):
             self.deadline = now + DISCONNECT_POLL_S
@@ -946,21 +933,11 @@ class ClientConnection(Client):
 
     def _poll_half_closed_tunnel(self, now: float) -> None:
         """Poll for a reset or a failed TCP keepalive, which the event loop does not report after EOF."""
-        if any(events & select.POLLERR for _, events in self._poll_socket(select.POLLERR)):
+        if poll_socket(self._transport, select.POLLERR) & select.POLLERR:
             self._abort_exchange()
             self._transport.abort()
         else:
             self.deadline = now + DISCONNECT_POLL_S
-
-    def _dup_socket(self) -> socket.socket:
-        """Return a duplicate of the socket, because the transport's own socket forbids I/O."""
-        return socket.socket(fileno=os.dup(self._transport.get_extra_info("socket").fileno()))
-
-    def _poll_socket(self, kind: int) -> list[tuple[int, int]]:
-        """Poll the socket for the `kind` events without blocking."""
-        poll = select.poll()
-        poll.register(self._transport.get_extra_info("socket").fileno(), kind)
-        return poll.poll(0)
 
     def _is_in_upstream_queue(self) -> bool:
         """Whether the request is still queued, so that no backend is working on it."""
@@ -973,7 +950,7 @@ class ClientConnection(Client):
         """Whether a half-closed client left the rest of its request in the socket buffer."""
         if self._phase is not _BODY:
             return True
-        with self._dup_socket() as sock:
+        with dup_socket(self._transport) as sock:
             unread = int.from_bytes(ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder)
             data = sock.recv(unread, socket.MSG_PEEK | socket.MSG_DONTWAIT) if unread else b""
         try:
@@ -1025,14 +1002,7 @@ class ClientConnection(Client):
             self.deadline = now + self.listener.timeouts.stall
         else:
             # connection_lost() notifies the exchange.
-            self._abort_transport(reset=self.exchange is not None or unacked > 0)
-
-    def _abort_transport(self, *, reset: bool) -> None:
-        """Close immediately. `reset` sends RST, so a truncated response cannot look complete."""
-        if reset and not self._transport.is_closing():
-            sock = self._transport.get_extra_info("socket")
-            reset_on_close(sock)
-        self._transport.abort()
+            abort_transport(self._transport, reset=self.exchange is not None or unacked > 0)
 
     def _abort_exchange(self) -> None:
         self._last_request = True

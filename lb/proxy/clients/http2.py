@@ -12,7 +12,7 @@ import asyncio
 from abc import abstractmethod
 from contextlib import suppress
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
@@ -64,14 +64,12 @@ from lb.proxy.clients.http2_turns import (
     pseudo_header,
     read_once,
 )
+from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.shedder import LoadShedder
-from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
+from lb.proxy.sockets.deadlines import NEVER, TICK_S
 from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket
 from lb.proxy.sockets.send_progress import FIRST_CHECK_S, UNKNOWN, unacked_bytes
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
-
-if TYPE_CHECKING:
-    from lb.proxy.exchange_interface import ClientExchange
 
 STREAM_BYTES: Final = 2048  # Bytes of memory for the objects of a stream that waits for its client.
 TIGHT_WRITE_BYTES: Final = 32 * 1024  # Bytes written at a time while the budget is tight.
@@ -637,12 +635,6 @@ class Http2Connection(Http2Socket):
             self.deadline = now + self.listener.timeouts.idle
 
     # Called by streams.
-
-    def watch(self, stream: HasDeadline) -> None:
-        self.worker.deadlines.watch(stream)
-
-    def unwatch_stream_deadline(self, stream: HasDeadline) -> None:
-        self.worker.deadlines.unwatch(stream)
 
     def parse_head(self, fields: Headers, *, end_stream: bool) -> RequestHead:
         """Parse request headers. Raises ClientError."""

@@ -54,7 +54,6 @@ class Http2Stream(Client):
         "_request",
         "_request_done",
         "_response_done",
-        "_sent",
         "_streaming_rpc",
         "_trailers",
         "_unacked",
@@ -62,6 +61,7 @@ class Http2Stream(Client):
         "header_bytes",
         "id",
         "is_shed",
+        "sent_bytes",
         "still_sending",
     )  # fmt: skip
 
@@ -86,7 +86,7 @@ class Http2Stream(Client):
         self._streaming_rpc = False  # A streaming call, which may be idle for a long time.
         self._body: BodyReader | None = None  # the response body
         self._response_done = False  # The end of the response is written or queued.
-        self._sent = self._connection_sent = 0  # body bytes when the stall timeout last started
+        self.sent_bytes = self._connection_sent = 0  # body bytes when the stall timeout last started
         self.header_bytes = self.body_bytes = 0  # The request's bytes, as charged to the budget.
         self.is_shed = False
         self._queued_estimate = 0  # upper bound on the queued response bytes
@@ -106,11 +106,6 @@ class Http2Stream(Client):
         """Whether a backend is consuming the request body as it arrives."""
         exchange = self.exchange
         return not (self._request_done or self._read_paused) and exchange is not None and exchange.has_backend
-
-    @property
-    def sent_bytes(self) -> int:
-        """The bytes of the response body that had been sent when the stream last had to wait."""
-        return self._sent
 
     @property
     def can_read_ahead(self) -> bool:
@@ -221,7 +216,7 @@ class Http2Stream(Client):
         """Clean up after the stream has closed, and abort its exchange if it is still running."""
         self.deadline = NEVER
         if self._is_watched:
-            self._connection.unwatch_stream_deadline(self)
+            self._connection.worker.deadlines.unwatch(self)
         self._release_window()
         self._free_request_memory()
         self.write_paused = False
@@ -262,7 +257,7 @@ class Http2Stream(Client):
         """Give the client one stall timeout to read more of the response."""
         engine = self._connection.engine
         if (stream := engine.streams.get(self.id)) is not None:
-            self._sent, self._connection_sent = stream.sent, engine.sent
+            self.sent_bytes, self._connection_sent = stream.sent, engine.sent
             self.deadline = now + self.listener.timeouts.stall
             self._watch_deadline()
 
@@ -270,7 +265,7 @@ class Http2Stream(Client):
         """Whether the client has made no real progress since `_start_send_timeout`."""
         connection = self._connection
         stream = connection.engine.streams.get(self.id)
-        if stream is None or stream.sent - self._sent >= PROGRESS_BYTES_MIN:
+        if stream is None or stream.sent - self.sent_bytes >= PROGRESS_BYTES_MIN:
             return False
         if not self._has_undelivered_response():
             return False
@@ -505,7 +500,7 @@ class Http2Stream(Client):
 
     def _watch_deadline(self) -> None:
         self._is_watched = True
-        self._connection.watch(self)
+        self._connection.worker.deadlines.watch(self)
 
     def _free_request_memory(self) -> None:
         """Free the request: the stream may stay open for long if its response is not read."""

@@ -54,7 +54,7 @@ class ProxyHeaderReader:
             transport.abort()
         else:
             self.deadline = monotonic() + client.listener.timeouts.header
-            client.watch(self)
+            self._server.worker.deadlines.watch(self)
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
@@ -118,4 +118,4 @@ class ProxyHeaderReader:
     def _cancel_timeout(self) -> None:
         """Cancel the PROXY header timeout."""
         self.deadline = NEVER
-        self._client.unwatch_deadline(self)
+        self._server.worker.deadlines.unwatch(self)

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from lb.balance.retry import REPLAY_BYTES_MAX, Failure
 from lb.http.error_pages import render_error_page
@@ -33,14 +33,12 @@ from lb.plugin import Attempt, Request, Response, Transform
 from lb.plugin.api import make_result
 from lb.plugin.loader import PLUGIN_FAILURES, await_catching_system_exit
 from lb.plugin.message_state import RequestState, ResponseState, request_headers
+from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.bodies.filters import HookFilter
 from lb.proxy.exchange import Exchange
 from lb.proxy.plugins.chain import HookResult, LoadedPlugin, PluginChain
 from lb.telemetry.request_record import delays_of
 from lb.telemetry.request_timing import DELAY_MIN_S
-
-if TYPE_CHECKING:
-    from lb.proxy.backends.endpoint import LiveEndpoint
 
 HOOK_TIMEOUT_S = 30.0  # Timeout for an async hook. Not Final: tests patch it.
 # Bytes of a discarded response to read so that its connection can be reused.
@@ -515,10 +513,7 @@ class PluginHooks(HookFilter):
                 done.exception()  # The result is obsolete. Mark any exception as retrieved.
             return
         self._pending = None
-        self._record_hook_time()
-        if self._hook_timer is not None:
-            self._hook_timer.cancel()
-            self._hook_timer = None
+        self._end_hook_call()
         error: BaseException | None
         if done.cancelled():
             error = TimeoutError(f"the hook did not return within {HOOK_TIMEOUT_S:g} s")
@@ -540,8 +535,11 @@ class PluginHooks(HookFilter):
         if deferred is not None and not self._exchange.is_finished:
             self._resume_response()
 
-    def _record_hook_time(self) -> None:
-        """Add the duration of the async hook that has just ended to the request's delays."""
+    def _end_hook_call(self) -> None:
+        """Stop the timeout of the async hook that has just ended, and add its duration to the delays."""
+        if self._hook_timer is not None:
+            self._hook_timer.cancel()
+            self._hook_timer = None
         call, self._pending_call = self._pending_call, None
         if call is not None and (seconds := monotonic() - call[2]) >= DELAY_MIN_S:
             delays_of(self._exchange).add_hook(call[0], call[1], seconds)
@@ -567,13 +565,10 @@ class PluginHooks(HookFilter):
         )
 
     def _cancel_hook(self) -> None:
-        self._record_hook_time()
+        self._end_hook_call()
         pending, self._pending = self._pending, None
         if pending is not None:
             pending.cancel()
-        if self._hook_timer is not None:
-            self._hook_timer.cancel()
-            self._hook_timer = None
 
 
 def _apply_request_changes(head: RequestHead, req: RequestState) -> RequestHead:

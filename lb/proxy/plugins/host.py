@@ -35,9 +35,9 @@ from lb.plugin.loader import (
 )
 from lb.proxy.plugins.chain import DISABLED_S, ERRORS_MAX, ERRORS_WITHIN_S, LoadedPlugin, PluginChain
 from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.worker_state import WorkerState
 from lb.support.safe_open import PluginFileRules, set_plugin_file_rules
 from lb.telemetry.local_counters import CounterSlotsByLabel
-from lb.telemetry.metrics import MetricsWriter
 
 EVENTS_MAX: Final = 100  # Counters per plugin.
 TASKS_MAX: Final = 1000  # Background tasks per plugin.
@@ -157,20 +157,14 @@ class PluginHost:
 
     _config: WorkerConfig  # set by `apply_config`
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        meters: MetricsWriter,
-        rng: random.Random,
-        table: Callable[[str], Table],
-    ) -> None:
-        self.loop = loop
-        self.meters = meters
+    def __init__(self, worker: WorkerState, table: Callable[[str], Table]) -> None:
+        self.loop = worker.loop
+        self.meters = worker.meters
         self.table = table
         self.node = ""
         self.instances = 1
         self.balancers: dict[str, type[Any]] = {}
-        self._rng = rng
+        self._rng = worker.rng
         self._plugins: dict[PluginUse, LoadedPlugin] = {}
         self._contexts: dict[LoadedPlugin, WorkerContext] = {}
         self._code: dict[str, PluginCode] = {}
@@ -220,7 +214,7 @@ class PluginHost:
             if use in self._plugins:
                 wanted.setdefault(use, self._plugins[use])
         self._activate_plugins(wanted)
-        self.balancers = dict(self._load_extensions("balancer"))
+        self.balancers = self._load_balancers()
         modules = {f"{MODULE_PREFIX}{each.stem}_{each.digest}" for each in config.code}
         self.stop_unused()
         self._gc_due |= unload_unused_plugin_modules(modules)
@@ -460,17 +454,17 @@ class PluginHost:
             return {**entry, "entry": code.entry}
         return {**entry, "source": self._sources[code.digest].decode()}
 
-    def _load_extensions(self, category: str) -> list[tuple[str, Any]]:
-        found = []
+    def _load_balancers(self) -> dict[str, type[Any]]:
+        found = {}
         for name, code in self._code.items():
             kind, _, own = name.partition(":")
-            if kind != category or not own:
+            if kind != "balancer" or not own:
                 continue
             try:
                 module = load_module(self._plugin_code_dict(code))
-                found.append((own, find_balancers_or_health_checks(module, category)[own]))
+                found[own] = find_balancers_or_health_checks(module, kind)[own]
             except (PluginError, KeyError) as error:
-                log.error("%s %s cannot be loaded: %s", category.replace("_", " "), own, error)
+                log.error("balancer %s cannot be loaded: %s", own, error)
         return found
 
 

@@ -12,7 +12,7 @@ only every `SLEEP_TICKS` intervals, until something is watched or `wake` is call
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from math import inf
 from time import monotonic
 from typing import Final, Protocol
@@ -39,7 +39,7 @@ class DeadlineTimer:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._watched: set[HasDeadline] = set()
+        self.watched: set[HasDeadline] = set()
         self._tasks: list[Callable[[float], None]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._idle_ticks = 0  # Consecutive ticks with nothing watched and no call of `wake`.
@@ -49,12 +49,12 @@ class DeadlineTimer:
 
     def watch(self, target: HasDeadline) -> None:
         """Call `target.on_deadline` whenever its deadline has passed, until it is unwatched."""
-        self._watched.add(target)
+        self.watched.add(target)
         self.wake()
 
     def unwatch(self, target: HasDeadline) -> None:
         """Stop watching `target`, if it is watched."""
-        self._watched.discard(target)
+        self.watched.discard(target)
 
     def wake(self) -> None:
         """Tick at the full rate for a while, because the tasks have work. A sleeping timer ticks now."""
@@ -62,11 +62,6 @@ class DeadlineTimer:
         if self._is_asleep and self._timer is not None:
             self._timer.cancel()
             self._tick()
-
-    @property
-    def watched(self) -> Collection[HasDeadline]:
-        """All watched objects."""
-        return self._watched
 
     def every_tick(self, task: Callable[[float], None]) -> None:
         """Call `task(now)` on every tick. An exception is logged and affects no other task."""
@@ -82,18 +77,18 @@ class DeadlineTimer:
             self._timer = None
 
     def _tick(self) -> None:
-        self._idle_ticks = 0 if self._watched else self._idle_ticks + 1
+        self._idle_ticks = 0 if self.watched else self._idle_ticks + 1
         self.has_slept, self._is_asleep = self._is_asleep, self._idle_ticks > SLEEP_TICKS
         delay = aligned_delay(self._loop.time(), SLEEP_TICKS * TICK_S, 0.1) if self._is_asleep else TICK_S
         self._timer = self._loop.call_later(delay, self._tick)
         now = monotonic()
         for task in self._tasks:
             self._loop.call_soon(task, now)
-        for target in [each for each in self._watched if each.deadline <= now]:
+        for target in [each for each in self.watched if each.deadline <= now]:
             # Use one callback each, so that an exception is logged and affects no other object.
             self._loop.call_soon(self._fire_if_due, target, now)
 
     def _fire_if_due(self, target: HasDeadline, now: float) -> None:
         # An earlier callback may have moved it.
-        if target in self._watched and target.deadline <= now:
+        if target in self.watched and target.deadline <= now:
             target.on_deadline(now)

@@ -6,18 +6,16 @@ import asyncio
 import ssl
 from abc import ABC, abstractmethod
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from lb.http2.flow_control import INITIAL_WINDOW
 from lb.http2.settings import CLIENT_BLOCK_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX
 from lb.http3.engine import H3_INTERNAL_ERROR, H3_NO_ERROR
 from lb.net import quic
 from lb.net.quic_steering import destination_id
+from lb.proxy.clients.connection_limits import ConnectionCounters
 from lb.proxy.sockets.quic_socket import QuicSocket, endpoints
 from lb.support.fast_dataclass import dataclass
-
-if TYPE_CHECKING:
-    from lb.proxy.clients.connection_limits import ConnectionCounters
 
 BATCHES_PER_TURN_MAX: Final = 8  # One connection sends this many batches before the others get a turn.
 TIMER_MIN_NS: Final = 1_000_000  # The event loop's timers have this resolution.

@@ -32,7 +32,7 @@ from typing import Any, Final, Protocol, TypeVar
 from lb.http.client_info import ClientCertificate
 from lb.net.tls import alert_name_from_error
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.read_after_reset import read_remaining
+from lb.proxy.sockets.raw_socket import read_remaining
 
 RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in one read
 # Bytes that may arrive without yielding any plaintext, such as KeyUpdate messages and empty records.

@@ -152,10 +152,8 @@ class AccelFilter(ResponseFilter):
             self._send_not_found(route, path, f"is protected by route {guard.name}")
         else:
             variant = self._best_encoding_variant(result)
-            if (
-                variant is not result.original
-                and self._find_protecting_route(route, path, variant) is not None
-            ):
+            is_compressed = variant is not result.original
+            if is_compressed and self._find_protecting_route(route, path, variant) is not None:
                 variant = result.original
             self._send_file(route.cache, variant)
 

@@ -422,10 +422,8 @@ class FileCache:
             if same is None and not self._reported_unverified:
                 self._reported_unverified = True
                 log.warning(
-                    (
-                        "files: %r in %s is ignored, because originals over %d MiB are "
-                        "not compared with their copies"
-                    ),
+                    "files: %r in %s is ignored, because originals over %d MiB are "
+                    "not compared with their copies",
                     name + suffix,
                     self.settings.directory,
                     COMPARED_BYTES_MAX >> 20,

@@ -8,24 +8,20 @@ thread, so that the event loop never blocks on a disk.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lb.http.message import RequestHead, ResponseHead
 from lb.http.reply import Reply
 from lb.http1.framing import ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
-from lb.proxy.bodies.splice_upload import socket_fd
+from lb.proxy.sockets.raw_socket import socket_fd
 from lb.proxy.static.io_threads import DiskThreads, OpenFile
 from lb.support.linux import read_nowait
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from lb.proxy.bodies.request_body import RequestBody
 
 PIECE_BYTES: Final = 128 * 1024  # size of one copied piece
 SENDFILE_BYTES: Final = 1024**2  # Maximum bytes for one sendfile(2) call.
@@ -56,15 +52,7 @@ class FileOrigin(LocalOrigin):
         self._busy = False  # A callback from a thread or the event loop is pending.
         self._socket = -1  # a duplicate of the client's socket, while waiting for writability
 
-    def send_request(
-        self,
-        exchange: BackendExchange,
-        head: RequestHead,
-        host: bytes,
-        via: bytes,
-        body: RequestBody | None,
-        now: float,
-    ) -> None:
+    def serve(self, exchange: BackendExchange, head: RequestHead, now: float) -> None:
         self._exchange = exchange
         exchange.on_response_head(self._head, ContentLengthReader(self._end - self._at), b"", now)
         self._send_more()

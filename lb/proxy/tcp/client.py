@@ -35,8 +35,8 @@ from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection, Http2Server
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.shedder import OVERLOADED
-from lb.proxy.sockets.deadlines import NEVER, HasDeadline
-from lb.proxy.sockets.read_after_reset import has_unread_data
+from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.sockets.raw_socket import has_unread_data
 from lb.proxy.tcp.relay import Relay, StreamKind
 from lb.proxy.tcp.routes import TcpRoutes
 from lb.telemetry.request_record import TcpRecord
@@ -165,7 +165,7 @@ class TcpConnection:
         elif not is_tcp or self._admit(None):  # A refused client must not hold a slot or cost a handshake.
             self._phase = _HELLO
             self.deadline = monotonic() + self.listener.timeouts.header
-            self.watch(self)
+            self.worker.deadlines.watch(self)
 
     def data_received(self, data: bytes) -> None:
         if self._relay is not None:  # This data arrived together with the PROXY header.
@@ -203,14 +203,6 @@ class TcpConnection:
     def set_transport(self, transport: asyncio.Transport) -> None:
         """Record the transport before the PROXY header is read, so that `kill` can close it."""
         self.transport = transport
-
-    def watch(self, other: HasDeadline) -> None:
-        """Register a deadline on behalf of this connection."""
-        self.worker.deadlines.watch(other)
-
-    def unwatch_deadline(self, other: HasDeadline) -> None:
-        """Remove a deadline that `watch` registered."""
-        self.worker.deadlines.unwatch(other)
 
     def set_listener(self, listener: Listener) -> None:
         """Apply new listener settings, which have no effect on a connection that is being relayed."""
@@ -258,7 +250,7 @@ class TcpConnection:
     def _leave_phase(self, next_phase: TcpPhase) -> None:
         if self._phase is _HELLO:
             self.deadline, self._hello, self._buffer = NEVER, None, b""
-            self.unwatch_deadline(self)
+            self.worker.deadlines.unwatch(self)
         self._phase = next_phase
 
     # Finding the server name.

@@ -8,10 +8,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from time import monotonic
 
-from lb.proxy.sockets.read_after_reset import read_remaining
+from lb.proxy.sockets.raw_socket import abort_transport, poll_socket, read_remaining
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.tcp.routes import ByteCounter
-from lb.support.linux import reset_on_close
 
 
 def discard(data: bytes) -> None:
@@ -138,17 +137,11 @@ class RelaySocket:
 
     def has_error(self) -> bool:
         """Whether the connection was reset or has timed out, even if the socket is not being read."""
-        return self._has_event(select.POLLERR)
+        return bool(poll_socket(self.transport, select.POLLERR) & select.POLLERR)
 
     def has_fin(self) -> bool:
         """Whether the peer has finished sending, even if some of its data has not been read."""
-        return self._has_event(select.POLLRDHUP)
-
-    def _has_event(self, event: int) -> bool:
-        poll = select.poll()
-        poll.register(self.transport.get_extra_info("socket").fileno(), event)
-        events = poll.poll(0)
-        return bool(events) and bool(events[0][1] & event)
+        return bool(poll_socket(self.transport, select.POLLRDHUP) & select.POLLRDHUP)
 
     def close(self, *, reset: bool) -> None:
         """Close the socket and stop reporting events. With `reset`, unsent data is lost and RST is sent."""
@@ -159,7 +152,4 @@ class RelaySocket:
         if transport is not None and not reset:
             transport.close()
         elif transport is not None:
-            if not transport.is_closing():
-                sock = transport.get_extra_info("socket")
-                reset_on_close(sock)
-            transport.abort()
+            abort_transport(transport, reset=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import random
 import resource
 import socket
 import time
@@ -410,8 +409,7 @@ def test_connect_errors_are_classified_as_local_or_backend_failures(
     number: int, blamed: Failure, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Proxy([]) as proxy:
-        loop = proxy._loop
-        pool = Http1Pool("10.0.0.1:80", loop, proxy.server.worker.deadlines, random.Random())
+        pool = Http1Pool("10.0.0.1:80", proxy.server.worker)
         error = OSError(number, os.strerror(number))
         assert {pool.classify_connect_error(error) for _ in range(3)} == {blamed}
     assert len(caplog.messages) == (1 if blamed is Failure.LIMITED else 0)

@@ -230,7 +230,9 @@ def test_readiness_check_on_a_new_http2_connection_needs_no_turn() -> None:
     with Proxy([], listener=READY) as proxy, connect(proxy) as client:
         Backlog(proxy)
         client.read()
-        proxy.http_clients[0]._started = time.monotonic() + DEADLINE_S  # However slow this test is.
+        connection = proxy.http_clients[0]
+        assert isinstance(connection, Http2Connection)
+        connection._started = time.monotonic() + DEADLINE_S  # However slow this test is.
         assert client.ask(b"/-/ready").status == 200
 
 

@@ -32,7 +32,7 @@ from lb.model import Listener, ListenerLimits, ListenerTimeouts, Route, Upstream
 from lb.proxy.clients import client, http1
 from lb.proxy.sockets import deadlines
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
-from lb.proxy.sockets.read_after_reset import read_remaining
+from lb.proxy.sockets.raw_socket import read_remaining
 
 POST_HEAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n"
 WAITS = """

@@ -86,7 +86,7 @@ def left(proxy: Proxy) -> dict[str, int]:
             "connections": sum(len(pool._all) for pool in pools),
             "idle": sum(len(pool._idle) for pool in pools),
             "connecting": sum(len(pool._connecting) for pool in pools),
-            "waits": len(board.worker.deadlines._watched),
+            "waits": len(board.worker.deadlines.watched),
         }
 
     found: dict[str, int] = proxy.call(count)

@@ -35,7 +35,7 @@ from lb.model import ListenerLimits, ListenerTimeouts, Outlier, Route, Upstream
 from lb.net import postgres
 from lb.proxy.clients.drain import ConnectionDrainer
 from lb.proxy.sockets import deadlines
-from lb.proxy.sockets.read_after_reset import has_unread_data
+from lb.proxy.sockets.raw_socket import has_unread_data
 from lb.proxy.tcp.client import TcpConnection
 
 pytestmark = pytest.mark.core

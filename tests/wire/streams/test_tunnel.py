@@ -199,7 +199,7 @@ def test_idle_tunnel_ends_with_a_close_frame_to_the_backend() -> None:
             assert read_all(sock) == b"", "clients come back from an end without a word"
         until(lambda: b"".join(received) == GOING_AWAY, "the backend's goodbye")
         until(lambda: proxy.clients == 0)
-        until(lambda: not proxy.server.worker.deadlines._watched, "nothing waited for")
+        until(lambda: not proxy.server.worker.deadlines.watched, "nothing waited for")
 
 
 @pytest.mark.parametrize(
