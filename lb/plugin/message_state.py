@@ -9,7 +9,7 @@ attributes on them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from lb.http.headers import REQUEST_READ_ONLY, RESPONSE_READ_ONLY, Headers
 from lb.support.mypyc import mypyc_attr
@@ -17,6 +17,8 @@ from lb.support.mypyc import mypyc_attr
 if TYPE_CHECKING:
     from lb.http.message import RequestHead
     from lb.plugin.protocols import HeadSource, RequestSource, Transform
+
+_NO_NAMES: Final[frozenset[str]] = frozenset()  # Compiled code evaluates a default for each object.
 
 
 def request_headers(head: RequestHead) -> Headers:
@@ -38,7 +40,7 @@ class RequestState:
     new_target: bytes | None = None
     new_host: bytes | None = None
     preferred: str = ""
-    forbidden: frozenset[str] = frozenset()
+    forbidden: frozenset[str] = _NO_NAMES
     transforms: tuple[Transform, ...] = ()
     resized: bool = False  # A transform may change the body's length.
     new_body: bytes | None = None
