@@ -352,7 +352,7 @@ class ProxyServer(AdmissionServer):
         return self.config.upstreams.get(name)
 
     def is_connection_blocked(self, client: TcpConnection) -> bool:
-        return self.config.is_blocked(client)
+        return self.config.blocks.clients is not None and self.config.is_blocked(client)
 
     def on_connection_closed(self, client: AnyClient) -> None:
         if client in self.clients:
