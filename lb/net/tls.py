@@ -9,12 +9,16 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
+from lb.net.openssl import UNAVAILABLE, load_context_control
 from lb.support.linux import create_memfd
 
 HTTP2: Final = "h2"
 ALPN: Final = ["http/1.1"]
 # The default TLS 1.2 cipher suites of a server: forward secrecy and AEAD only, so no CBC (RFC 9325 4.2).
 SERVER_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
+# The key exchange groups of a server. The second list is for a FIPS provider that lacks X25519 and X448.
+_SERVER_GROUPS: Final = (b"X25519:P-256:X448:P-521:P-384", b"P-256:P-521:P-384")
+_SET_GROUPS_LIST: Final = 92  # SSL_CTRL_SET_GROUPS_LIST in <openssl/ssl.h>
 _SPECIAL: Final = frozenset(',+"\\<>;=')
 _SHORT_NAMES: Final = {  # RFC 4514 3
     "commonName": "CN",
@@ -73,7 +77,27 @@ def new_context(side: int) -> ssl.SSLContext:
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if side == ssl.PROTOCOL_TLS_SERVER:
         context.set_ciphers(SERVER_CIPHERS)
+        _disable_large_groups(context)
     return context
+
+
+def _disable_large_groups(context: ssl.SSLContext) -> None:
+    """
+    Accept only elliptic curves for the key exchange, if OpenSSL's defaults include large finite field groups.
+
+    The client chooses the group, and the largest one costs the server as much as hundreds of handshakes.
+    OpenSSL 3.5 has dropped those groups and added post-quantum ones, so its defaults are kept.
+    """
+    if ssl.OPENSSL_VERSION_INFO >= (3, 5):
+        return
+    try:
+        control = load_context_control()
+    except UNAVAILABLE:
+        context.set_ecdh_curve("prime256v1")  # The ssl module can set only one. RFC 8446 9.1 requires P-256.
+        return
+    for groups in _SERVER_GROUPS:
+        if control(context, _SET_GROUPS_LIST, groups):
+            return
 
 
 def set_server_ciphers(context: ssl.SSLContext, entries: Iterable[str]) -> None:

@@ -11,25 +11,20 @@ The secrets must never reach a disk, so the members of a cluster do not share th
 
 from __future__ import annotations
 
-import _ssl
-import ctypes
 import hmac
 import logging
 import ssl
-import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Final
 
 from lb.model import TICKET_LIFETIME_S, TicketSecrets
+from lb.net.openssl import UNAVAILABLE, load_context_control
 
 log = logging.getLogger(__name__)
 
 KEY_NAME_BYTES: Final = 16  # A ticket starts with the name of its key, which is not secret.
 KEY_BYTES: Final = 80  # The name, an HMAC key and an AES key.
-# The last version whose SSLContext object is known to start with its SSL_CTX pointer. In a version
-# with another layout, using that field as a pointer could crash the worker.
-PYTHON_VERSION_MAX: Final = (3, 14)
 _SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in <openssl/tls1.h>
 
 KeySetter = Callable[[ssl.SSLContext, bytes], bool]  # Returns whether OpenSSL accepted the key.
@@ -88,7 +83,7 @@ def find_key_setter() -> KeySetter | None:
     """Return a function that sets a context's ticket key. Log once and return None if there is none."""
     try:
         return _load_key_setter()
-    except (AttributeError, OSError, NotImplementedError) as error:
+    except UNAVAILABLE as error:
         log.warning(
             "this Python cannot share TLS session tickets between workers (%s), so more returning clients"
             " perform a full handshake; to avoid that, use the standalone bundle or the Debian package",
@@ -98,29 +93,8 @@ def find_key_setter() -> KeySetter | None:
 
 
 def _load_key_setter() -> KeySetter:
-    """Find and test the OpenSSL function. Raise AttributeError, OSError or NotImplementedError."""
-    if sys.implementation.name != "cpython" or sys.version_info[:2] > PYTHON_VERSION_MAX:
-        raise NotImplementedError("its version is not supported")
-    # The lookup includes the module's dependencies. If it is built in, None means the executable.
-    library = ctypes.PyDLL(getattr(_ssl, "__file__", None))
-    library.OpenSSL_version_num.restype = ctypes.c_ulong
-    if library.OpenSSL_version_num() != ssl.OPENSSL_VERSION_NUMBER:
-        raise NotImplementedError("the ssl module uses another copy of OpenSSL")
-    control, count_tickets = library.SSL_CTX_ctrl, library.SSL_CTX_get_num_tickets
-    control.argtypes = ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p
-    control.restype = ctypes.c_long
-    count_tickets.argtypes, count_tickets.restype = (ctypes.c_void_p,), ctypes.c_size_t
-
-    def set_key(context: ssl.SSLContext, key: bytes) -> bool:
-        return bool(control(_ssl_ctx_pointer(context), _SET_TICKET_KEYS, len(key), key) == 1)
-
-    # Before anything is written through the pointer, check that it leads to this context.
-    probe = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    probe.num_tickets = 0x5EED
-    if count_tickets(_ssl_ctx_pointer(probe)) != probe.num_tickets or not set_key(probe, bytes(KEY_BYTES)):
+    """Find and test the OpenSSL function. Raise one of `UNAVAILABLE` if it cannot be used."""
+    control = load_context_control()
+    if not control(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), _SET_TICKET_KEYS, bytes(KEY_BYTES)):
         raise NotImplementedError("its TLS library did not accept a ticket key")
-    return set_key
-
-
-def _ssl_ctx_pointer(context: ssl.SSLContext) -> ctypes.c_void_p:
-    return ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
+    return lambda context, key: control(context, _SET_TICKET_KEYS, key)

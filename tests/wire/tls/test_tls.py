@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import ssl
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from harness.client_hellos import extension, hello_message, in_records, vector
 from harness.wire.proxy import (
     DEADLINE_S,
     LISTENER,
@@ -444,3 +446,25 @@ def test_stalled_handshakes_are_evicted_for_new_clients() -> None:
             stack.enter_context(socket.create_connection(place, DEADLINE_S, ("127.0.0.9", 0)))
         with connected(proxy) as sock:
             assert ask(sock, GET)[1] == b"ok"
+
+
+@pytest.mark.parametrize(("group", "is_accepted"), [(29, True), (23, True), (24, True), (260, False)])
+def test_servers_accept_only_cheap_key_exchange_groups(group: int, is_accepted: bool) -> None:
+    """The groups are X25519, P-256, P-384 and ffdhe8192. The system's OpenSSL config must not decide this."""
+    extensions = {10: vector(group.to_bytes(2)), 13: vector(b"\4\3"), 43: vector(b"\3\4", 1), 51: vector(b"")}
+    hello = in_records(hello_message(b"".join(extension(*each) for each in extensions.items())))
+    script = f"""
+import ssl, sys
+from lb.net.tls import load_cert_and_key, new_context
+context, incoming, outgoing = new_context(ssl.PROTOCOL_TLS_SERVER), ssl.MemoryBIO(), ssl.MemoryBIO()
+load_cert_and_key(context, sys.stdin.buffer.read())
+incoming.write({hello!r})
+try:
+    context.wrap_bio(incoming, outgoing, server_side=True).do_handshake()
+except ssl.SSLError:
+    print(outgoing.read()[0])
+"""
+    environment = {**os.environ, "OPENSSL_CONF": os.devnull}
+    command = [sys.executable, "-c", script]
+    result = subprocess.run(command, input=PEM_FILES["a"], env=environment, capture_output=True, check=True)
+    assert int(result.stdout) == (22 if is_accepted else 21)  # A HelloRetryRequest, or an alert.

@@ -34,6 +34,7 @@ from harness.wire.tls import (
     trusting_context,
 )
 from lb.model import TICKET_LIFETIME_S, CertificateRef, ListenerTls, TicketSecrets
+from lb.net.openssl import load_context_control
 from lb.net.tls import load_cert_and_key
 from lb.proxy import worker_state
 from lb.proxy.sockets import session_tickets, tls_contexts
@@ -215,12 +216,13 @@ def test_workers_rotate_their_own_keys_while_the_controller_is_down(
 @pytest.fixture(params=["unknown version", "other library", "no library", "no symbol"])
 def without_key_setter(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     target, value = {
-        "unknown version": ("lb.proxy.sockets.session_tickets.PYTHON_VERSION_MAX", (3, 0)),
+        "unknown version": ("lb.net.openssl.PYTHON_VERSION_MAX", (3, 0)),
         "other library": ("ssl.OPENSSL_VERSION_NUMBER", 1),
         "no library": ("ctypes.PyDLL", lambda _: open("/nonexistent")),  # noqa: SIM115
         "no symbol": ("ctypes.PyDLL", lambda _: object()),
     }[request.param]
     monkeypatch.setattr(target, value)
+    load_context_control.cache_clear()
     session_tickets.find_key_setter.cache_clear()
     yield
     session_tickets.find_key_setter.cache_clear()
