@@ -12,10 +12,10 @@ from typing import Final
 # A Close frame with code 1001 (going away). Client frames must be masked; the key is all zeros.
 GOING_AWAY: Final = b"\x88\x82\0\0\0\0\x03\xe9"
 HEAD_BYTES_MAX: Final = 14
-# Limits the work per read to about 10 ms, at two steps per frame. Empty frames have only two bytes,
-# so one read can hold very many. Beyond the limit, tracking stops and the server gets no Close
-# frame.
-STEPS_MAX: Final = 16_384
+# The work per read is limited to about that of a request and of forwarding the bytes, at two steps per
+# frame. Beyond the limit, tracking stops and the server gets no Close frame.
+STEPS_PER_READ_MAX: Final = 512  # In addition to the steps that the read's size earns.
+BYTES_PER_STEP: Final = 256
 _UNTRACKED: Final = 2**62  # A remaining length that never runs out: tracking has stopped.
 
 
@@ -37,7 +37,7 @@ class FrameTracker:
         """Advance over `data`. Bytes that are not valid frames cause no error."""
         at = 0
         size = len(data)
-        for _ in range(STEPS_MAX):
+        for _ in range(STEPS_PER_READ_MAX + size // BYTES_PER_STEP):
             if at >= size:
                 return
             if self._remaining:

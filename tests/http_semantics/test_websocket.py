@@ -55,7 +55,7 @@ def test_tracking_stops_after_too_many_empty_frames() -> None:
     """Each read full of empty frames used to block the worker for 0.1 s."""
     follower = FrameTracker()
     between = []
-    for size in (2 * 8000, 250_000):
+    for size in (2 * 500, 2 * 1000):
         follower.feed(bytes(size))
         between.append(follower.at_boundary)
     assert between == [True, False]
