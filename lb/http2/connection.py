@@ -371,9 +371,12 @@ class Connection(Sender):
                 self._on_closed_stream_headers(stream_id)
             else:
                 self._open_stream(stream_id, fields, ends=ends)
-            if stream_id not in self.streams:
+            if (opened := self.streams.get(stream_id)) is None:
                 self.steps += len(block) // HPACK_BYTES_PER_STEP
+            else:
+                opened.block_bytes = len(block)
             return
+        stream.block_bytes += len(block)
         if stream.remote_closed:
             self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
             return
@@ -558,6 +561,7 @@ class Connection(Sender):
         stream = self.find_stream(stream_id)
         if stream is not None:
             stream.remote_closed = True
+            self.steps += stream.block_bytes // HPACK_BYTES_PER_STEP  # Its request may never take a turn.
             self._close_stream(stream, code or (0 if stream.local_closed else ErrorCode.CANCEL))
         elif self._is_idle_stream(stream_id):
             raise H2ConnectionError(_NEVER_OPENED)
@@ -582,6 +586,7 @@ class Connection(Sender):
     def _fail_stream(self, stream: Stream, code: int, reason: str) -> None:
         """Handle a stream error (RFC 9113 5.4.2) by sending RST_STREAM."""
         self._count_no_progress_frame()
+        self.steps += stream.block_bytes // HPACK_BYTES_PER_STEP
         self._abort_stream(stream, code, reason)
 
     def _fail_connection(self, code: int, reason: str) -> None:

@@ -24,6 +24,7 @@ class Stream:
     """The message and flow-control state of one stream, in both directions. Sizes are in bytes."""
 
     __slots__ = (
+        "block_bytes",
         "charged",
         "end_queued",
         "expected",
@@ -49,6 +50,7 @@ class Stream:
         self.id = stream_id
         self.got_headers = remote_closed  # The peer's (final) headers have arrived.
         self.remote_closed = remote_closed  # The peer has sent END_STREAM.
+        self.block_bytes = 0  # The compressed size of the request's headers and trailers.
         self.expected = UNKNOWN  # the body length that the peer declared
         self.received = 0  # body bytes received
         self.unread = 0

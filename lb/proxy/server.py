@@ -63,7 +63,6 @@ TRIM_AFTER_CLIENTS = 500
 _NO_CLIENT_CERT: Final = Reply(403, DENIED, "a client certificate is required")
 _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
-HELD_HANDSHAKE_BYTES_MAX: Final = 8 * 1024  # More than this does not wait for a turn.
 WORKER_FDS: Final = 32  # About as many descriptors are open in a worker without listeners.
 
 
@@ -262,29 +261,28 @@ class ProxyServer(AdmissionServer):
         tls = self.tls_of(client.listener)
         if tls is None or isinstance(client, TcpConnection):  # That one first reads the ClientHello.
             return client
+        return self.wrap_tls(client, tls)
+
+    def wrap_tls(self, client: NewClient, tls: ServerTls) -> TlsTransport:
         wrapped = tls.wrap(client)
         wrapped.hold_handshake = partial(self._hold_handshake, client)
         client.set_transport(wrapped)
         return wrapped
 
-    def _hold_handshake(self, client: ClientConnection, transport: TlsTransport, data: bytes) -> bool:
+    def _hold_handshake(self, client: NewClient, transport: TlsTransport, data: bytes) -> bool:
         """Make a TLS handshake take turns like a request, which costs less. Return whether it must wait."""
         gate = self.gate
         key = self.queue_key(client.listener, direct_client(client.peer), b"", id(client))
         transport.decrypt_in_turns(gate, key)
         if not gate.must_wait(monotonic()):
             return False
-        if len(data) <= HELD_HANDSHAKE_BYTES_MAX:
-            transport.pause_reading()
-            gate.enqueue(key, partial(self._resume_handshake, transport, data))
-        elif gate.state.is_shedding and gate.usage.is_heavy(key):
-            self.shedder.reject_handshake(transport)
-        else:
-            gate.usage.add(key, 1)
-            return False
+        transport.pause_reading()
+        transport.deferred = data  # The ticket may outlive the connection, so it must not hold the data.
+        gate.enqueue(key, partial(self._resume_handshake, transport))
         return True
 
-    def _resume_handshake(self, transport: TlsTransport, data: bytes) -> None:
+    def _resume_handshake(self, transport: TlsTransport) -> None:
+        data, transport.deferred = transport.deferred, b""
         if transport.is_closing():
             return
         if self.gate.is_rejecting:

@@ -37,7 +37,9 @@ from lb.proxy.sockets.raw_socket import read_remaining
 RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in one read
 # Bytes that may arrive without yielding any plaintext, such as KeyUpdate messages and empty records.
 NO_PROGRESS_BYTES_MAX: Final = 128 * 1024
-RECORDS_PER_CHECK: Final = 64  # The `RecordGate` is asked after this many records of one read.
+RECORD_HEADER_BYTES: Final = 5  # Its last two bytes are the length of the rest (RFC 8446 5.1).
+RECORDS_PER_CHECK: Final = 8  # The limit of the `RecordGate` is checked after this many records.
+STEPS_PER_EMPTY_RECORD: Final = 16  # A record without plaintext may be a KeyUpdate, which derives new keys.
 
 
 class TlsError(OSError):
@@ -144,10 +146,12 @@ class TlsTransport(asyncio.Transport):
         "_no_progress_bytes",
         "_observer",
         "_outgoing",
+        "_partial_header",
         "_phase",
         "_preface",
         "_raw",
         "_record_layer",
+        "_record_left",
         "_tls",
         "client_certificate",
         "deadline",
@@ -195,6 +199,8 @@ class TlsTransport(asyncio.Transport):
         self._gate: RecordGate | None = None
         self._client_key = ""
         self._is_read_paused = False  # The application has paused reading.
+        self._record_left = 0  # With a gate, the bytes of the current record that have not arrived.
+        self._partial_header = b""  # With a gate, an incomplete record header, which OpenSSL has not seen.
         self.deferred = b""  # The rest of a read, which waits for a turn while reading is paused.
         self.deadline = NEVER  # The deadline for the handshake.
         # If this returns true for a handshake's data, its owner passes the data again later, or aborts.
@@ -433,9 +439,14 @@ class TlsTransport(asyncio.Transport):
     def _deliver_plaintext(self, data: bytes) -> None:
         """Decrypt the received records and deliver their plaintext."""
         self._claim_buffers()
-        self._incoming.write(data)
         pieces: list[bytes] = []
-        ended, failure = self._decrypt_records(pieces, len(data))
+        size = len(data) - RECORD_HEADER_BYTES
+        if self._gate is None:
+            ended, failure = self._decrypt_records(data, pieces, is_single=False)
+        elif size > 0 and size == data[3] * 256 + data[4] and not (self._record_left or self._partial_header):
+            ended, failure = self._decrypt_records(data, pieces, is_single=True)
+        else:
+            ended, failure = self._decrypt_within_limit(self._partial_header + data, pieces, self._gate)
         if self._outgoing.pending:
             self._flush()  # Send a KeyUpdate reply or an alert.
         if pieces:
@@ -454,20 +465,23 @@ class TlsTransport(asyncio.Transport):
             if self._phase is _OPEN and not self._app.eof_received():
                 self.close()
 
-    def _decrypt_records(self, pieces: list[bytes], size: int) -> tuple[bool, ssl.SSLError | None]:
+    def _decrypt_records(
+        self, data: bytes | memoryview, pieces: list[bytes], *, is_single: bool
+    ) -> tuple[bool, ssl.SSLError | None]:
         """
-        Decrypt the complete records in `size` bytes into `pieces`. Return (close_notify seen, error or None).
+        Decrypt the complete records in `data` into `pieces`. Return (close_notify seen, error or None).
+
+        `is_single` means that `data` is known to be exactly one record.
 
         OpenSSL keeps an incomplete record in the connection's own memory. Bytes remain in the shared
         buffer only after close_notify or an error, when they no longer matter.
         """
+        self._incoming.write(data)
         layer = self._record_layer
         try:
             while piece := layer.read(RECORD_BYTES):
                 pieces.append(piece)
-                if not self._incoming.pending and not layer.pending():
-                    return False, None
-                if not len(pieces) % RECORDS_PER_CHECK and self._defer_if_over_limit(len(pieces), size):
+                if is_single or not (self._incoming.pending or layer.pending()):
                     return False, None
         except ssl.SSLWantReadError:
             return False, None
@@ -477,18 +491,37 @@ class TlsTransport(asyncio.Transport):
             return False, error
         return True, None
 
-    def _defer_if_over_limit(self, records: int, size: int) -> bool:
-        """Return whether the rest of a read of `size` bytes must wait for a turn, after `records` records."""
-        gate = self._gate
-        if gate is None:
-            return False
-        gate.count_steps(RECORDS_PER_CHECK)
-        if records < gate.steps_allowed(size) or self._record_layer.pending():
-            return False
-        self.deferred = self._incoming.read()
-        self._raw.pause_reading()
-        gate.enqueue(self._client_key, self._take_turn)
-        return True
+    def _decrypt_within_limit(
+        self, data: bytes, pieces: list[bytes], gate: RecordGate
+    ) -> tuple[bool, ssl.SSLError | None]:
+        """
+        Like `_decrypt_records`, but leave the records that exceed the gate's limit to a turn.
+
+        OpenSSL returns only once it has plaintext, however many records that takes. It is therefore given
+        a few records at a time, which are found by their headers.
+        """
+        size, view, steps_max = len(data), memoryview(data), gate.steps_allowed(len(data))
+        at, end, records, steps = 0, self._record_left, 0, 0
+        ended, failure = False, None
+        self._partial_header = b""
+        while at < size and not ended and failure is None:
+            if steps >= steps_max:
+                self.deferred = data[at:]
+                self._raw.pause_reading()
+                gate.enqueue(self._client_key, self._take_turn)
+                break
+            check_at = records + RECORDS_PER_CHECK
+            while records < check_at and end + RECORD_HEADER_BYTES <= size:
+                end += RECORD_HEADER_BYTES + data[end + 3] * 256 + data[end + 4]
+                records += 1
+            if end == at:
+                self._partial_header = data[at:]
+                break
+            ended, failure = self._decrypt_records(view[at:end], pieces, is_single=False)
+            at, steps = end, records + STEPS_PER_EMPTY_RECORD * max(records - len(pieces), 0)
+        self._record_left = max(end - size, 0)
+        gate.count_steps(steps)
+        return ended, failure
 
     def _take_turn(self) -> None:
         data, self.deferred = self.deferred, b""

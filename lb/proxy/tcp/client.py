@@ -37,6 +37,8 @@ from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.shedder import OVERLOADED
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.raw_socket import has_unread_data
+from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.sockets.tls_contexts import ServerTls
 from lb.proxy.tcp.relay import Relay, StreamKind
 from lb.proxy.tcp.routes import TcpRoutes
 from lb.telemetry.request_record import TcpRecord
@@ -71,6 +73,10 @@ class TcpServer(Http2Server):
     @abstractmethod
     def is_connection_blocked(self, client: TcpConnection) -> bool:
         """Whether `lb client block` applies to the client."""
+
+    @abstractmethod
+    def wrap_tls(self, client: ClientConnection | TcpConnection, tls: ServerTls) -> TlsTransport:
+        """Give the client a TLS transport whose handshake and records take turns, and return it."""
 
     @abstractmethod
     def switch_to_http(self, client: TcpConnection, data: bytes) -> None:
@@ -316,8 +322,8 @@ class TcpConnection:
         tls = self._server.tls_of(listener)
         assert tls is not None, "internal error: the listener's TLS is not set up"
         self._leave_phase(_HANDSHAKE)
-        raw, wrapped = self.transport, tls.wrap(self)
-        self.transport = wrapped
+        raw = self.transport
+        wrapped = self._server.wrap_tls(self, tls)
         raw.set_protocol(wrapped)  # type: ignore[arg-type]  # A duck-typed protocol.
         wrapped.connection_made(raw)
         wrapped.data_received(data)

@@ -159,7 +159,7 @@ def test_http2_frames_without_effect_are_limited(flood: Callable[[int], bytes]) 
 
 
 def test_tls_input_without_plaintext_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python cannot send KeyUpdate messages, so this lowers the limit and sends an incomplete record."""
+    """This lowers the limit and sends an incomplete record."""
     monkeypatch.setattr(tls, "NO_PROGRESS_BYTES_MAX", 1000)
     listener = replace(LISTENER, tls=TLS, timeouts=ListenerTimeouts(idle=600.0))
     with (

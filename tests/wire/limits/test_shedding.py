@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from harness.client_hellos import extension, hello_message, in_records
 from harness.wire.overload import Backlog
 from harness.wire.peers import CLIENTS, AnyClient, ProtocolPair, ReceivedRequest
 from harness.wire.proxy import (
@@ -182,11 +183,14 @@ def test_request_that_waits_for_its_turn_takes_no_descriptor() -> None:
         until(lambda: not connection.connection_limits.extra_streams, "the descriptors to be free")
 
 
-def test_tls_handshake_waits_for_its_turn_or_is_rejected() -> None:
-    with serving() as (proxy, _):
+@pytest.mark.parametrize("padding", [0, 10_000])
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+def test_tls_handshake_waits_for_its_turn_or_is_rejected(protocol: str, padding: int) -> None:
+    hello = in_records(hello_message(extension(21, bytes(padding))))
+    with serving(listener=replace(LISTENER, protocol=protocol)) as (proxy, _):
         waiting = Backlog(proxy)
         with proxy.connect() as sock:
-            sock.sendall(b"\x16\x03\x01")
+            sock.sendall(hello)
             waiting.reject()
             assert (read_to_end(sock)[0], shed(proxy, "connection")) == (b"", 1)
         waiting.release()

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import hmac
 import socket
 import ssl
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from harness.wire import tcp
 from harness.wire.overload import Backlog
 from harness.wire.peers import ProtocolPair, ReceivedRequest
-from harness.wire.proxy import LISTENER, Proxy, read_all, until
-from harness.wire.tls import PEM_FILES, TLS, trusting_context
+from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, read_all, until
+from harness.wire.tls import PEM_FILES, TLS, connected, trusting_context
 from http2.harness import Client, frame
 from lb.http1.framing import LAST_CHUNK, LOOKAHEAD_CHUNKS_MAX, ChunkedDecoder
-from lb.http2.sender import DATA, END_HEADERS, HEADERS, PREFACE, SETTINGS
+from lb.http2.sender import DATA, END_HEADERS, HEADERS, PREFACE, RST_STREAM, SETTINGS, WINDOW_UPDATE
 from lb.http2.settings import new_downstream_connection
 from lb.net.shedding import BEHIND_S
 from lb.proxy.shedder import STEPS_PER_READ_MAX, STEPS_PER_REQUEST, STEPS_PER_TURN_MAX
@@ -78,6 +83,18 @@ def test_header_blocks_count_unless_they_start_requests(block: bytes, is_deferre
     assert (engine.deferred_bytes > 0) == is_deferred
 
 
+@pytest.mark.parametrize("kind", [RST_STREAM, WINDOW_UPDATE], ids=["cancelled", "stream error"])
+def test_header_blocks_count_once_their_stream_is_reset(kind: int) -> None:
+    engine = new_downstream_connection(65536, 100)
+    streams, block = range(1, 20, 2), b"\x83\x86\x84\x01\x01a" + b"\x90" * 200
+    requests = b"".join(frame(HEADERS, END_HEADERS, each, block) for each in streams)
+    engine.receive_data(PREFACE + frame(SETTINGS, 0, 0) + requests, steps_max=STEPS_PER_READ_MAX)
+    assert not engine.deferred_bytes
+    resets = b"".join(frame(kind, 0, each, bytes(4)) for each in streams)
+    engine.receive_data(resets, steps_max=STEPS_PER_READ_MAX)
+    assert engine.deferred_bytes
+
+
 @pytest.mark.parametrize("protocol", ["h1", "h2"])
 @pytest.mark.parametrize("is_overloaded", [False, True])
 def test_tiny_pieces_take_turns_and_are_never_rejected(protocol: str, is_overloaded: bool) -> None:
@@ -120,7 +137,7 @@ def test_rest_of_a_chunked_upload_is_dropped_after_an_early_response() -> None:
         waiting.wait_for(0)
 
 
-@pytest.mark.parametrize("record_bytes", [1, 200, 16384])
+@pytest.mark.parametrize("record_bytes", [1, 150, 400, 16384])
 @pytest.mark.parametrize("is_complete", [True, False])
 def test_tls_close_is_handled_after_the_deferred_input(record_bytes: int, is_complete: bool) -> None:
     body = BODY[:200] if record_bytes == 1 else BODY
@@ -144,9 +161,82 @@ def test_tls_close_is_handled_after_the_deferred_input(record_bytes: int, is_com
         with suppress(ssl.SSLWantReadError):
             tls.unwrap()
         send_at_once(proxy, sock, outgoing.read())
-        waiting.wait_for(1)
+        waiting.wait_for(2 if record_bytes == 150 else 1)  # Both the records and their chunks may wait.
         expire_body_timeouts(proxy)
         waiting.release()
         assert read_all(sock)
         until(lambda: not proxy.running, "the request to end")
         assert [each.body for each in setup.asked] == [body] * is_complete
+
+
+class RecordWriter:
+    """Encrypts a client's TLS 1.3 records (RFC 8446 5.2 and 7), because the ssl module cannot update keys."""
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret, self._number = secret, 0
+
+    def _expand(self, label: bytes, size: int) -> bytes:
+        info = b"\0%c%ctls13 %b\0" % (size, len(label) + 6, label)
+        return hmac.digest(self._secret, info + b"\1", "sha384")[:size]
+
+    def record(self, content: bytes, kind: bytes = b"\x17") -> bytes:
+        header = b"\x17\3\3" + (len(content) + 17).to_bytes(2)
+        nonce = (int.from_bytes(self._expand(b"iv", 12)) ^ self._number).to_bytes(12)
+        self._number += 1
+        return header + AESGCM(self._expand(b"key", 32)).encrypt(nonce, content + kind, header)
+
+    def key_update(self) -> bytes:
+        record = self.record(b"\x18\0\0\1\0", b"\x16")
+        self._secret, self._number = self._expand(b"traffic upd", 48), 0
+        return record
+
+
+@contextmanager
+def tls_relay(tmp_path: Path) -> Iterator[tuple[Proxy, socket.socket, RecordWriter, bytearray]]:
+    """Connect to a TCP listener with TLS. The last item collects what the backend receives."""
+    received, context = bytearray(), trusting_context()
+    context.keylog_filename = str(tmp_path / "keys")
+
+    def collect(connection: Connection, number: int) -> None:
+        connection.send(b"!")
+        while data := connection.sock.recv(65536):
+            received.extend(data)
+
+    with (
+        Origin(collect) as origin,
+        tcp.tcp_proxy(origin, listener=replace(tcp.TCP, tls=TLS)) as proxy,
+        connected(proxy, context=context) as secure,
+        socket.fromfd(secure.fileno(), socket.AF_INET, socket.SOCK_STREAM) as sock,
+    ):
+        assert secure.recv(1) == b"!"
+        secret = (tmp_path / "keys").read_text().partition("CLIENT_TRAFFIC_SECRET_0")[2].split()[1]
+        yield proxy, sock, RecordWriter(bytes.fromhex(secret)), received
+
+
+@pytest.mark.parametrize("kind", ["key update", "empty", "tiny"])
+def test_costly_tls_records_take_turns_on_a_tcp_listener(kind: str, tmp_path: Path) -> None:
+    with tls_relay(tmp_path) as (proxy, sock, writer, received):
+        waiting, body = Backlog(proxy), BODY[:200] if kind == "tiny" else b""
+        if kind == "tiny":
+            records = [writer.record(b"%c" % octet) for octet in body]
+        else:
+            records = [writer.record(b"") if kind == "empty" else writer.key_update() for _ in range(20)]
+        send_at_once(proxy, sock, b"".join(records) + writer.record(b"end"))
+        waiting.wait_for(1)
+        waiting.release()
+        until(lambda: received == body + b"end", "the deferred records")
+
+
+@pytest.mark.parametrize("size", [1, 3, 7, 29, 64])
+def test_ordinary_tls_records_need_no_turn_however_they_are_split(size: int, tmp_path: Path) -> None:
+    with tls_relay(tmp_path) as (proxy, _, writer, received):
+        Backlog(proxy)
+        data = writer.record(b"one") + writer.key_update() + writer.record(BODY[:300]) + writer.record(b"end")
+        (client,) = proxy.server.clients
+
+        def deliver() -> None:
+            for at in range(0, len(data), size):
+                client.transport.data_received(data[at : at + size])  # type: ignore[union-attr]
+
+        proxy.call(deliver)
+        until(lambda: received == b"one" + BODY[:300] + b"end", "the records")
