@@ -6,7 +6,14 @@ import re
 from collections.abc import Mapping
 from typing import ClassVar
 
-from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, RegistryView, Reply
+from lb.registry.commands import (
+    InvalidCommandError,
+    RefusalCode,
+    RefusalError,
+    RegistryView,
+    Reply,
+    command_type,
+)
 from lb.registry.describe import format_time
 from lb.registry.table import Row, Table, TableCommand
 from lb.registry.values import ChangeStamp
@@ -57,11 +64,10 @@ BLOCKS = Table(
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("block-client")
 class BlockClient(TableCommand):
     """Block an IP address or network for `duration_s` seconds. A duration of 0 removes the block."""
 
-    kind: ClassVar[str] = "block-client"
     table: ClassVar[Table[Block]] = BLOCKS
 
     client: str

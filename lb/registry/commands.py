@@ -8,10 +8,10 @@ to and from JSON values.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import field, fields
 from enum import StrEnum
-from typing import Any, ClassVar, Literal, Protocol
+from typing import Any, ClassVar, Literal, Protocol, TypeVar, dataclass_transform
 
 from lb.model import ElectionAlgorithm, State
 from lb.registry.describe import describe_backend_fields, summarize_changes
@@ -81,7 +81,7 @@ class RegistryView(Protocol):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
     """
-    Base class of all commands.
+    Base class of all commands. Each concrete command is declared with `command_type`.
 
     Attributes:
         kind: The tag of the stored command and the public kind of its event: the class name in
@@ -111,10 +111,6 @@ class Command:
     if_match: IfMatch = None
     idempotency_key: str | None = None
 
-    def __init_subclass__(cls) -> None:
-        if "kind" in vars(cls):
-            COMMANDS[cls.kind] = cls
-
     @property
     def idempotency_cache_key(self) -> str:
         """Where its result is recorded."""
@@ -140,6 +136,21 @@ class Command:
             else:
                 parts.append(f"{subject} {change.action}")
         return summarize_changes(parts or ["no backends changed"])
+
+
+CommandT = TypeVar("CommandT", bound=Command)
+
+
+@dataclass_transform(frozen_default=True, kw_only_default=True)
+def command_type(kind: str) -> Callable[[type[CommandT]], type[CommandT]]:
+    """Make a class a frozen dataclass, and register it in `COMMANDS` as the command with this `kind`."""
+
+    def register(cls: type[CommandT]) -> type[CommandT]:
+        cls.kind = kind
+        COMMANDS[kind] = cls = dataclass(frozen=True, slots=True, kw_only=True)(cls)
+        return cls
+
+    return register
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,15 +183,13 @@ class BackendCommand(UpstreamCommand):
         raise NotImplementedError
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("put-backend")
 class PutBackend(BackendCommand):
     """
     Add or replace a backend. Unspecified fields get their defaults, but `state` is preserved.
 
     `networks` restricts the backend's endpoints, regardless of what its name resolves to.
     """
-
-    kind: ClassVar[str] = "put-backend"
 
     key: str
     fields: BackendFields = BackendFields()
@@ -191,11 +200,9 @@ class PutBackend(BackendCommand):
         return ((self.key, self.fields),)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("patch-backend")
 class PatchBackend(BackendCommand):
     """Change the specified fields of one backend, for `duration_s` seconds if that is set."""
-
-    kind: ClassVar[str] = "patch-backend"
 
     key: str
     fields: BackendFields
@@ -205,11 +212,9 @@ class PatchBackend(BackendCommand):
         return ((self.key, self.fields),)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("remove-backend")
 class RemoveBackend(BackendCommand):
     """Remove a backend."""
-
-    kind: ClassVar[str] = "remove-backend"
 
     key: str
 
@@ -217,11 +222,9 @@ class RemoveBackend(BackendCommand):
         return ((self.key, None),)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("patch-upstream")
 class PatchUpstream(BackendCommand):
     """Change several backends in one revision. An edit whose fields are None removes one."""
-
-    kind: ClassVar[str] = "patch-upstream"
 
     edits: tuple[tuple[str, BackendFields | None], ...]
 
@@ -229,7 +232,7 @@ class PatchUpstream(BackendCommand):
         return self.edits
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("apply-file")
 class ApplyFile(UpstreamCommand):
     """
     Report that an instance's config file changed from `previous` to `declared`.
@@ -239,7 +242,6 @@ class ApplyFile(UpstreamCommand):
     upstream. See `lb.registry.file_merge`.
     """
 
-    kind: ClassVar[str] = "apply-file"
     needs_level_in_deploy: ClassVar[int] = DEPLOY_GUARDS_LEVEL
 
     previous: FileBackendList | None
@@ -247,22 +249,19 @@ class ApplyFile(UpstreamCommand):
     serial: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("sync-file")
 class SyncFile(UpstreamCommand):
     """Unconditionally make this file the last-applied config (`lb reload --reapply`)."""
 
-    kind: ClassVar[str] = "sync-file"
     needs_level_in_deploy: ClassVar[int] = DEPLOY_GUARDS_LEVEL
 
     declared: FileBackendList
     serial: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("remove-upstream")
 class RemoveUpstream(UpstreamCommand):
     """Remove an upstream. `used_by` lists the live members whose config still declares it."""
-
-    kind: ClassVar[str] = "remove-upstream"
 
     used_by: tuple[str, ...] = ()
 
@@ -270,7 +269,7 @@ class RemoveUpstream(UpstreamCommand):
         return f"{self.upstream}: upstream removed from the registry"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("renew-lease")
 class RenewLease(UpstreamCommand):
     """
     Renew a backend's lease through the log.
@@ -279,15 +278,13 @@ class RenewLease(UpstreamCommand):
     command clears), or its expiry has already been proposed.
     """
 
-    kind: ClassVar[str] = "renew-lease"
-
     key: str
 
     def describe(self, reply: Reply, registry: RegistryView) -> str:
         return f"{self.upstream}: lease of {self.key} renewed"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("expire-leases")
 class ExpireLeases(Command):
     """
     Expire leases. The leader of `term` proposes this command, and it is never forwarded.
@@ -296,8 +293,6 @@ class ExpireLeases(Command):
     `witnessed` lists, as (upstream, key), the backends that stayed silent while others kept
     renewing, which shows that the cluster was reachable.
     """
-
-    kind: ClassVar[str] = "expire-leases"
 
     by: Actor = LEASE_ACTOR
     term: int
@@ -308,7 +303,7 @@ class ExpireLeases(Command):
         return f"lease expired: {self.describe_backends(reply, registry)}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("end-overrides")
 class EndOverrides(Command):
     """
     Revert temporary overrides that have expired.
@@ -316,19 +311,15 @@ class EndOverrides(Command):
     `due` identifies each override as (upstream, backend key, scheduled end time).
     """
 
-    kind: ClassVar[str] = "end-overrides"
-
     due: tuple[tuple[str, str, float], ...]
 
     def describe(self, reply: Reply, registry: RegistryView) -> str:
         return f"temporary change expired: {self.describe_backends(reply, registry)}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("raise-feature-level")
 class RaiseFeatureLevel(Command):
     """Raise the feature level to `level`, once every member has reported that it supports it."""
-
-    kind: ClassVar[str] = "raise-feature-level"
 
     level: int
 
@@ -342,11 +333,9 @@ class RaiseFeatureLevel(Command):
         return f"cluster feature level set to {self.level}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("set-election")
 class SetElection(Command):
     """Switch the election algorithm, once the config files of all members specify it."""
-
-    kind: ClassVar[str] = "set-election"
 
     algorithm: ElectionAlgorithm
 
@@ -354,11 +343,9 @@ class SetElection(Command):
         return f"election algorithm set to {self.algorithm.title()}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("move-member")
 class MoveMember(Command):
     """Change a member's peer address to the one in that member's config."""
-
-    kind: ClassVar[str] = "move-member"
 
     member: int
     address: str
@@ -367,7 +354,7 @@ class MoveMember(Command):
         return f"member {registry.members[self.member].name} changed its address to {self.address or 'none'}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("restore")
 class Restore(Command):
     """
     Restore from `content`, a registry in its JSON form. See the `restore` module.
@@ -375,8 +362,6 @@ class Restore(Command):
     The registry ID, members, feature level, locks and idempotency results are not changed.
     With `keep_hosts`, no host name is removed, because `RestoreHosts` commands follow.
     """
-
-    kind: ClassVar[str] = "restore"
 
     content: JsonDict
     keep_hosts: bool = False

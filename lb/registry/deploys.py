@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from enum import StrEnum
-from typing import ClassVar
 
 from lb.registry.commands import (
     InvalidCommandError,
     RegistryView,
     Reply,
     UpstreamCommand,
+    command_type,
     field_requiring_feature_level,
 )
 from lb.registry.table import Row, Table
@@ -249,11 +249,9 @@ class DeployCommand(UpstreamCommand):
         return f"{text}; {self.describe_backends(reply, registry)}" if reply.changes else text
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("start-deploy")
 class StartDeploy(DeployCommand):
     """Start a deploy, and add its backends without traffic. `networks` is as in `PutBackend`."""
-
-    kind: ClassVar[str] = "start-deploy"
 
     settings: DeploySettings
     networks: tuple[str, ...] | None = None
@@ -261,15 +259,13 @@ class StartDeploy(DeployCommand):
     require_traffic: bool = field_requiring_feature_level(DEPLOY_GUARDS_LEVEL, default=False)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("advance-deploy")
 class AdvanceDeploy(DeployCommand):
     """
     Move a deploy to the stage `to`, or to its next step if that is SHIFTING.
 
     It has an effect only if the leader of `term` proposed it, and the deploy is still at `revision`.
     """
-
-    kind: ClassVar[str] = "advance-deploy"
 
     term: int
     revision: int
@@ -285,17 +281,13 @@ class DecideDeploy(DeployCommand):
     deploy_id: int | None = field_requiring_feature_level(DEPLOY_GUARDS_LEVEL, None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("promote-deploy")
 class PromoteDeploy(DecideDeploy):
     """Skip the remaining steps of a deploy, and drain the old backends."""
 
-    kind: ClassVar[str] = "promote-deploy"
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("abort-deploy")
 class AbortDeploy(DecideDeploy):
     """Return all clients to the old backends."""
-
-    kind: ClassVar[str] = "abort-deploy"
 
     reason: str

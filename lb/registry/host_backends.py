@@ -11,7 +11,7 @@ A name that a label has added is temporary: it expires `VACANT_S` after its last
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import ClassVar, Final
+from typing import Final
 
 from lb.model import HOST_LABEL
 from lb.registry.commands import (
@@ -25,6 +25,7 @@ from lb.registry.commands import (
     RefusalError,
     RegistryView,
     Reply,
+    command_type,
 )
 from lb.registry.describe import summarize_changes
 from lb.registry.host_commands import (
@@ -41,18 +42,16 @@ from lb.registry.host_commands import (
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import UpstreamEdit
 from lb.registry.values import BACKENDS_MAX, BackendEntry
-from lb.support.fast_dataclass import dataclass, replace
+from lb.support.fast_dataclass import replace
 
 NAMES_WITH_BACKENDS_MAX: Final = 2_000  # Each has its own balancer in every worker.
 VACANT_S: Final = 7 * 86_400
 IN_USE: Final = 0  # In `Registry.temporary_hosts`: the name has backends, so it does not expire.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("expire-hosts")
 class ExpireHosts(Command):
     """Remove temporary names whose time has run out. Names that are in use again are skipped."""
-
-    kind: ClassVar[str] = "expire-hosts"
 
     names: tuple[str, ...]
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import sha256
 from itertools import islice
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from lb.model import HOSTS_MAX
 from lb.registry.commands import (
@@ -23,16 +23,10 @@ from lb.registry.commands import (
     RefusalError,
     RegistryView,
     Reply,
+    command_type,
 )
 from lb.registry.describe import CHANGES_LISTED_MAX, format_time, summarize_changes
-from lb.registry.hosts import (
-    SHARD_HOSTS_MAX,
-    Host,
-    HostCertificate,
-    HostFailure,
-    HostState,
-    HostTable,
-)
+from lb.registry.hosts import SHARD_HOSTS_MAX, Host, HostCertificate, HostFailure, HostState, HostTable
 from lb.registry.state import Registry
 from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name
 from lb.support.error_text import truncate_for_error
@@ -137,11 +131,9 @@ class SiteHostCommand(HostCommand):
         return f"site {self.site}: " + summarize_changes([f"{name} {action}" for name in self.names])
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("put-hosts")
 class PutHosts(SiteHostCommand):
     """Add names to a site. With `force`, names of another site move to it and keep their certificates."""
-
-    kind: ClassVar[str] = "put-hosts"
 
     def edits(self, hosts: HostTable) -> Mapping[str, Host]:
         """Add the new names. A name that the site already has keeps its owner."""
@@ -170,11 +162,9 @@ class PutHosts(SiteHostCommand):
         return self.describe_names("added")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("remove-hosts")
 class RemoveHosts(SiteHostCommand):
     """Remove names from a site. Names that it does not have are skipped, unless that applies to all."""
-
-    kind: ClassVar[str] = "remove-hosts"
 
     def edits(self, hosts: HostTable) -> Mapping[str, None]:
         return dict.fromkeys(self.existing_hosts(hosts))
@@ -183,11 +173,9 @@ class RemoveHosts(SiteHostCommand):
         return self.describe_names("removed")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("retry-hosts")
 class RetryHosts(SiteHostCommand):
     """End the backoff of names whose order has failed. With `force`, DNS is not checked first."""
-
-    kind: ClassVar[str] = "retry-hosts"
 
     def edits(self, hosts: HostTable) -> Mapping[str, Host]:
         """Make the next order due. The count remains, so another failure extends the backoff."""
@@ -228,11 +216,9 @@ class HostOrder:
         return f"{self.name} needs a new certificate"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("record-host-orders")
 class RecordHostOrders(HostCommand):
     """Record the outcomes of certificate orders. Names that were removed in the meantime are skipped."""
-
-    kind: ClassVar[str] = "record-host-orders"
 
     orders: tuple[HostOrder, ...]
 
@@ -262,7 +248,7 @@ class SavedHost:
     added_at: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("restore-hosts")
 class RestoreHosts(HostCommand):
     """
     Replace the names in one range with those of a backup, as `restored_hosts` does for all names.
@@ -270,8 +256,6 @@ class RestoreHosts(HostCommand):
     The range includes `start` and excludes `end`, which are values of `_position`. A name that is both
     in the table and in the backup is therefore served throughout the restore.
     """
-
-    kind: ClassVar[str] = "restore-hosts"
 
     start: str
     end: str

@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import ClassVar, Final
+from typing import Final
 
 from lb.registry.commands import (
     LEASE_ACTOR,
@@ -26,6 +26,7 @@ from lb.registry.commands import (
     RefusalError,
     RegistryView,
     Reply,
+    command_type,
 )
 from lb.registry.describe import summarize_changes
 from lb.registry.state import Registry
@@ -57,11 +58,9 @@ class _ChangesLocks(Command):
         )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("acquire-lock")
 class AcquireLock(_ChangesLocks):
     """Acquire a lock, waiting up to `wait` seconds. An idempotency key is required."""
-
-    kind: ClassVar[str] = "acquire-lock"
 
     lock: str
     owner: str
@@ -74,17 +73,15 @@ class AcquireLock(_ChangesLocks):
         return self.idempotency_cache_key
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("release-lock")
 class ReleaseLock(_ChangesLocks):
     """Release a lock if `token` is its fencing token, or unconditionally with `force`."""
-
-    kind: ClassVar[str] = "release-lock"
 
     lock: str
     token: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("end-locks")
 class EndLocks(_ChangesLocks):
     """
     Remove abandoned requests, whether they hold a lock or are waiting for it.
@@ -92,8 +89,6 @@ class EndLocks(_ChangesLocks):
     If `term` is set, the timer of that term's leader triggered the command, and it is never
     forwarded.
     """
-
-    kind: ClassVar[str] = "end-locks"
 
     by: Actor = LEASE_ACTOR
     requests: tuple[LockEnd, ...]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from lb.registry.commands import InvalidCommandError, RegistryView, Reply
+from lb.registry.commands import InvalidCommandError, RegistryView, Reply, command_type
 from lb.registry.table import Row, Table, TableCommand
 from lb.registry.validate import are_valid_networks, is_valid_name
 from lb.registry.values import ChangeStamp
@@ -50,11 +50,10 @@ MAINTENANCE = Table(
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("set-maintenance")
 class SetMaintenance(TableCommand):
     """Turn a site's maintenance mode on or off. `allow` replaces the networks that are still served."""
 
-    kind: ClassVar[str] = "set-maintenance"
     table: ClassVar[Table[Maintenance]] = MAINTENANCE
 
     site: str

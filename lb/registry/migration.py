@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from lb.registry.commands import (
     Command,
     InvalidCommandError,
@@ -12,19 +10,18 @@ from lb.registry.commands import (
     RefusalCode,
     RegistryView,
     Reply,
+    command_type,
 )
 from lb.registry.state import Registry
 from lb.registry.validate import is_valid_text
-from lb.support.fast_dataclass import dataclass, replace
+from lb.support.fast_dataclass import replace
 
 LOCATION_LENGTH_MAX = 1_000
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("migrate-registry")
 class MigrateRegistry(Command):
     """Reject further writes because the registry has moved to `to`. An empty `to` undoes this."""
-
-    kind: ClassVar[str] = "migrate-registry"
 
     to: str = ""
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import ClassVar
 
-from lb.registry.commands import InvalidCommandError, RegistryView, Reply
+from lb.registry.commands import InvalidCommandError, RegistryView, Reply, command_type
 from lb.registry.table import Row, Table, TableCommand
 from lb.registry.validate import check_address, is_valid_name
 from lb.registry.values import ChangeStamp
@@ -61,7 +61,7 @@ PRIMARIES = Table(
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("set-primary")
 class SetPrimary(TableCommand):
     """
     Choose an upstream's primary, or none. Instances then close their connections to other endpoints.
@@ -70,7 +70,6 @@ class SetPrimary(TableCommand):
     cannot overwrite an operator's concurrent one. An absent record has epoch 0.
     """
 
-    kind: ClassVar[str] = "set-primary"
     table: ClassVar[Table[Primary]] = PRIMARIES
     edits_row_of_upstream: ClassVar[bool] = True
 
@@ -99,11 +98,10 @@ class SetPrimary(TableCommand):
         return _describe_primary(self.upstream, PRIMARIES.rows(registry)[self.upstream])
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("open-primary")
 class OpenPrimary(TableCommand):
     """Allow connections to the primary of `epoch`, unless it has been replaced."""
 
-    kind: ClassVar[str] = "open-primary"
     table: ClassVar[Table[Primary]] = PRIMARIES
     edits_row_of_upstream: ClassVar[bool] = True
 
@@ -120,11 +118,10 @@ class OpenPrimary(TableCommand):
         return f"{self.upstream}: the primary {endpoint} receives connections"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("forget-primary")
 class ForgetPrimary(TableCommand):
     """Remove the record of `epoch`, because no member's config has `primary` for the upstream."""
 
-    kind: ClassVar[str] = "forget-primary"
     table: ClassVar[Table[Primary]] = PRIMARIES
     edits_row_of_upstream: ClassVar[bool] = True
 

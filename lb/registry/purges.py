@@ -7,7 +7,14 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from lb.model import PURGES_MAX
-from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, RegistryView, Reply
+from lb.registry.commands import (
+    InvalidCommandError,
+    RefusalCode,
+    RefusalError,
+    RegistryView,
+    Reply,
+    command_type,
+)
 from lb.registry.table import Row, Table, TableCommand
 from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name
 from lb.registry.values import ChangeStamp
@@ -62,11 +69,10 @@ PURGES = Table(
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("purge-cache")
 class PurgeCache(TableCommand):
     """Invalidate cached responses that have any of `tags` and match all other given filters."""
 
-    kind: ClassVar[str] = "purge-cache"
     table: ClassVar[Table[Purge]] = PURGES
 
     tags: tuple[str, ...] = ()

@@ -10,21 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, ClassVar
+from typing import Any
 
-from lb.registry.commands import Command, Outcome, RegistryView, Reply
+from lb.registry.commands import Command, Outcome, RegistryView, Reply, command_type
 from lb.registry.state import RESTORED_TABLES, TABLES, Registry
-from lb.support.fast_dataclass import dataclass
 
 REVISION_BUMP = 1_000_000
 REVISIONS_PER_S = 1_000  # Assumed upper bound on a cluster's sustained rate of revisions.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("bump-revision")
 class BumpRevision(Command):
     """Bump the revision well past `highest_known`, the highest one known. This invalidates all ETags."""
-
-    kind: ClassVar[str] = "bump-revision"
 
     highest_known: int = 0
 

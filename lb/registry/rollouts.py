@@ -27,6 +27,7 @@ from lb.registry.commands import (
     RefusalError,
     RegistryView,
     Reply,
+    command_type,
 )
 from lb.registry.ownership import apply_file_merge, undo_takeovers
 from lb.registry.state import Registry
@@ -74,11 +75,10 @@ class _ChangesRollout(Command):
         return f"{text}; {self.describe_backends(reply, registry)}" if reply.changes else text
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("propose-rollout")
 class ProposeRollout(_ChangesRollout):
     """Start a rollout by asking all `voters` to validate a config and vote on it."""
 
-    kind: ClassVar[str] = "propose-rollout"
     needs_level_in_deploy: ClassVar[int] = DEPLOY_GUARDS_LEVEL
 
     name: str
@@ -87,7 +87,7 @@ class ProposeRollout(_ChangesRollout):
     confirm_within: float = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("vote-on-rollout")
 class VoteOnRollout(_ChangesRollout):
     """
     The vote of `by.member` on a rollout. `rejection` is the reason for rejection, or empty for yes.
@@ -96,33 +96,27 @@ class VoteOnRollout(_ChangesRollout):
     that offered the rollout also supplies the lists themselves in `declared`.
     """
 
-    kind: ClassVar[str] = "vote-on-rollout"
-
     rollout: int
     rejection: str = ""
     digest: str = ""
     declared: DeclaredBackends | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("end-rollout")
 class EndRollout(_ChangesRollout):
     """An operator's action on a rollout. `action` is "confirm", "rollback" or "detach"."""
-
-    kind: ClassVar[str] = "end-rollout"
 
     rollout: int
     action: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("expire-rollout")
 class ExpireRollout(_ChangesRollout):
     """
     Time out a rollout. The leader of `term` proposes this command, and it is never forwarded.
 
     `state` is the state that timed out. The command is ignored if the rollout has since left it.
     """
-
-    kind: ClassVar[str] = "expire-rollout"
 
     by: Actor = ROLLOUT_ACTOR
     term: int

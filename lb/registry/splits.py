@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from lb.registry.commands import InvalidCommandError, RegistryView, Reply
+from lb.registry.commands import InvalidCommandError, RegistryView, Reply, command_type
 from lb.registry.describe import summarize_changes
 from lb.registry.table import Row, Table, TableCommand
 from lb.registry.validate import is_valid_name
@@ -57,7 +57,7 @@ SPLITS = Table(
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@command_type("set-splits")
 class SetSplits(TableCommand):
     """
     Change the traffic splits of one or more routes in one revision, or change none of them.
@@ -66,7 +66,6 @@ class SetSplits(TableCommand):
     `if_match` must hold for every route.
     """
 
-    kind: ClassVar[str] = "set-splits"
     table: ClassVar[Table[Split]] = SPLITS
 
     splits: tuple[tuple[str, Shares], ...]

@@ -6,7 +6,7 @@ import json
 import math
 import zlib
 from dataclasses import replace
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 
@@ -25,6 +25,7 @@ from lb.registry.commands import (
     SyncFile,
     command_digest,
     command_to_dict,
+    command_type,
     field_requiring_feature_level,
     required_feature_level,
 )
@@ -33,7 +34,6 @@ from lb.registry.purges import PurgeCache
 from lb.registry.serialize import to_dict
 from lb.registry.splits import SetSplits
 from lb.registry.values import FileBackend
-from lb.support.fast_dataclass import dataclass
 from registry.harness import BASE, BY, A, B, edit, first_file, patch, put, remove, with_backends
 
 COMMANDS: list[Command] = [
@@ -82,9 +82,8 @@ def test_command_digest_ignores_the_member_and_time() -> None:
 
 
 def test_newer_field_requires_its_level_only_when_set() -> None:
-    @dataclass(frozen=True, slots=True, kw_only=True)
+    @command_type("paint")
     class Paint(Command):
-        kind: ClassVar[str] = "paint"
         colour: str = field_requiring_feature_level(NEXT, "white")
 
     try:
