@@ -28,10 +28,10 @@ from cluster_fixtures import Etcd, cpu_of, running
 
 from lb.cluster.log.replica import ReplicaCallbacks
 from lb.cluster.log.state_machine import AppliedEntry
-from lb.cluster.membership.store_bootstrap import read_snapshot
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal_replay import JournalState
 from lb.cluster.stores.journal_replica import JournalReplica
+from lb.cluster.stores.journal_snapshots import read_snapshot
 from lb.config.sections.cluster import Cluster
 from lb.registry.commands import ApplyFile, BackendFields, PutBackend
 from lb.registry.state import Registry

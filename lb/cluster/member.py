@@ -36,17 +36,11 @@ from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIde
 from lb.cluster.membership.member_monitor import REMOVED, MemberMonitor
 from lb.cluster.membership.member_state import HaltReason
 from lb.cluster.membership.peer_diagnosis import ClusterIdAndStore
-from lb.cluster.transport.peers import (
-    CERT_CHECK_INTERVAL_S,
-    PeerCredentials,
-    PeerIdentity,
-    PeerRefused,
-    PeerTimeout,
-    PeerTransport,
-    PeerUnreachable,
-)
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.handshake import PeerIdentity
+from lb.cluster.transport.peers import CERT_CHECK_INTERVAL_S, PeerTransport
 from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
-from lb.cluster.transport.security import TlsFiles, load_credentials
+from lb.cluster.transport.security import PeerCredentials, TlsFiles, load_credentials
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError, StartError
 from lb.ipc.build_id import BUILD_ID
@@ -353,9 +347,14 @@ class ClusterMember:
             await replica.close()
 
     @property
-    def _has_external_store(self) -> bool:
+    def store_url(self) -> str | None:
+        """The URL of the configured external store, or None if the log is embedded."""
         config = self.config()
-        return config is not None and config.store is not None
+        return config.store if config else None
+
+    @property
+    def _has_external_store(self) -> bool:
+        return self.store_url is not None
 
     @property
     def uses_certificates(self) -> bool:
@@ -436,7 +435,7 @@ class ClusterMember:
         self.identity, self.replica = identity, replica
         config = self.config()
         # A move to a store keeps the cluster ID, so the ID alone does not identify the log.
-        store = config.store if config and not replica.has_embedded_log else None
+        store = None if replica.has_embedded_log else self.store_url
         self.monitor.divergence = DivergenceCheck(f"{identity.cluster} {store or 'embedded'}")
         self.leader_tasks = LeaderTasks(
             replica,
@@ -505,8 +504,7 @@ class ClusterMember:
     @property
     def location(self) -> ClusterIdAndStore:
         """The cluster ID and store URL, for comparison with those that other members report."""
-        config = self.config()
-        return ClusterIdAndStore(self.registry.id, config.store if config else None)
+        return ClusterIdAndStore(self.registry.id, self.store_url)
 
     @property
     def is_removed(self) -> bool:
@@ -525,15 +523,14 @@ class ClusterMember:
         if config is None or config.store or self.halted or self._loop.time() >= self._promotion_deadline:
             return ""
         if self.replica is None:
-            awaits_vote = isinstance(self.bootstrap, Bootstrap) and self.bootstrap.cluster_exists
+            awaits_vote = self.bootstrap.cluster_exists
         else:
             members, own = self.registry.members, self.registry.members.get(self.own_id)
             voters = sum(each.voter for each in members.values())
             wanted = config.voter is True or (config.voter == "auto" and voters < config.voters)
             # If `own` is None, the registry is still the last good one from before the join.
             awaits_vote = own is None or (wanted and not own.voter)
-        no_responses = isinstance(self.bootstrap, Bootstrap) and not self.bootstrap.any_responded
-        if not awaits_vote and (self.replica is not None or not no_responses):
+        if not awaits_vote and (self.replica is not None or self.bootstrap.any_responded):
             self._promotion_deadline = 0.0
         return NO_VOTE if awaits_vote else ""
 
@@ -603,11 +600,10 @@ class ClusterMember:
     # --- Between replica and peers ------------------------------------------------------------
 
     def _own_peer_identity(self) -> PeerIdentity:
-        identity = self.identity
-        is_member = identity is not None and identity.stage is MemberStage.MEMBER
+        identity = self.identity if self.identity and self.identity.stage is MemberStage.MEMBER else None
         return PeerIdentity(
-            cluster=identity.cluster if identity and is_member else "",
-            member=identity.member if identity and is_member else NO_MEMBER,
+            cluster=identity.cluster if identity else "",
+            member=identity.member if identity else NO_MEMBER,
             name=self.name,
             address=self.address,
             version=__version__,
@@ -620,8 +616,7 @@ class ClusterMember:
         own = self._own_peer_identity()
         if claim.cluster and own.cluster and claim.cluster != own.cluster:
             return (
-                f"{self.name} belongs to cluster {own.cluster}, but "
-                f"{claim.name} belongs to cluster "
+                f"{self.name} belongs to cluster {own.cluster}, but {claim.name} belongs to cluster "
                 f"{claim.cluster}: stop the instance that is in the wrong cluster, remove raft/ "
                 "from its data_dir, and start it again"
             )

@@ -8,7 +8,7 @@ expires leases or polls its peers would still appear healthy.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 RESTART_DELAY_S = 1.0  # Delay before a failed task is restarted.
@@ -37,6 +37,14 @@ async def finish_despite_cancellation(cleanup: Coroutine[Any, Any, None]) -> Non
             raise cancellation
 
 
+async def cancel_and_wait(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
+    """Cancel the tasks, skipping any None, and wait until they have ended. Their errors are discarded."""
+    cancelled = [task for task in tasks if task is not None]
+    for task in cancelled:
+        task.cancel()
+    await asyncio.gather(*cancelled, return_exceptions=True)
+
+
 class RestartingTasks:
     """A set of tasks that restart on failure. Create it inside a running event loop."""
 
@@ -58,10 +66,7 @@ class RestartingTasks:
         self._closed = True
         for timer in self._timers:
             timer.cancel()
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         factory = self._tasks.pop(task)

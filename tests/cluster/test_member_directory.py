@@ -30,9 +30,8 @@ from lb.cluster.membership.member_directory import has_majority, speaks_for_anot
 from lb.cluster.membership.member_monitor import REMOVED
 from lb.cluster.operations.operations import ClusterOperations
 from lb.cluster.stores.journal_replay import Batch, BatchItem, ItemKind, leader_claim_item
-from lb.cluster.transport.connection import PeerConnection
+from lb.cluster.transport.connection import PeerConnection, PeerRefused
 from lb.cluster.transport.handshake import ConnectionPurpose, Refusal
-from lb.cluster.transport.peers import PeerRefused
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.raft.codec import encode
 from lb.raft.membership import ConfChange, MemberChange

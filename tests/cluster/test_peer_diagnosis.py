@@ -17,7 +17,8 @@ from lb.cluster.membership.peer_diagnosis import (
     format_diagnoses,
     probe_member,
 )
-from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.peers import PeerTransport
 from lb.raft.log import MemoryLog
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Message, MessageType
 from lb.raft.node import Config, Node

@@ -25,8 +25,8 @@ from cluster.transport.harness import (
     unverified_context,
     with_secret,
 )
+from lb.cluster.transport.connection import PeerUnreachable
 from lb.cluster.transport.handshake import ConnectionPurpose
-from lb.cluster.transport.peers import PeerUnreachable
 
 CA = trustme.CA()
 SERVER = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -135,9 +135,8 @@ def on_persisted(
     """Finish step 3 and run step 4 once `persist` is durable. Call `process_ready` afterwards."""
     log.save(persist, install)
     node.report_persisted(persist.seq)
-    effects.send(
-        persist.send_after
-    )  # These messages acknowledge the write, so they must wait until it is durable.
+    # These messages acknowledge the write, so they must wait until it is durable.
+    effects.send(persist.send_after)
     if install is not None:
         effects.restore(install)  # Step 4.
 

@@ -32,7 +32,6 @@ from lb.cluster.log.registry_store import (
     DISK_NEARLY_FULL,
     NoQuorum,
     WriteNotStored,
-    WriteNotStoredNow,
     check_entry_size,
     unknown_outcome_error,
 )
@@ -43,6 +42,8 @@ from lb.cluster.log.replica import (
     REQUEST_TIMEOUT_S,
     TICK_S,
     ReplicaCallbacks,
+    no_quorum_error,
+    queue_full_error,
 )
 from lb.cluster.log.snapshots import Snapshotter
 from lb.cluster.log.state_machine import (
@@ -82,6 +83,7 @@ from lb.registry.state import Registry
 from lb.storage.log_store import LogStore
 from lb.storage.recovery import RecoveredState
 from lb.storage.storage_thread import StorageThread, SyncResult
+from lb.support.tasks import cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -157,10 +159,7 @@ class RaftReplica:
     async def close(self) -> None:
         """Stop the replica and close its storage. All acknowledged writes are durable."""
         self._stop()
-        tasks = [task for task in (self._restoring, self._snapshots.task) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait((self._restoring, self._snapshots.task))
         await asyncio.to_thread(self._disk.close)
 
     def _stop(self) -> None:
@@ -292,11 +291,7 @@ class RaftReplica:
             UnknownOutcome: The change may have been applied.
         """
         check_member_context(context)
-        change = ConfChange(kind, member, context)
-
-        def attempt(ctx: bytes) -> None:
-            self.node.propose_conf(change, ctx)
-
+        attempt = partial(self.node.propose_conf, ConfChange(kind, member, context))
         return await self._propose_with_retries(attempt, repeatable=False)
 
     async def read_barrier(self) -> None:
@@ -338,34 +333,26 @@ class RaftReplica:
         """
         deadline = self._loop.time() + REQUEST_TIMEOUT_S
         maybe_applied = False
-        while True:
-            try:
+        try:
+            while True:
                 outcome = await self._try_propose(attempt, deadline)
-            except WriteNotStored:
-                if maybe_applied:
-                    raise unknown_outcome_error() from None
-                raise
-            if isinstance(outcome, AppliedEntry):
-                return outcome
-            if outcome is AttemptOutcome.UNKNOWN:
-                maybe_applied = True
-                if not repeatable or self._loop.time() >= deadline:
-                    raise unknown_outcome_error()
-            try:
+                if isinstance(outcome, AppliedEntry):
+                    return outcome
+                if outcome is AttemptOutcome.UNKNOWN:
+                    maybe_applied = True
+                    if not repeatable or self._loop.time() >= deadline:
+                        raise unknown_outcome_error()
                 await self._wait_before_retry(deadline)
-            except NoQuorum:
-                if maybe_applied:
-                    raise unknown_outcome_error() from None
-                raise
+        except (WriteNotStored, NoQuorum):
+            if maybe_applied:
+                raise unknown_outcome_error() from None
+            raise
 
     async def _try_propose(
         self, attempt: Callable[[bytes], None], deadline: float
     ) -> AppliedEntry | AttemptOutcome:
         if len(self._pending) >= PENDING_MAX:
-            raise WriteNotStoredNow(
-                f"too many writes are queued for the cluster log (limit {PENDING_MAX})",
-                "try again in a moment",
-            )
+            raise queue_full_error("cluster log")
         ctx = self._pending.new_request_id()
         future = self._pending.add_proposal(ctx)
         try:
@@ -402,12 +389,7 @@ class RaftReplica:
         await asyncio.wait({self._leader_changed}, timeout=min(remaining, RETRY_DELAY_S))
 
     def _no_quorum_error(self) -> NoQuorum:
-        if not self._running:
-            return NoQuorum("this cluster member has stopped", "run `lb cluster status` for details")
-        return NoQuorum(
-            "the cluster has no leader: a quorum of voters is not reachable",
-            "run `lb cluster status` for details; traffic is still being served",
-        )
+        return no_quorum_error(self, "the cluster has no leader: a quorum of voters is not reachable")
 
     # --- Incoming events ----------------------------------------------------------------------
 

@@ -112,15 +112,14 @@ class LastGoodFile:
 
     async def _write_pending(self) -> None:
         pending, self._pending = self._pending, None
-        written = pending is None
+        assert pending is not None, "internal error: no registry is waiting to be written"
+        loop = asyncio.get_running_loop()
+        started, written = loop.time(), False
         try:
-            if pending is not None:
-                loop = asyncio.get_running_loop()
-                started = loop.time()
-                written = await asyncio.to_thread(self.write, *pending)
-                # Encoding a large registry is slow, and a CPU-bound thread slows the event loop.
-                delay = WRITE_COST_FACTOR * (loop.time() - started)
-                self._delay_s = min(max(WRITE_DELAY_S, delay), WRITE_DELAY_MAX_S)
+            written = await asyncio.to_thread(self.write, *pending)
+            # Encoding a large registry is slow, and a CPU-bound thread slows the event loop.
+            delay = WRITE_COST_FACTOR * (loop.time() - started)
+            self._delay_s = min(max(WRITE_DELAY_S, delay), WRITE_DELAY_MAX_S)
         finally:
             self._writing = None
             if not written:  # Retry: the next change may be months away.

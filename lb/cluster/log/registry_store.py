@@ -93,7 +93,6 @@ class RegistryStore(Protocol):
     @property
     def registry(self) -> Registry:
         """The newest registry that is committed and applied here."""
-        ...
 
     async def propose(self, command: Command) -> Reply:
         """
@@ -102,10 +101,8 @@ class RegistryStore(Protocol):
         Raises NoQuorum or WriteNotStored if it was not applied, and UnknownOutcome if that is not
         known. Cancelling the wait does not take the command back.
         """
-        ...
 
     def subscribe(self, on_change: OnChange) -> None:
         """
         Register a callback that runs on the event loop after each change that affects routing.
         """
-        ...

@@ -6,12 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from lb.cluster.log.last_known_good import LogPosition
+from lb.cluster.log.registry_store import NoQuorum, WriteNotStoredNow
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.membership import MemberChange
-from lb.raft.messages import (
-    SoftState,
-    Status,
-)
+from lb.raft.messages import SoftState, Status
 from lb.registry.commands import Command, Reply
 from lb.registry.state import Registry
 from lb.support.fast_dataclass import dataclass
@@ -143,3 +141,16 @@ class ReplicaCallbacks:
     on_restored: Callable[[Registry], None]
     on_role_change: Callable[[SoftState], None]
     on_halted: Callable[[str, str], None]
+
+
+def queue_full_error(destination: str) -> WriteNotStoredNow:
+    """Return the error for a write that finds `PENDING_MAX` others waiting for `destination`."""
+    message = f"too many writes are queued for the {destination} (limit {PENDING_MAX})"
+    return WriteNotStoredNow(message, "try again in a moment")
+
+
+def no_quorum_error(replica: Replica, reason: str) -> NoQuorum:
+    """Return the error for a request that `replica` cannot serve. `reason` applies unless it has stopped."""
+    if not replica.running:
+        return NoQuorum("this cluster member has stopped", "run `lb cluster status` for details")
+    return NoQuorum(reason, "run `lb cluster status` for details; traffic is still being served")

@@ -141,12 +141,8 @@ class StateMachine:
                 command = decode_command(entry.data)
                 self.registry, reply = apply(before, command, entry.term)
                 if reply.failed and reply.refusal is not None:
-                    log.error(
-                        "cluster log entry %d (%s) is refused: %s",
-                        entry.index,
-                        command.kind,
-                        reply.refusal.detail,
-                    )
+                    detail = reply.refusal.detail
+                    log.error("cluster log entry %d (%s) is refused: %s", entry.index, command.kind, detail)
                 after = self.registry
                 changed = after.revision != before.revision
                 return AppliedEntry(entry.index, entry.term, after, changed, command, reply)

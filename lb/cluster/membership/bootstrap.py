@@ -26,7 +26,7 @@ from lb.cluster.membership.calls import GetIdentity, IdentityReport, Join
 from lb.cluster.membership.member_directory import MemberDirectory
 from lb.cluster.membership.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.membership.member_state import MemberState
-from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.config.sections.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.model import ElectionAlgorithm
@@ -87,8 +87,7 @@ def decide_join_or_bootstrap(
             if reply.cluster
         )
         return WaitForPeers(
-            reason=f"found two separate clusters: {where}; choose one to "
-            "keep, then stop each member "
+            reason=f"found two separate clusters: {where}; choose one to keep, then stop each member "
             "of the other, remove raft/ from its data_dir, and start it again"
         )
     if cluster_ids:
@@ -132,11 +131,9 @@ def _decide_bootstrap(
     # that sorts first.
     revisions = {name: replies[at].last_good.revision for name, at in listed.items() if name != own_name}
     first = min(listed, key=lambda name: (-(revisions | {own_name: revision})[name], name))
-    return (
-        CreateCluster()
-        if first == own_name
-        else WaitForPeers((first,), f'"{first}" is responsible for bootstrapping the cluster')
-    )
+    if first == own_name:
+        return CreateCluster()
+    return WaitForPeers((first,), f'"{first}" is responsible for bootstrapping the cluster')
 
 
 log = logging.getLogger(__name__)
@@ -269,7 +266,7 @@ class Bootstrap:
         decision = decide_join_or_bootstrap(
             cluster.name, config.members, tuple(config.join), replies, revision
         )
-        if self._forced and not any(reply.cluster for reply in replies.values()):
+        if self._forced and not self.cluster_exists:
             decision = CreateCluster()  # Never done if a cluster exists, even a leaderless one.
         match decision:
             case CreateCluster():

@@ -47,11 +47,9 @@ class HashComparison:
         if not self.undecided:
             return ""
         return (
-            f"registry mismatch: the registries of {own_name} and "
-            f"{', '.join(self.others)} differ at revision "
-            f"{self.undecided}, and neither version has a majority of "
-            "voters: compare the output of "
-            "`lb backup` on each member; then stop the incorrect member, remove raft/ "
+            f"registry mismatch: the registries of {own_name} and {', '.join(self.others)} differ at "
+            f"revision {self.undecided}, and neither version has a majority of voters: compare the "
+            "output of `lb backup` on each member; then stop the incorrect member, remove raft/ "
             "from its data_dir, and start it again"
         )
 

@@ -65,6 +65,7 @@ class LeaderTasks:
         self._replica = replica
         self._voters = voters
         self._own_name = own_name
+        self._actor = Actor(member=own_name, source="cluster")
         self._reports = reports  # Returns the latest reports of the reachable members, by name.
         self._poll_members = poll_members  # Refreshes those reports.
         self._wall = wall
@@ -254,8 +255,7 @@ class LeaderTasks:
         """Propose removing the temporary host names that have had no backend for too long."""
         now = self._wall()
         if (names := expired_hosts(self._replica.registry, now)) and (term := self._timers.term):
-            by = Actor(member=self._own_name, source="cluster")
-            await self._replica.propose(ExpireHosts(by=by, at=now, names=names), term)
+            await self._replica.propose(ExpireHosts(by=self._actor, at=now, names=names), term)
 
     # --- Rollouts -----------------------------------------------------------------------------
 
@@ -289,9 +289,7 @@ class LeaderTasks:
                 await self._promote_learner(learner)
 
     async def _promote_learner(self, learner: Member) -> None:
-        await self._commit_conf_change(
-            MemberChange.PROMOTE, learner, Actor(member=self._own_name, source="cluster")
-        )
+        await self._commit_conf_change(MemberChange.PROMOTE, learner, self._actor)
         log.info(
             "member %s has caught up with the registry and is now a voter (it counts toward the quorum)",
             learner.name,
@@ -428,8 +426,7 @@ class LeaderTasks:
             return
         await self._poll_members()  # A member may have been downgraded since its last report.
         if (level := self._finalizable_feature_level()) > self._replica.registry.feature_level:
-            by = Actor(member=self._own_name, source="cluster")
-            command = RaiseFeatureLevel(by=by, at=self._wall(), level=level)
+            command = RaiseFeatureLevel(by=self._actor, at=self._wall(), level=level)
             await self._replica.propose(command, self._replica.term)
 
     def _finalizable_feature_level(self) -> int:

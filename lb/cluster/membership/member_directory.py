@@ -20,10 +20,11 @@ from typing import Final, Protocol
 
 from lb.cluster.log.state_machine import UnsupportedLogEntryError
 from lb.cluster.membership.calls import GetIdentity, GetMembers, MemberContact
-from lb.cluster.membership.member_identity import MemberIdentity
 from lb.cluster.membership.member_state import MemberState
 from lb.cluster.stores.journal_replay import BatchItem, ItemKind, decode_batch, leader_claim_item
-from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.handshake import PeerIdentity
+from lb.cluster.transport.peers import PeerTransport
 from lb.errors import OperatorError
 from lb.raft.codec import decode, peek_type
 from lb.raft.membership import LEARNERS_MAX
@@ -46,8 +47,6 @@ _CALL_ERRORS: Final = (PeerRefused, PeerUnreachable, PeerTimeout, OperatorError)
 
 class DirectoryHost(MemberState, Protocol):
     """The part of `ClusterMember` that `MemberDirectory` uses."""
-
-    identity: MemberIdentity | None
 
     @property
     def leader(self) -> int:

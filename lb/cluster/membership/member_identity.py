@@ -160,8 +160,7 @@ class IdentityAndLogFiles:
             raise CorruptLog(
                 self.log_path,
                 0,
-                f"the cluster log belongs to member {stored.member:x} of "
-                f"cluster {stored.cluster}, but "
+                f"the cluster log belongs to member {stored.member:x} of cluster {stored.cluster}, but "
                 f"{self._path} identifies this instance as member {identity.member:x} of cluster "
                 f"{identity.cluster}",
             )

@@ -21,7 +21,6 @@ from lb.cluster.membership.bootstrap import Bootstrap
 from lb.cluster.membership.calls import GetStatus, RegistryVersion, StatusReport
 from lb.cluster.membership.divergence import DivergenceCheck
 from lb.cluster.membership.leader_tasks import MemberReport
-from lb.cluster.membership.member_identity import MemberIdentity
 from lb.cluster.membership.member_state import MemberState
 from lb.cluster.membership.peer_diagnosis import (
     ClusterIdAndStore,
@@ -59,7 +58,6 @@ ABSENT_ADVICE = (
 class MonitorHost(MemberState, Protocol):
     """The part of `ClusterMember` that `MemberMonitor` uses."""
 
-    identity: MemberIdentity | None
     bootstrap: Bootstrap
 
     @property
@@ -94,9 +92,8 @@ class MemberMonitor:
         self.divergence = DivergenceCheck()
         self.mismatch = ""  # Describes a divergence in which no registry has a majority.
         self.clock_skew = ""  # Describes any wall-clock skew between members.
-        self.diagnoses: dict[
-            str, MemberDiagnosis
-        ] = {}  # Members that are running but not working with this one.
+        # Members that are running but not working with this one.
+        self.diagnoses: dict[str, MemberDiagnosis] = {}
         self.foreign_instance = ""  # Describes a configured instance that belongs to another cluster.
         # Configured names that are not members, with advice.
         self.non_members: Mapping[str, str] = {}
@@ -186,8 +183,7 @@ class MemberMonitor:
         if found.outvoted:
             names = ", ".join(found.others)
             reason = (
-                f"this member's registry differs from that of most voters ({names}) "
-                "at revision "
+                f"this member's registry differs from that of most voters ({names}) at revision "
                 f"{found.outvoted}: a disk was restored to an older state, or this is a bug that "
                 "you should report"
             )
@@ -212,11 +208,9 @@ class MemberMonitor:
         an earlier one applied. Members would then route by their last good registry, and ignore new writes.
         """
         cluster, replica = self._cluster, self._cluster.replica
-        if (
-            replica is None
-            or not replica.is_ready_leader
-            or self._highest_reported_revision() <= (replica.registry.revision)
-        ):
+        if replica is None or not replica.is_ready_leader:
+            return
+        if self._highest_reported_revision() <= replica.registry.revision:
             return
         with suppress(*PROPOSAL_ERRORS):  # The next round tries again.
             await replica.read_barrier()  # Another member may just have applied entries sooner.
@@ -324,9 +318,8 @@ class MemberMonitor:
             RefusedError: `needs-upgrade` if a member does not report support for `level`.
         """
         cluster = self._cluster
-        await (
-            cluster.require_replica().read_barrier()
-        )  # The local registry may be stale after a join or an outage.
+        # The local registry may be stale after a join or an outage.
+        await cluster.require_replica().read_barrier()
         deadline = self._loop.time() + LEVEL_TIMEOUT_S
         while (replica := cluster.require_replica()).registry.feature_level < level:
             known = common_feature_level(self._feature_levels().values())
@@ -380,8 +373,6 @@ def describe_clock_skew(reports: Mapping[str, StatusReport], wall: float) -> str
         for name, seconds in sorted(skews.items())
         if abs(seconds) >= CLOCK_SKEW_MIN_S
     ]
-    return (
-        f"member clocks differ from this instance's clock: {', '.join(parts)}; synchronise them with NTP"
-        if parts
-        else ""
-    )
+    if not parts:
+        return ""
+    return f"member clocks differ from this instance's clock: {', '.join(parts)}; synchronise them with NTP"

@@ -8,7 +8,7 @@ from typing import Protocol
 from lb.cluster.log.last_known_good import ActiveRegistry
 from lb.cluster.log.replica import Replica
 from lb.cluster.membership.confirmation import StopRecords, Unconfirmed
-from lb.cluster.membership.member_identity import IdentityAndLogFiles
+from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity
 from lb.cluster.transport.peers import PeerTransport
 from lb.cluster.transport.rpc import Call, R, Replies
 from lb.config.sections.schema import Cluster
@@ -49,6 +49,7 @@ class MemberState(Protocol):
     files: IdentityAndLogFiles
     active: ActiveRegistry
     stops: StopRecords
+    identity: MemberIdentity | None
     replica: Replica | None
     peers: PeerTransport | None
     halted: HaltReason | None

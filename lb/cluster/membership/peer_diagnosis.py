@@ -11,13 +11,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import field, replace
 
 from lb.cluster.membership.calls import GetIdentity, IdentityReport, RegistryVersion
-from lb.cluster.transport.peers import (
-    MALFORMED_REPLY,
-    PeerRefused,
-    PeerTimeout,
-    PeerTransport,
-    PeerUnreachable,
-)
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.peers import MALFORMED_REPLY, PeerTransport
 from lb.registry.values import Member
 from lb.support.fast_dataclass import dataclass
 

@@ -19,6 +19,7 @@ from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.cluster.stores.journal_replay import JournalState, registry_to_seed_store
 from lb.cluster.stores.journal_replica import JournalReplica
+from lb.cluster.stores.journal_snapshots import read_snapshot
 from lb.raft.membership import MemberChange
 from lb.registry.members import encode_member_context, find_member
 from lb.registry.revision_bump import REVISION_BUMP
@@ -126,9 +127,8 @@ class StoreBootstrap(Bootstrap):
         if identity is not None and identity.stage is MemberStage.MEMBER:
             if identity.cluster != registry.id:
                 raise StoreError(
-                    f"the external store holds cluster {registry.id}, but this instance "
-                    "belongs to cluster "
-                    f"{identity.cluster}",
+                    f"the external store holds cluster {registry.id}, but this instance belongs to "
+                    f"cluster {identity.cluster}",
                     "check cluster.store; if it is correct, stop this instance, remove "
                     "member.json and raft/ from its data_dir, and start it again",
                 )
@@ -205,19 +205,10 @@ class StoreBootstrap(Bootstrap):
 
 def _store_rollback_error(registry: Registry, known: str) -> StoreError:
     return StoreError(
-        f"the registry in the store went back to revision {registry.revision}, but "
-        f"{known}: the store was "
-        "restored from a backup or has lost writes",
+        f"the registry in the store went back to revision {registry.revision}, but {known}: "
+        "the store was restored from a backup or has lost writes",
         "to keep an instance's data, set cluster.store to a new path in the store and run `lb "
         "reload`, starting with that instance; to keep the store's data, stop one instance, "
         "remove last-good.json from its data_dir, start it, and run `lb cluster bump-revision` on "
         "it (the other instances follow automatically)",
     )
-
-
-async def read_snapshot(journal: Journal) -> JournalState | None:
-    """Load and decode the store's snapshot. Return None if the store has none."""
-    saved = await journal.snapshot()
-    if saved is None:
-        return None
-    return await asyncio.to_thread(JournalState.decode, saved.position, saved.data)

@@ -14,7 +14,8 @@ from lb.cluster.log.replica import ELECTION_TIMEOUT_S, Replica
 from lb.cluster.member import TRANSFER_TIMEOUT_S, ClusterMember
 from lb.cluster.membership import calls
 from lb.cluster.membership.leader_tasks import LeaderTasks
-from lb.cluster.transport.peers import MALFORMED_REPLY, PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.peers import MALFORMED_REPLY
 from lb.cluster.transport.rpc import Call, Done, R
 from lb.errors import AccordError
 from lb.raft.messages import NO_MEMBER
@@ -117,12 +118,8 @@ class LeaderRpc:
         replica, leader_tasks = self.require_leader()
         target = find_member(replica.registry, to) if to else leader_tasks.pick_successor()
         if target is None:
-            raise RefusedError(
-                "not-found",
-                f"member {to} does not exist"
-                if to
-                else "no other voting member is up to take over as the cluster leader",
-            )
+            no_successor = "no other voting member is up to take over as the cluster leader"
+            raise RefusedError("not-found", f"member {to} does not exist" if to else no_successor)
         if target.id == replica.id:
             return calls.NewLeader(target.name)
         if target.id not in replica.status().conf.voters:

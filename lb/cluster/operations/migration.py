@@ -34,8 +34,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
 
     Args:
         to: A store URL; `EMBEDDED_LOG`, which only blocks writes; or an empty string, which undoes
-            a
-            migration unless an instance has already switched to the destination store.
+            a migration unless an instance has already switched to the destination store.
         password: The password for the destination store.
 
     Raises:
@@ -43,7 +42,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
             pending.
     """
     config, moved = cluster.config(), cluster.require_replica().registry.migrated_to
-    if to == (EMBEDDED_LOG if config is None or config.store is None else config.store):
+    if to == (EMBEDDED_LOG if cluster.store_url is None else cluster.store_url):
         raise RefusedError("conflict", f"the registry is already stored in {to}")
     if moved and to not in ("", moved):  # Some instances may have switched already.
         hint = "run `lb cluster migrate --abort` first"
@@ -79,9 +78,8 @@ def destination_store_config(config: ClusterConfig | None, url: str, password: s
         return ClusterConfig(address="127.0.0.1:1", store=url, store_password=password)
     if config.store is not None and not password:
         current = parse_store_url(config.store)
-        if (current.kind, current.user) == (destination.kind, destination.user) and {
-            *destination.servers
-        } <= {*current.servers}:
+        is_same_user = (current.kind, current.user) == (destination.kind, destination.user)
+        if is_same_user and set(destination.servers) <= set(current.servers):
             password = config.store_password
     return config.model_copy(update={"store": url, "store_password": password})
 

@@ -20,6 +20,7 @@ from lb.cluster.log.registry_store import (
     NoQuorum,
     RefusedError,
     UnknownOutcome,
+    raise_if_refused,
 )
 from lb.cluster.log.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
 from lb.cluster.log.status import Role as RoleName
@@ -32,12 +33,14 @@ from lb.cluster.operations import recovery
 from lb.cluster.operations.host_restorer import HostRestorer
 from lb.cluster.operations.leader_rpc import LeaderRpc
 from lb.cluster.operations.migration import migrate_registry
-from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.handshake import PeerIdentity
 from lb.cluster.transport.rpc import Done, RpcHandler
 from lb.config.values.value_types import NAME
 from lb.raft.messages import Role, Status
 from lb.registry.members import find_member
 from lb.registry.migration import registry_moved_reply
+from lb.registry.revision_bump import BumpRevision
 from lb.registry.serialize import to_dict
 from lb.registry.values import FEATURE_LEVEL, Actor, Member
 from lb.support.json_types import JsonDict
@@ -97,16 +100,14 @@ class ClusterOperations(LeaderRpc):
             age_s=self._registry_age_s(),
             leader_changes=cluster.leader_logger.changes,
             sync_times=replica.sync_times if replica else NO_SYNCS,
-            store=(config.store or "") if (config := cluster.config()) else "",
+            store=cluster.store_url or "",
             downgrade_window_s=tasks.downgrade_window_left_s() if (tasks := cluster.leader_tasks) else 0.0,
             stuck=self._stuck_member_reasons(),
             non_members=cluster.monitor.non_members,
         )
-        lost = (
-            _describe_unavailable_voters(cluster_status, cluster.monitor.diagnoses)
-            if state in ("ok", "no-quorum")
-            else ""
-        )
+        lost = ""
+        if state in ("ok", "no-quorum"):
+            lost = _describe_unavailable_voters(cluster_status, cluster.monitor.diagnoses)
         return replace(cluster_status, detail="; ".join(filter(None, (lost, detail))))
 
     def _state_and_detail(self) -> tuple[ClusterState, str]:
@@ -153,28 +154,22 @@ class ClusterOperations(LeaderRpc):
 
     def _stuck_member_reasons(self) -> dict[str, str]:
         """Return the reasons, by name, of members that have stopped or cannot write to disk."""
-        problems = sorted(self._problems_by_member().items())
-        return {name: reason for name, each in problems if (reason := _unavailable_reason(*each))}
+        return {name: reason for name, *each in self._problems() if (reason := _unavailable_reason(*each))}
 
     def _disk_full_warning(self) -> str:
         """Warn about members whose disk is nearly full, which has no other early symptom."""
-        problems = sorted(self._problems_by_member().items())
-        names = ", ".join(name for name, (_, disk) in problems if disk == DISK_NEARLY_FULL)
+        names = ", ".join(name for name, _, disk in self._problems() if disk == DISK_NEARLY_FULL)
         reason = (
             "the disk of instance.data_dir is nearly full; free some space, or changes will soon be rejected"
         )
         return f"{names}: {reason}" if names else ""
 
-    def _problems_by_member(self) -> dict[str, tuple[str, str]]:
-        """Return the halted state and the disk problem of each member that reports, by name."""
-        cluster = self._cluster
-        others = {
-            name: (each.identity.halted, each.disk_problem) for name, each in cluster.monitor.reports.items()
-        }
-        return {
-            **others,
-            cluster.name: (cluster.halted.state if cluster.halted else "", self._disk_problem()),
-        }
+    def _problems(self) -> list[tuple[str, str, str]]:
+        """Return the name, halted state and disk problem of each member that reports, sorted by name."""
+        cluster, reports = self._cluster, self._cluster.monitor.reports
+        found = {name: (each.identity.halted, each.disk_problem) for name, each in reports.items()}
+        found[cluster.name] = cluster.halted.state if cluster.halted else "", self._disk_problem()
+        return [(name, *found[name]) for name in sorted(found)]
 
     def _disk_problem(self) -> str:
         return self._cluster.replica.disk_problem if self._cluster.replica else ""
@@ -323,7 +318,10 @@ class ClusterOperations(LeaderRpc):
 
     async def bump_revision(self, by: Actor, idempotency_key: str) -> JsonDict:
         """Bump the revision, after a restore from an older state that no member could detect."""
-        return await recovery.bump_revision(self._cluster, by, idempotency_key)
+        command = BumpRevision(by=by, at=self._cluster.wall(), idempotency_key=idempotency_key)
+        reply = await self._cluster.propose(command)
+        raise_if_refused(reply)
+        return {"revision": reply.revision}
 
     async def migrate(self, to: str, by: Actor, password: str = "") -> JsonDict:
         """Migrate the registry to another location; see `migration.migrate_registry`."""
@@ -331,8 +329,7 @@ class ClusterOperations(LeaderRpc):
 
     def _require_embedded_log(self, command: str) -> None:
         """Reject `command` if the cluster uses an external store."""
-        config = self._cluster.config()
-        if config is not None and config.store is not None:
+        if self._cluster.store_url is not None:
             raise RefusedError(
                 "unsupported-with-store",
                 f"`lb cluster {command}` requires the built-in cluster log, but this cluster uses an "
@@ -387,7 +384,7 @@ class ClusterOperations(LeaderRpc):
         return Done()
 
     def _identity_report(self) -> calls.IdentityReport:
-        cluster, config, replica = self._cluster, self._cluster.config(), self._cluster.replica
+        cluster, replica = self._cluster, self._cluster.replica
         leader = cluster.registry.members.get(cluster.leader)
         leader_address = leader.address if leader else ""
         identity = cluster.identity  # Reported even if the member is not participating.
@@ -400,7 +397,7 @@ class ClusterOperations(LeaderRpc):
             last_good=calls.RegistryVersion(cluster.registry.id, cluster.registry.revision),
             feature_level=FEATURE_LEVEL,
             halted=cluster.halted.state if cluster.halted else "",
-            store=(config.store or "") if config and replica and not replica.has_embedded_log else "",
+            store=(cluster.store_url or "") if replica and not replica.has_embedded_log else "",
         )
 
     async def _handle_join(self, request: calls.Join, claim: PeerIdentity) -> calls.Joined:
@@ -450,26 +447,17 @@ def _unavailable_reason(halted: str, disk_problem: str) -> str:
     return ""
 
 
-def _describe_unavailable_voters(
-    cluster_status: ClusterStatus, diagnoses: Mapping[str, MemberDiagnosis]
-) -> str:
+def _describe_unavailable_voters(status: ClusterStatus, diagnoses: Mapping[str, MemberDiagnosis]) -> str:
     """Describe the unavailable voters, the remaining failure tolerance and the remedy."""
-    unresponsive = [
-        each.name for each in cluster_status.members if each.role == "voter" and each.is_unresponsive
-    ]
-    if not cluster_status.quorum:
-        unresponsive = []  # Without a quorum, `lb cluster status` gives fuller advice.
-    more = f"only {cluster_status.failure_tolerance} more" if cluster_status.failure_tolerance else "no more"
-    found = [
-        format_diagnoses({name: diagnosis for name, diagnosis in diagnoses.items() if cluster_status.quorum})
-    ]
-    unresponsive = [name for name in unresponsive if name not in diagnoses]
-    if unresponsive:
-        found.append(
-            f"{', '.join(unresponsive)}: unresponsive, and the cluster can "
-            f"lose {more} of its voters; "
-            "restart the member or, if it is permanently gone, run `lb cluster remove "
-            f"{unresponsive[0]}`"
-        )
-    stuck = (f"{name} {reason}" for name, reason in cluster_status.stuck.items() if name not in diagnoses)
-    return "; ".join(filter(None, [*found, *stuck]))
+    found = []
+    if status.quorum:  # Without a quorum, `lb cluster status` gives fuller advice.
+        found.append(format_diagnoses(diagnoses))
+        silent = (each.name for each in status.members if each.role == "voter" and each.is_unresponsive)
+        if unresponsive := [name for name in silent if name not in diagnoses]:
+            more = f"only {status.failure_tolerance} more" if status.failure_tolerance else "no more"
+            found.append(
+                f"{', '.join(unresponsive)}: unresponsive, and the cluster can lose {more} of its voters; "
+                f"restart the member or, if it is permanently gone, run `lb cluster remove {unresponsive[0]}`"
+            )
+    found += (f"{name} {reason}" for name, reason in status.stuck.items() if name not in diagnoses)
+    return "; ".join(filter(None, found))

@@ -34,7 +34,8 @@ from lb.balance.primary import (
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS, NoQuorum, raise_if_refused
 from lb.cluster.log.replica import Replica
 from lb.cluster.member import ClusterMember
-from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.handshake import PeerIdentity
 from lb.cluster.transport.rpc import Call, RpcHandler
 from lb.model import PRIMARY_UPSTREAMS_MAX
 from lb.raft.messages import NO_MEMBER

@@ -10,12 +10,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from lb.cluster.log.registry_store import RefusedError, raise_if_refused
+from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership.bootstrap import registry_for_new_cluster
 from lb.cluster.membership.peer_diagnosis import format_diagnoses, probe_member
 from lb.errors import AccordError, error_reason
-from lb.registry.revision_bump import BumpRevision
 from lb.registry.values import Actor
 
 
@@ -78,10 +77,3 @@ async def force_new_cluster(cluster: ClusterMember, lost: tuple[str, ...], by: A
     alive = {name: diagnosis.reason for name, diagnosis in running.items()}
     result = {"cluster": cluster.registry.id, "revision": cluster.registry.revision}
     return result | ({"alive": alive} if alive else {})
-
-
-async def bump_revision(cluster: ClusterMember, by: Actor, idempotency_key: str) -> dict[str, Any]:
-    """Bump the revision, so that no revision issued so far can be reused."""
-    reply = await cluster.propose(BumpRevision(by=by, at=cluster.wall(), idempotency_key=idempotency_key))
-    raise_if_refused(reply)
-    return {"revision": reply.revision}

@@ -197,14 +197,10 @@ class EtcdJournal:
         if not saved:  # An earlier attempt may have succeeded without a response.
             stored = done["responses"][0]["response_range"].get("kvs", ())
             saved = any(each["value"] == _to_base64(manifest) for each in stored)
-        first = "" if saved else name  # Delete older chunks on success, or the new ones on failure.
-        await self._call_with_failover(
-            "kv/deleterange",
-            {
-                "key": self._key(f"snapshots/{first}"),
-                "range_end": self._key(f"snapshots/{name}{'' if saved else '0'}"),
-            },
-        )
+        # Delete older chunks on success, or the new ones on failure.
+        first, end = ("", name) if saved else (name, f"{name}0")
+        obsolete = {"key": self._key(f"snapshots/{first}"), "range_end": self._key(f"snapshots/{end}")}
+        await self._call_with_failover("kv/deleterange", obsolete)
         return saved
 
     # --- Calls --------------------------------------------------------------------------------

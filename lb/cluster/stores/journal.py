@@ -66,7 +66,6 @@ class Journal(Protocol):
 
     async def open(self) -> None:
         """Connect to the store and check that it offers the required guarantees."""
-        ...
 
     async def close(self) -> None: ...
 
@@ -76,7 +75,6 @@ class Journal(Protocol):
 
         `name` is unique except on a retry, which may store the entry at two positions.
         """
-        ...
 
     def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         """
@@ -85,15 +83,12 @@ class Journal(Protocol):
         Raises:
             EntriesCompacted: The entry at `start`, or a later one, is missing.
         """
-        ...
 
     async def last_position(self) -> int:
         """Return the last position as of this call or later, or 0 if there are no entries."""
-        ...
 
     async def snapshot(self) -> StoredSnapshot | None:
         """Return the latest snapshot, or None if none was ever saved."""
-        ...
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
         """
@@ -101,8 +96,6 @@ class Journal(Protocol):
 
         A `replaces` of 0 expects no snapshot. Returns False if the version differs.
         """
-        ...
 
     async def trim(self, position: int) -> None:
         """Delete all entries before `position`, oldest first."""
-        ...

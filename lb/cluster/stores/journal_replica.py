@@ -31,7 +31,13 @@ from lb.cluster.log.registry_store import (
     check_entry_size,
     unknown_outcome_error,
 )
-from lb.cluster.log.replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
+from lb.cluster.log.replica import (
+    PENDING_MAX,
+    REQUEST_TIMEOUT_S,
+    ReplicaCallbacks,
+    no_quorum_error,
+    queue_full_error,
+)
 from lb.cluster.log.state_machine import AppliedEntry, UnreadableSnapshotError, UnsupportedLogEntryError
 from lb.cluster.log.status import NO_SYNCS
 from lb.cluster.stores.journal import (
@@ -52,7 +58,7 @@ from lb.cluster.stores.journal_replay import (
     decode_entry_batches,
     leader_claim_item,
 )
-from lb.cluster.stores.journal_snapshots import JournalSnapshotter
+from lb.cluster.stores.journal_snapshots import JournalSnapshotter, read_snapshot
 from lb.cluster.stores.write_queue import QueuedItem, WriteQueue
 from lb.errors import OperatorError
 from lb.raft.codec import BadMessageError, decode, encode
@@ -73,7 +79,7 @@ from lb.raft.messages import Entry as LogEntry
 from lb.registry.codec import encode_command
 from lb.registry.commands import Command, Reply
 from lb.registry.state import Registry
-from lb.support.tasks import RestartingTasks
+from lb.support.tasks import RestartingTasks, cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -161,9 +167,7 @@ class JournalReplica:
         self._stop()
         await self._tasks.close()
         await self._snapshots.close()
-        if self._position_task is not None:
-            self._position_task.cancel()
-            await asyncio.gather(self._position_task, return_exceptions=True)
+        await cancel_and_wait([self._position_task])
         await self._journal.close()
 
     def _stop(self) -> None:
@@ -331,10 +335,7 @@ class JournalReplica:
     async def _submit_and_await_applied(self, item: BatchItem) -> AppliedEntry:
         check_entry_size(item.size, self._queue.batch_bytes_max, "store")
         if self._calls >= PENDING_MAX:
-            raise WriteNotStoredNow(
-                f"too many writes are queued for the external store (limit {PENDING_MAX})",
-                "try again in a moment",
-            )
+            raise queue_full_error("external store")
         if not self.running:
             raise self._unavailable_error()
         queued = self._queue.put(item)
@@ -355,13 +356,8 @@ class JournalReplica:
         self._queue.put(item)
 
     def _unavailable_error(self) -> NoQuorum:
-        if not self.running:
-            return NoQuorum("this cluster member has stopped", "run `lb cluster status` for details")
         reason = self.store_error or "its responses time out"
-        return NoQuorum(
-            f"the external store is unavailable: {reason}",
-            "run `lb cluster status` for details; traffic is still being served",
-        )
+        return no_quorum_error(self, f"the external store is unavailable: {reason}")
 
     def _fail_in_flight(self) -> None:
         """Fail all batches in flight, because their results will never be read."""
@@ -442,9 +438,8 @@ class JournalReplica:
         data = Batch(self._writer, self._batch_number, tuple(each.item for each in items)).encode()
         leader, entry = self._replay.leader, LogEntry(0, 0, EntryKind.NORMAL, data)
         message = Message(MessageType.PROPOSE, self.id, leader, self.term, entries=(entry,))
-        if BatchItem(ItemKind.BATCH, data).size > self._queue.batch_bytes_max or not self._callbacks.send(
-            leader, encode(message)
-        ):
+        fits = BatchItem(ItemKind.BATCH, data).size <= self._queue.batch_bytes_max
+        if not fits or not self._callbacks.send(leader, encode(message)):
             return False
         self._sent[self._batch_number] = list(items)
         for each in items:
@@ -546,11 +541,7 @@ class JournalReplica:
     async def _restore_snapshot(self) -> None:
         """Restore from the store's snapshot. If it is not ahead, the history has diverged."""
         try:
-            saved = await self._journal.snapshot()
-            if saved is None:
-                self._stop_and_report_divergence("the store is now empty")
-                return
-            replay = await asyncio.to_thread(JournalState.decode, saved.position, saved.data)
+            replay = await read_snapshot(self._journal)
         except StoreError as error:
             self._report_store_error(error)
             await asyncio.sleep(RETRY_DELAY_S)
@@ -558,8 +549,11 @@ class JournalReplica:
         except UnreadableSnapshotError as error:
             self.halt(error.message, error.hint)
             return
+        if replay is None:
+            self._stop_and_report_divergence("the store is now empty")
+            return
         local, stored = self._replay.registry, replay.registry
-        if saved.position <= self._replay.position:
+        if replay.position <= self._replay.position:
             self._stop_and_report_divergence("its entries differ from those that this instance has applied")
             return
         if stored.id != local.id or stored.revision < local.revision:
@@ -631,9 +625,8 @@ class JournalReplica:
         self._behind_at = position if last_position > position else 0
         self.last_known_current_at = started
         if self._is_full:
-            self._enqueue(
-                BatchItem(ItemKind.PROBE_REPLY, term=self.term)
-            )  # Test whether writes succeed again.
+            # Test whether writes succeed again.
+            self._enqueue(BatchItem(ItemKind.PROBE_REPLY, term=self.term))
         elif self.store_error:
             log.info("the external store is available again")
             self.store_error = ""

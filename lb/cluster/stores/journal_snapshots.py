@@ -1,4 +1,4 @@
-"""Snapshots and log compaction in an external store. Only the leader performs them."""
+"""Snapshots and log compaction in an external store. Only the leader saves snapshots and compacts."""
 
 from __future__ import annotations
 
@@ -8,6 +8,15 @@ from collections.abc import Callable
 from lb.cluster.log.snapshots import SNAPSHOT_BYTES, SNAPSHOT_ENTRIES
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.cluster.stores.journal_replay import JournalState
+from lb.support.tasks import cancel_and_wait
+
+
+async def read_snapshot(journal: Journal) -> JournalState | None:
+    """Load and decode the store's snapshot. Return None if the store has none."""
+    saved = await journal.snapshot()
+    if saved is None:
+        return None
+    return await asyncio.to_thread(JournalState.decode, saved.position, saved.data)
 
 
 class JournalSnapshotter:
@@ -21,9 +30,7 @@ class JournalSnapshotter:
         self._saving: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
-        if self._saving is not None:
-            self._saving.cancel()
-            await asyncio.gather(self._saving, return_exceptions=True)
+        await cancel_and_wait([self._saving])
 
     def count_entries(self, entries: int, size: int) -> None:
         """Record that `entries` items, totalling `size` bytes, were read."""

@@ -9,7 +9,7 @@ and reconnecting, and an unsafe server is rejected with an explanation.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from typing import Any, Final
 
 from redis.asyncio import Redis
@@ -107,17 +107,13 @@ class RedisJournal:
 
     async def _read_entries(self, start: int, count: int) -> list[JournalEntry]:
         found = await self._call(self._redis.xrange(self._log, f"0-{start}", count=count))
-        return [JournalEntry(_parse_position(id_), fields[b"d"]) for id_, fields in found]
+        return _parse_entries(found)
 
     async def _wait_for_entries(self, after: int) -> list[JournalEntry]:
         """Return the entries after position `after`, waiting up to `WAIT_MS` for one."""
         request = self._redis.xread({self._log: f"0-{after}"}, PAGE_ENTRIES, WAIT_MS)
         found = await self._call(request, WAIT_MS / 1000)
-        return [
-            JournalEntry(_parse_position(id_), fields[b"d"])
-            for _, entries in found
-            for id_, fields in entries
-        ]
+        return [entry for _, entries in found for entry in _parse_entries(entries)]
 
     async def trim(self, position: int) -> None:
         await self._call(self._redis.xtrim(self._log, minid=f"0-{position}", approximate=False))
@@ -190,6 +186,10 @@ class RedisJournal:
                 "appendfsync always and maxmemory-policy noeviction",
             )
         self._settings_checked = True
+
+
+def _parse_entries(found: Iterable[tuple[bytes, dict[bytes, bytes]]]) -> list[JournalEntry]:
+    return [JournalEntry(_parse_position(id_), fields[b"d"]) for id_, fields in found]
 
 
 def _parse_position(id_: bytes) -> int:

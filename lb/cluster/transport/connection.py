@@ -140,6 +140,7 @@ class PeerConnection(asyncio.Protocol):
         handshake: ClientHandshake | ServerHandshake,
         purpose: ConnectionPurpose,
         address: str,
+        expected: tuple[int, str] | None = None,
     ) -> None:
         self._peers = peers
         self._handshake = handshake
@@ -166,6 +167,7 @@ class PeerConnection(asyncio.Protocol):
         self.reason: Refusal | None = None
         self.authenticated = False  # The peer has authenticated, so its messages can be trusted.
         self.address = address
+        self.expected = expected  # The member ID and name that we dialled, if they are known.
         # The names in the peer's certificate, if a CA verified it.
         self.cert_names: tuple[str, ...] = ()
         self.cas: frozenset[bytes] = frozenset()  # The CAs that were trusted for that verification.
@@ -347,13 +349,8 @@ class PeerConnection(asyncio.Protocol):
 
     def send_response(self, call_id: int, body: bytes) -> None:
         if len(body) + _CALL_ID.size > BODY_BYTES_MAX:
-            self.send_call_error(
-                call_id,
-                CallRefused(
-                    "too-large",
-                    f"the response is too large ({len(body)} bytes) to send to another cluster member",
-                ),
-            )
+            detail = f"the response is too large ({len(body)} bytes) to send to another cluster member"
+            self.send_call_error(call_id, CallRefused("too-large", detail))
         elif len(body) >= LARGE_RESPONSE_BYTES and self.queued_bytes > BACKLOG_BYTES_MAX:
             detail = "too many large responses are waiting to be sent between cluster members"
             self.send_call_error(call_id, CallRefused("busy", detail, "try again"))
@@ -441,8 +438,7 @@ class PeerConnection(asyncio.Protocol):
         if self._handshake.local.mode is AuthMode.CERTIFICATES and self.peer.name not in self.cert_names:
             raise Refusal(
                 "wrong-name",
-                "the cluster member's certificate is for "
-                f"{', '.join(self.cert_names) or 'no name'}, "
+                f"the cluster member's certificate is for {', '.join(self.cert_names) or 'no name'}, "
                 f"not {self.peer.name}",
                 "create a certificate for each member's name with `lb cluster cert`",
             )

@@ -227,8 +227,7 @@ class _Handshake:
         if greeting.mode != local.mode:
             raise Refusal(
                 "auth-mismatch",
-                "authentication mismatch: one side uses "
-                f"{_format_auth_mode(greeting.mode)}, and the other "
+                f"authentication mismatch: one side uses {_format_auth_mode(greeting.mode)}, and the other "
                 f"uses {_format_auth_mode(local.mode)}",
                 "give all members the same `cluster.tls` or `cluster.secret`",
             )

@@ -21,6 +21,7 @@ from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import OperatorError
 from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
 from lb.net.ip import client_network, parse_client_ip
+from lb.support.tasks import cancel_and_wait
 
 HANDSHAKE_TIMEOUT_S: Final = 5.0  # Covers both the TLS handshake and the peer handshake.
 HANDSHAKES_MAX: Final = 32  # Maximum connections that have not completed the handshake.
@@ -89,10 +90,7 @@ class PeerListener:
             self._loop.remove_reader(sock.fileno())
             sock.close()
         self._sockets.clear()
-        handshakes = list(self._handshakes)
-        for task in handshakes:
-            task.cancel()
-        await asyncio.gather(*handshakes, return_exceptions=True)
+        await cancel_and_wait(self._handshakes)
 
     def _accept(self, sock: socket.socket) -> None:
         for _ in range(ACCEPTS_MAX):
@@ -161,11 +159,8 @@ class PeerListener:
             if connection.state is ConnectionState.OPEN:
                 self._trusted.record_auth(client_network(host), self._loop.time())
         except TimeoutError:
-            self._log_once(
-                "slow",
-                host,
-                f"{host} did not complete the cluster handshake within {HANDSHAKE_TIMEOUT_S:g} s",
-            )
+            text = f"{host} did not complete the cluster handshake within {HANDSHAKE_TIMEOUT_S:g} s"
+            self._log_once("slow", host, text)
         except OSError as error:  # Includes TLS errors.
             # With CA-signed certificates, a silent disconnect means that the peer rejected ours. In
             # the other modes, it is only a check of whether the port is open.

@@ -41,7 +41,6 @@ from lb.cluster.transport.connection import (
 from lb.cluster.transport.handshake import (
     BOOT_BYTES,
     NONCE_BYTES,
-    PROTOCOL,
     UPGRADE_HINT,
     AuthMode,
     ClientHandshake,
@@ -67,18 +66,6 @@ from lb.raft.codec import BadMessageError, peek_sender_recipient
 from lb.support.fair_limiter import FairLimiter, LimitReachedError, Owner, Rank
 from lb.support.fast_dataclass import dataclass
 
-__all__ = [
-    "PROTOCOL",
-    "CallRefused",
-    "ConnectedPeer",
-    "PeerCredentials",
-    "PeerIdentity",
-    "PeerRefused",
-    "PeerTimeout",
-    "PeerTransport",
-    "PeerUnreachable",
-]
-
 log = logging.getLogger(__name__)
 
 MALFORMED_REPLY: Final = "malformed-reply"  # The code of the error for a reply that fails validation.
@@ -90,9 +77,8 @@ HANDLER_TIMEOUT_S: Final = 60.0
 LOGGED_MAX: Final = 1024  # Maximum entries in the table that deduplicates log messages.
 CHECK_INTERVAL_S: Final = 0.25  # Seconds between checks of all connections.
 PING_INTERVAL_S: Final = 0.5
-IDLE_TIMEOUT_S: Final = (
-    1.7  # Idle timeout in seconds. With `CHECK_INTERVAL_S`, a dead peer is detected within 2 s.
-)
+# Idle timeout in seconds. With `CHECK_INTERVAL_S`, a dead peer is detected within 2 s.
+IDLE_TIMEOUT_S: Final = 1.7
 WRITE_STALL_TIMEOUT_S: Final = 5.0
 LINGER_S: Final = 1.0  # Seconds that a closed connection has to flush its buffer.
 RETRY_FIRST_S: Final = 0.05
@@ -172,7 +158,6 @@ class PeerTransport:
         self._inbound: dict[int, PeerConnection] = {}  # Latest inbound connection by member ID.
         self._send_conns: dict[int, PeerConnection] = {}  # The connection that `send` uses for each ID.
         self._connections: set[PeerConnection] = set()
-        self._expected: dict[PeerConnection, tuple[int, str]] = {}  # ID and name that we dialled.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._inbound_calls = FairLimiter(
             "incoming_calls", INBOUND_CALLS_MAX, reserve=INBOUND_CALLS_MAX // 2, waiting_max=WAITING_CALLS_MAX
@@ -181,9 +166,7 @@ class PeerTransport:
         self._refusals: dict[int, PeerRefused] = {}
         self._checked_at = self._loop.time()
         self._pinged_at = self._checked_at
-        self._timer: asyncio.TimerHandle | None = self._loop.call_later(
-            CHECK_INTERVAL_S, self._ping_and_enforce_timeouts
-        )
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._ping_and_enforce_timeouts)
         if security.mode is AuthMode.CERTIFICATES:
             self._start_task(self._watch_certificates())
 
@@ -210,9 +193,7 @@ class PeerTransport:
 
     async def close(self) -> None:
         """Abort all connections and tasks, and wait for them to finish."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._timer.cancel()
         await self._listener.close()
         leaving = [*self._tasks, *(link.task for link in self._links.values() if link.task)]
         self._links.clear()
@@ -295,12 +276,11 @@ class PeerTransport:
     def on_connection_made(self, connection: PeerConnection) -> None:
         """Track a connection until its socket is closed."""
         self._connections.add(connection)
-        connection.socket_closed.add_done_callback(lambda _: self._untrack_connection(connection))
+        connection.socket_closed.add_done_callback(lambda _: self._connections.discard(connection))
 
     def check_admission(self, connection: PeerConnection) -> None:
         """Check whether an authenticated peer may connect. Raise Refusal if it may not."""
-        peer, local = connection.peer, connection.local
-        expected = self._expected.get(connection)
+        peer, local, expected = connection.peer, connection.local, connection.expected
         if expected is not None and (peer.member, peer.name) != expected:
             member, name = expected
             if peer.name == name and not peer.is_member:
@@ -326,14 +306,7 @@ class PeerTransport:
             )
         if self._is_duplicate_member(connection):
             raise self.duplicates.refuse(peer.name)
-        callers = sum(
-            each.purpose is ConnectionPurpose.CALLS and not each.is_outbound for each in self._connections
-        )
-        if (
-            not connection.is_outbound
-            and connection.purpose is ConnectionPurpose.CALLS
-            and callers > CALLERS_MAX
-        ):
+        if _is_inbound_caller(connection) and sum(map(_is_inbound_caller, self._connections)) > CALLERS_MAX:
             raise Refusal(
                 "busy",
                 f"too many connections from instances that are not cluster members (limit {CALLERS_MAX})",
@@ -496,9 +469,8 @@ class PeerTransport:
         failure = PeerUnreachable(f"{address} did not resolve to an address")
         refused = True
         for number, (host, port) in enumerate(addresses, 1):
-            connection = PeerConnection(self, ClientHandshake(self._handshake_params()), purpose, address)
-            if expected is not None:
-                self._expected[connection] = expected
+            handshake = ClientHandshake(self._handshake_params())
+            connection = PeerConnection(self, handshake, purpose, address, expected)
             try:
                 # Divide the timeout so that an unresponsive address leaves time for the rest. The
                 # last address gets all the remaining time.
@@ -520,11 +492,9 @@ class PeerTransport:
             if reason is not None:
                 raise PeerRefused(reason.code, reason.message, reason.hint)
             uses_ca = self._security.mode is AuthMode.CERTIFICATES
-            detail = (
-                ""
-                if uses_ca or connection.is_peer_known
-                else " without sending data: check whether it uses `cluster.tls`"
-            )
+            detail = ""
+            if not uses_ca and not connection.is_peer_known:
+                detail = " without sending data: check whether it uses `cluster.tls`"
             failure = PeerUnreachable(f"{address} closed the connection{detail}", tls_untrusted=uses_ca)
             refused = False
         if refused and expected is not None:  # Every resolved address refused the connection.
@@ -548,7 +518,6 @@ class PeerTransport:
         finally:
             if not connected:
                 connection.abandon_connect()
-                self._expected.pop(connection, None)
             elif connection.state is ConnectionState.HANDSHAKE:
                 connection.abort()
 
@@ -586,10 +555,6 @@ class PeerTransport:
         handshake = ServerHandshake(self._handshake_params(), certificate)
         return PeerConnection(self, handshake, ConnectionPurpose.LINK, host)
 
-    def _untrack_connection(self, connection: PeerConnection) -> None:
-        self._connections.discard(connection)
-        self._expected.pop(connection, None)
-
     # Inbound RPCs
 
     async def _run_handler(
@@ -624,12 +589,8 @@ class PeerTransport:
             log.error(
                 "handling the call %s from another cluster member failed; this is a bug", method, exc_info=bug
             )
-            connection.send_call_error(
-                call_id,
-                CallRefused(
-                    "internal-error", f"{method} failed; see the log of the member that handled the call"
-                ),
-            )
+            detail = f"{method} failed; see the log of the member that handled the call"
+            connection.send_call_error(call_id, CallRefused("internal-error", detail))
 
     # Connection monitoring
 
@@ -766,3 +727,8 @@ class PeerTransport:
         """Allow messages about `source` to be logged again, once its connection is stable."""
         for key in [key for key in self._logged if key[1] in source]:
             del self._logged[key]
+
+
+def _is_inbound_caller(connection: PeerConnection) -> bool:
+    """Return whether a peer has opened the connection only to make calls."""
+    return connection.purpose is ConnectionPurpose.CALLS and not connection.is_outbound

@@ -16,6 +16,7 @@ from typing import Any, Final
 from lb.cluster.transport.connection import PeerUnreachable
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.support.fast_dataclass import dataclass
+from lb.support.tasks import cancel_and_wait
 
 LOOKUP_TIMEOUT_S: Final = 12.0  # The system resolver tries the next name server after 5 s.
 CACHE_TTL_S: Final = 3.0  # Cache lifetime. Callers reconnect within a second or two.
@@ -69,7 +70,4 @@ class PeerResolver:
 
     async def close(self) -> None:
         """Cancel all lookups in progress."""
-        tasks = [each.task for each in self._lookups.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(each.task for each in self._lookups.values())

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from harness.waiting import async_until
+from lb.cluster.transport.connection import CallRefused
 from lb.cluster.transport.frames import FrameKind, FrameReader, encode_frame
 from lb.cluster.transport.handshake import (
     AuthMode,
@@ -23,13 +24,9 @@ from lb.cluster.transport.handshake import (
     HandshakeParams,
     PeerIdentity,
 )
-from lb.cluster.transport.peers import (
-    CallRefused,
-    PeerCredentials,
-    PeerTransport,
-)
+from lb.cluster.transport.peers import PeerTransport
 from lb.cluster.transport.rpc import Call, RpcHandler
-from lb.cluster.transport.security import cert_fingerprint
+from lb.cluster.transport.security import PeerCredentials, cert_fingerprint
 from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
 from lb.raft.messages import Message, MessageType

@@ -17,7 +17,7 @@ from cluster.transport.harness import (
 )
 from lb.cluster.transport import peers
 from lb.cluster.transport.listener import DUPLICATE_REPORT_S, RejectedDuplicateTracker
-from lb.cluster.transport.peers import PeerCredentials
+from lb.cluster.transport.security import PeerCredentials
 
 
 @pytest.mark.parametrize("copy_comes_first", [False, True])

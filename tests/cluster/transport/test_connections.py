@@ -28,16 +28,10 @@ from cluster.transport.harness import (
     with_secret,
 )
 from lb.cluster.transport import connection, listener, peers
-from lb.cluster.transport.handshake import ConnectionPurpose
-from lb.cluster.transport.peers import (
-    CallRefused,
-    PeerCredentials,
-    PeerIdentity,
-    PeerRefused,
-    PeerTimeout,
-    PeerTransport,
-    PeerUnreachable,
-)
+from lb.cluster.transport.connection import CallRefused, PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.handshake import ConnectionPurpose, PeerIdentity
+from lb.cluster.transport.peers import PeerTransport
+from lb.cluster.transport.security import PeerCredentials
 from lb.ipc.event_loop import EventLoop
 from lb.support.fair_limiter import CURRENT_OWNER, Owner, Rank
 from lb.support.json_types import JsonDict

@@ -38,8 +38,8 @@ from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome
 from lb.cluster.membership import calls
 from lb.cluster.membership.peer_diagnosis import ClusterIdAndStore, probe_member
 from lb.cluster.operations.operations import ClusterOperations
+from lb.cluster.transport.connection import PeerRefused
 from lb.cluster.transport.frames import FrameKind, encode_frame
-from lb.cluster.transport.peers import PeerRefused
 from lb.cluster.transport.rpc import (
     Call,
     Done,

@@ -26,10 +26,9 @@ from cluster.transport.harness import (
     with_secret,
 )
 from lb.cluster.transport import connection, peers
-from lb.cluster.transport.connection import PeerConnection
+from lb.cluster.transport.connection import PeerConnection, PeerRefused, PeerUnreachable
 from lb.cluster.transport.handshake import ConnectionPurpose
-from lb.cluster.transport.peers import PeerCredentials, PeerRefused, PeerUnreachable
-from lb.cluster.transport.security import cert_names
+from lb.cluster.transport.security import PeerCredentials, cert_names
 from lb.config.files.certificates import BadCertificateError
 from lb.errors import OperatorError
 

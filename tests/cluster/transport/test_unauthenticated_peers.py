@@ -34,9 +34,10 @@ from cluster.transport.harness import (
     with_secret,
 )
 from lb.cluster.transport import listener, peers
+from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.frames import FrameKind, encode_frame
 from lb.cluster.transport.handshake import AuthMode, ConnectionPurpose
-from lb.cluster.transport.peers import PeerCredentials, PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.security import PeerCredentials
 from lb.errors import AccordError, OperatorError
 from lb.raft.codec import BadMessageError
 
