@@ -308,9 +308,9 @@ class SnapshotBuilder:
             rest = build_config_without_tables(
                 config, self._node, self._via, sources.certificates, count, isolated=sources.isolated
             )
-            rest = replace(rest, control_addresses=sources.control_addresses)
             maintenance = tuple((site, row.allow) for site, row in registry.maintenance.items())
-            body = _encode_config(replace(rest, maintenance=maintenance), routes, upstreams)
+            rest = replace(rest, control_addresses=sources.control_addresses, maintenance=maintenance)
+            body = _encode_config(rest, routes, upstreams)
             self._config = (config, *inputs), body
             if rest.runtime_hosts != self._host_rules.config:
                 self._host_rules = HostRules(rest.runtime_hosts)
@@ -386,17 +386,11 @@ def _separated_list(items: Iterable[bytes]) -> orjson.Fragment:
 def _encode_config(config: WorkerConfig, routes: orjson.Fragment, upstreams: orjson.Fragment) -> bytes:
     """Write the `config` part, with `routes` and `upstreams` in place of those of `config`."""
     with_encoded: Callable[..., Any] = replace  # The fields then no longer have their declared types.
-    listeners = [
-        with_encoded(
-            each,
-            tls=with_encoded(
-                each.tls, certificates=_separated_list(map(orjson.dumps, each.tls.certificates))
-            ),
-        )
-        if each.tls is not None
-        else each
-        for each in config.listeners
-    ]
+    listeners = list(config.listeners)
+    for index, listener in enumerate(config.listeners):
+        if (tls := listener.tls) is not None:
+            certificates = _separated_list(map(orjson.dumps, tls.certificates))
+            listeners[index] = replace(listener, tls=with_encoded(tls, certificates=certificates))
     return dumps_to_keep(with_encoded(config, listeners=listeners, routes=routes, upstreams=upstreams))
 
 
@@ -434,9 +428,8 @@ def _encode_upstream(
             continue
         endpoints: list[tuple[Any, ...]] = []
         for row, each in zip(rows[start:end], addresses[start:end], strict=True):
-            if (
-                each == (row.address,) and scale == 1 and not row.serves
-            ):  # The common case: a literal address.
+            if each == (row.address,) and scale == 1 and not row.serves:
+                # The common case: a literal address.
                 endpoints.append((row.key, row.address, row.weight, row.state, row.backup))
                 continue
             host = backend_hostname(row.address)

@@ -105,9 +105,8 @@ def overwrite_applied_config(view: AppliedConfig | None, update: FileUpdate) -> 
     """Make the file's list the view, and apply all differences."""
     backends = update.backends
     if view is None:
-        return MergeResult(
-            tuple(diff_backends({}, backends)), AppliedConfig(backends, update.stamp, update.serial)
-        )
+        first = AppliedConfig(backends, update.stamp, update.serial)
+        return MergeResult(tuple(diff_backends({}, backends)), first)
     if backends == view.declared:
         return MergeResult((), view)
     moved = view.with_backends(backends, update.stamp, update.serial)

@@ -66,11 +66,8 @@ def decide_expiry(
     removed = tuple(key for key in lapsed if key not in retained)
     ttls = Counter(lapsed[key].ttl for key in removed)
     new_records = [ExpiryRecord(at, ttl, count) for ttl, count in ttls.items() if ttl is not None]
-    return ExpiryDecision(
-        removed,
-        (*waiting, *retained),
-        _compact_history((*past, *new_records)) if new_records else upstream.expired,
-    )
+    history = _compact_history((*past, *new_records)) if new_records else upstream.expired
+    return ExpiryDecision(removed, (*waiting, *retained), history)
 
 
 def _still_leased(

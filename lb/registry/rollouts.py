@@ -188,20 +188,13 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
     votes = {**rollout.votes, voter: Vote(command.rejection, command.digest)}
     rollout = replace(rollout, votes=votes, declared=command.declared or rollout.declared)
     if command.rejection:
-        return _store_rollout_and_edits(
-            registry,
-            _mark_finished(rollout, RolloutState.ABORTED, stamp, f"{voter}: {command.rejection}"),
-            stamp,
-        )
+        return _abort(registry, rollout, stamp, f"{voter}: {command.rejection}")
     if rollout.pending_voters:
         return _store_rollout_and_edits(registry, rollout, stamp)
     try:
         return _activate_rollout(registry, rollout, stamp)
     except RefusalError as error:
-        reason = error.refusal.detail
-        return _store_rollout_and_edits(
-            registry, _mark_finished(rollout, RolloutState.ABORTED, stamp, reason), stamp
-        )
+        return _abort(registry, rollout, stamp, error.refusal.detail)
 
 
 def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[Registry, Reply]:
@@ -219,9 +212,8 @@ def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) 
         edit = UpstreamEdit(name, registry.upstreams.get(name), registry.lease_generation)
         if backends is not None:
             update = file_merge.FileUpdate(backends_by_key(backends), declared.serial, stamp)
-            apply_file_merge(
-                registry, edit, file_merge.overwrite_applied_config(edit.last_applied, update), stamp
-            )
+            merge = file_merge.overwrite_applied_config(edit.last_applied, update)
+            apply_file_merge(registry, edit, merge, stamp)
         edits.append(edit)
     check_size_limits(registry, edits)
     if not rollout.force:
@@ -237,10 +229,8 @@ def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) 
         rollback_data={edit.name: undo for edit in edits if (undo := _make_rollback_data(edit))},
     )
     if before is not None:
-        registry = _store_rollout(
-            registry,
-            _mark_finished(before, RolloutState.REPLACED, stamp, f"superseded by rollout {rollout.id}"),
-        )
+        replaced = _mark_finished(before, RolloutState.REPLACED, stamp, f"superseded by rollout {rollout.id}")
+        registry = _store_rollout(registry, replaced)
     return _store_rollout_and_edits(registry, rollout, stamp, edits)
 
 
@@ -265,17 +255,12 @@ def _apply_operator_action(
         case "confirm", RolloutState.ACTIVE:
             return _unchanged_reply(registry)
         case "rollback", RolloutState.VOTING:
-            return _store_rollout_and_edits(
-                registry,
-                _mark_finished(rollout, RolloutState.ABORTED, stamp, "cancelled by an operator"),
-                stamp,
-            )
+            return _abort(registry, rollout, stamp, "cancelled by an operator")
         case "rollback", RolloutState.UNCONFIRMED | RolloutState.ACTIVE:
             return _revert(registry, rollout, stamp, "rolled back by an operator")
         case "detach", RolloutState.ACTIVE:
-            return _store_rollout_and_edits(
-                registry, _mark_finished(rollout, RolloutState.DETACHED, stamp, ""), stamp
-            )
+            detached = _mark_finished(rollout, RolloutState.DETACHED, stamp, "")
+            return _store_rollout_and_edits(registry, detached, stamp)
         case _:
             action = "roll back" if command.action == "rollback" else command.action
             raise RefusalError(
@@ -298,9 +283,13 @@ def _expire_rollout(
     if rollout.state is not RolloutState.VOTING:
         return _unchanged_reply(registry)
     reason = f"{', '.join(rollout.pending_voters)} did not validate the config within {VOTE_TIMEOUT_S:g} s"
-    return _store_rollout_and_edits(
-        registry, _mark_finished(rollout, RolloutState.ABORTED, stamp, reason), stamp
-    )
+    return _abort(registry, rollout, stamp, reason)
+
+
+def _abort(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: str) -> tuple[Registry, Reply]:
+    """End a rollout that has not become active."""
+    aborted = _mark_finished(rollout, RolloutState.ABORTED, stamp, reason)
+    return _store_rollout_and_edits(registry, aborted, stamp)
 
 
 def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: str) -> tuple[Registry, Reply]:
@@ -324,9 +313,8 @@ def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: st
     ]
     registry = _store_rollout(registry, _mark_finished(rollout, RolloutState.REVERTED, stamp, reason))
     if before is not None:
-        restored = replace(before, state=RolloutState.ACTIVE, activated=stamp, ended=None, reason="")
-        return _store_rollout_and_edits(registry, restored, stamp, edits)
-    return _store_rollout_and_edits(registry, None, stamp, edits)
+        before = replace(before, state=RolloutState.ACTIVE, activated=stamp, ended=None, reason="")
+    return _store_rollout_and_edits(registry, before, stamp, edits)
 
 
 def _undo_upstream(registry: Registry, name: str, undo: RollbackData, stamp: ChangeStamp) -> UpstreamEdit:

@@ -207,9 +207,8 @@ def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
             _merge_config_file_backends(registry, edit, command, stamp)
         case SyncFile():
             update = file_merge.FileUpdate(backends_by_key(command.declared), command.serial, stamp)
-            apply_file_merge(
-                registry, edit, file_merge.overwrite_applied_config(edit.last_applied, update), stamp
-            )
+            merge = file_merge.overwrite_applied_config(edit.last_applied, update)
+            apply_file_merge(registry, edit, merge, stamp)
         case _:
             raise AssertionError(
                 f"internal error: the backend registry has no handler for the command {command.kind}"
@@ -383,9 +382,8 @@ def _end_overrides(registry: Registry, command: EndOverrides) -> Iterator[Upstre
             entry = edit.before.backends.get(key)
             if entry is not None and entry.until == until:
                 edit.put(key, timed_changes.revert_override(entry))
-                if (
-                    not any(edit.active_backends()) and edit.reduces_active_backends()
-                ):  # `any` usually stops early.
+                # `any` usually stops early.
+                if not any(edit.active_backends()) and edit.reduces_active_backends():
                     edit.put(key, timed_changes.make_permanent(entry, entry.revert_to))
         yield edit
 
@@ -425,9 +423,7 @@ def _commit_edits(
         upstreams = {**registry.upstreams, **after}
         for name in removed:
             del upstreams[name]
-        lease_generation = (
-            max(edit.lease_generation for edit in edits) if edits else registry.lease_generation
-        )
+        lease_generation = max((edit.lease_generation for edit in edits), default=registry.lease_generation)
         registry = replace(
             registry, revision=revision, upstreams=upstreams, lease_generation=lease_generation
         )
@@ -531,12 +527,8 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
     revision = registry.revision + 1
     changes = tuple(BackendChange(key, "removed") for key in upstream.backends)
     deploys = DEPLOYS.write(registry.deploys, {command.upstream: None}, None)
-    return (
-        update_expiries(
-            replace(registry, revision=revision, upstreams=upstreams, deploys=deploys), command.at
-        ),
-        Reply(Outcome.CHANGED, revision, changes=changes),
-    )
+    after = replace(registry, revision=revision, upstreams=upstreams, deploys=deploys)
+    return update_expiries(after, command.at), Reply(Outcome.CHANGED, revision, changes=changes)
 
 
 def _unknown_upstream_error(command: Command) -> RefusalError:

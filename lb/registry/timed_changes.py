@@ -82,9 +82,8 @@ class OverrideTimers:
         assert command.duration_s is not None, "internal error: a temporary backend change has no expiry"
         name, end = (command.upstream, command.key), now + command.duration_s
         known = self._deadlines.pop(name, None)
-        if set(after.revert_to) - set(
-            _specified_fields(command.fields)
-        ):  # An earlier override shares the end time.
+        if set(after.revert_to) - set(_specified_fields(command.fields)):
+            # An earlier override shares the end time.
             if known is None:
                 return
             end = max(end, known[1])

@@ -13,7 +13,6 @@ import fcntl
 import os
 import time
 from pathlib import Path
-from types import TracebackType
 
 from lb.errors import StartError, error_reason
 from lb.storage.atomic_file import (
@@ -32,14 +31,8 @@ IDENTITY_FILE = "member.json"
 LOCK_TIMEOUT_S = 5.0  # Seconds. A process that is being replaced releases the lock sooner.
 LOCK_RETRY_S = 0.05
 DIRECTORY_MODE = 0o700
-OWNED_PATTERNS = (
-    "*.json",
-    "*.toml",
-    "raft",
-    "raft/*",
-    "acme",
-    "acme/*",
-)  # The files that the daemon writes, always as the same user.
+# The files that the daemon writes, always as the same user.
+OWNED_PATTERNS = ("*.json", "*.toml", "raft", "raft/*", "acme", "acme/*")
 HOLDER_BYTES_MAX = 32  # The lock file begins with two lines: the controller's and supervisor's PIDs.
 
 
@@ -58,9 +51,7 @@ class DataDirLock:
     def __enter__(self) -> DataDirLock:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.release()
 
 

@@ -65,8 +65,9 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
         CorruptLog: Data that should be durable is missing or corrupt, or an fsync has failed.
     """
     names = files.list_directory(path)
-    if not ignore_sync_failure:
-        _check_no_sync_failure(files, path, names)
+    if SYNC_FAILURE_FILE in names and not ignore_sync_failure:
+        marker = f"{path}/{SYNC_FAILURE_FILE}"
+        raise CorruptLog(marker, 0, read_file(files, marker).decode(errors="replace").strip())
     segments = _read_segments(files, path, names)
     if not segments:
         if snapshots := [name for name in names if parse_snapshot_name(name)]:
@@ -84,11 +85,10 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
                     replay.apply_record(record)
             except ValueError as error:
                 raise CorruptLog(segment.name, frame.offset, str(error)) from None
-    last = segments[-1]
     try:
         hard, mark = replay.finish()
     except ValueError as error:
-        raise CorruptLog(last.name, last.end, str(error)) from None
+        raise segments[-1].corruption(str(error)) from None
     notes = [
         f"{segment.name}: discarded an incomplete write at byte {segment.torn.offset}: {segment.torn.reason}"
         for segment in segments
@@ -107,12 +107,6 @@ def read_file(files: FileSystem, path: str) -> bytes:
         if error.errno in (errno.EIO, errno.ENOENT):
             raise CorruptLog(path, 0, f"cannot read the cluster log: {error.strerror}") from None
         raise StartError(f"cannot read {path}: {error.strerror}", "make it readable for this user") from None
-
-
-def _check_no_sync_failure(files: FileSystem, path: str, names: list[str]) -> None:
-    if SYNC_FAILURE_FILE in names:
-        file = f"{path}/{SYNC_FAILURE_FILE}"
-        raise CorruptLog(file, 0, read_file(files, file).decode(errors="replace").strip())
 
 
 def filter_segment_names(names: list[str]) -> list[str]:

@@ -173,9 +173,8 @@ class StorageThread:
             self._enqueue(mark if self._write_snapshot_file(snapshot) else last_resort)
 
         def last_resort() -> None:  # Runs in the writer thread, which owns the reserve.
-            if self._storage.free_reserved_space_for_snapshot(snapshot) and self._write_snapshot_file(
-                snapshot
-            ):
+            is_freed = self._storage.free_reserved_space_for_snapshot(snapshot)
+            if is_freed and self._write_snapshot_file(snapshot):
                 mark()
             else:
                 self._call_soon(lambda: done(False))
@@ -238,7 +237,8 @@ class StorageThread:
         elif work and self._wait_for_space(work):
             started = time.monotonic()
             self._storage.write(work)
-            self._notify_synced(SyncResult(work, time.monotonic() - started))
+            synced = SyncResult(work, time.monotonic() - started)
+            self._call_soon(lambda: self._on_synced(synced))
         self._storage.preallocate()
 
     def _wait_for_space(self, work: tuple[PersistRequest, ...]) -> bool:
@@ -294,9 +294,6 @@ class StorageThread:
 
     def _dequeue(self, timeout: float | None = None) -> Work:
         return self._backlog.popleft() if self._backlog else self._queue.get(timeout=timeout)
-
-    def _notify_synced(self, synced: SyncResult) -> None:
-        self._call_soon(lambda: self._on_synced(synced))
 
     def _write_snapshot_file(self, snapshot: Snapshot) -> bool:
         try:

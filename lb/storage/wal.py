@@ -172,6 +172,10 @@ class Segment:
         records = (record for frame in self.frames for record in frame.records)
         return max((r.index for r in records if isinstance(r, Entry)), default=0)
 
+    def corruption(self, reason: str) -> CorruptLog:
+        """Return the error for damage that follows the last intact frame."""
+        return CorruptLog(self.name, self.end, reason)
+
 
 def checksum(data: bytes, start: int = 0) -> int:
     """Return the CRC-32C of `data`, continuing from the checksum `start`."""
@@ -272,10 +276,8 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
             break
         if isinstance(found, TornWrite):
             if not last:
-                raise CorruptLog(
-                    segment.name,
-                    found.offset,
-                    f"{found.reason}, but later cluster log files exist, so stored changes were lost",
+                raise segment.corruption(
+                    f"{found.reason}, but later cluster log files exist, so stored changes were lost"
                 )
             segment.torn = found
             break
@@ -325,9 +327,7 @@ def _check_segment_order(segment: Segment, previous: Segment) -> None:
     if header.number != previous.header.number + 1:
         raise CorruptLog(name, 0, f"a cluster log file is missing: segment {previous.header.number + 1}")
     if header.previous != previous.link:
-        raise CorruptLog(
-            previous.name,
-            previous.end,
+        raise previous.corruption(
             f"the cluster log files do not line up: this file ends with record {previous.link.seq}, "
             f"but {name} continues from record {header.previous.seq}",
         )
@@ -341,24 +341,15 @@ def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | TornWrite |
         rest = data[offset:]
         if rest.count(0) == len(rest):
             return None
-        return _confirm_torn_write(
-            segment,
-            data,
-            salt,
-            offset + SECTOR,
-            "a log record was only partly written: the frame's first sector is missing",
-        )
+        reason = "a log record was only partly written: the frame's first sector is missing"
+        return _confirm_torn_write(segment, data, salt, offset + SECTOR, reason)
     if len(sector) < FRAME_HEADER_BYTES:
         return TornWrite(offset, len(data), "the frame header is truncated")
     header = _read_frame_header(sector, salt)
     if header is None:
-        raise CorruptLog(
-            segment.name, offset, "a cluster log record is corrupt: frame header checksum mismatch"
-        )
+        raise segment.corruption("a cluster log record is corrupt: frame header checksum mismatch")
     if (header.seq, header.previous_crc) != (previous.seq + 1, previous.crc):
-        raise CorruptLog(
-            segment.name,
-            offset,
+        raise segment.corruption(
             f"cluster log records are out of sequence: found frame {header.seq} where frame "
             f"{previous.seq + 1} was expected",
         )
@@ -370,28 +361,20 @@ def _read_body(segment: Segment, data: bytes, salt: int, header: _FrameHeader) -
     offset = segment.end
     stop = offset + round_up_to_sector(FRAME_HEADER_BYTES + header.length)
     if stop > segment.header.size:
-        raise CorruptLog(
-            segment.name, offset, "a stored record (frame) extends past the end of the cluster log file"
-        )
+        raise segment.corruption("a stored record (frame) extends past the end of the cluster log file")
     if stop > len(data):
         return TornWrite(offset, len(data), "the frame is truncated")
     body = data[offset + FRAME_HEADER_BYTES : stop]
     if checksum(body, salt) != header.body_crc:
         if _count_zero_sectors(data[offset:stop]) <= header.zero_sectors:
-            raise CorruptLog(segment.name, offset, "a cluster log record is corrupt: frame checksum mismatch")
-        return _confirm_torn_write(
-            segment,
-            data,
-            salt,
-            stop,
-            "a log record was only partly written: a sector of the frame is missing",
-        )
+            raise segment.corruption("a cluster log record is corrupt: frame checksum mismatch")
+        reason = "a log record was only partly written: a sector of the frame is missing"
+        return _confirm_torn_write(segment, data, salt, stop, reason)
     try:
         records = tuple(decode_records(body[: header.length]))
     except (ValueError, struct.error) as error:
-        raise CorruptLog(
-            segment.name, offset, f"a fully written cluster log record has invalid contents: {error}"
-        ) from None
+        reason = f"a fully written cluster log record has invalid contents: {error}"
+        raise segment.corruption(reason) from None
     return Frame(header.seq, offset, stop - offset, header.crc, records)
 
 
@@ -400,9 +383,7 @@ def _confirm_torn_write(segment: Segment, data: bytes, salt: int, stop: int, rea
     for at in range(stop, len(data), SECTOR):
         header = _read_frame_header(data[at : at + SECTOR], salt)
         if header is not None and header.seq > segment.link.seq:
-            raise CorruptLog(
-                segment.name,
-                segment.end,
+            raise segment.corruption(
                 f"{reason}, but a later cluster log record (frame {header.seq}) follows, so stored "
                 "changes were lost",
             )

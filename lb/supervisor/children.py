@@ -261,8 +261,7 @@ def startup_error_from_spawn_failure(error: OSError) -> StartError:
     hint = "free memory, or raise the process limit (TasksMax or ulimit -u)"
     if isinstance(error, PermissionError):  # Python is in a home directory, usually root's.
         hint = (
-            f"this user may not execute {sys.executable}: install Accord in an accessible "
-            "directory, "
+            f"this user may not execute {sys.executable}: install Accord in an accessible directory, "
             "such as /opt"
         )
     return StartError(f"cannot start a process: {error_reason(error)}", hint)

@@ -68,9 +68,9 @@ class ControllerManager:
         self._workers = workers
         self._supervisor = supervisor
         self._backoff = Backoff()
-        # how the last one exited; any disk failure on this log
-        self._last_exit, self._disk_failed = "", False
-        self._reload_pending = False  # A reload was requested while there was no controller.
+        self._last_exit = ""  # How the last controller exited.
+        self.disk_failed = False  # One of our controllers failed to make the replicated log durable.
+        self.reload_pending = False  # A reload was requested while there was no controller.
         self._reload_running = False  # The service manager is waiting for a reload to finish.
         self._on_released: Callable[[], None] | None = None  # callback for a pending `hand_over`
         self._tasks: set[asyncio.Task[None]] = set()
@@ -102,7 +102,7 @@ class ControllerManager:
         instance = self._instance
         instance.controller = None
         self._last_exit = child.describe_exit()
-        self._disk_failed |= child.status == EXIT_DISK_FAILED
+        self.disk_failed |= child.status == EXIT_DISK_FAILED
         awaited = self._on_released is not None
         if self._reload_running:
             self._end_reload(f"the controller {self._last_exit}")
@@ -135,16 +135,6 @@ class ControllerManager:
         self._instance.set_exit_status(status)
 
     # Handover during an upgrade
-
-    @property
-    def disk_failed(self) -> bool:
-        """Whether any of our controllers failed to make the replicated log durable."""
-        return self._disk_failed
-
-    @property
-    def reload_pending(self) -> bool:
-        """Whether a reload is pending because no controller was available."""
-        return self._reload_pending
 
     def hand_over(self, on_released: Callable[[], None], seconds: float = HANDOVER_TIMEOUT_S) -> None:
         """
@@ -188,7 +178,7 @@ class ControllerManager:
         with closing(Invalidations(instance.invalidations, os.getpid())) as invalidations:
             invalidations.take_ownership()
         instance.controller_standby = False
-        self._disk_failed |= disk_failed
+        self.disk_failed |= disk_failed
         controller = instance.controller
         if controller is None:
             self.start()
@@ -208,7 +198,7 @@ class ControllerManager:
         if controller is not None and controller.is_initialized:
             controller.channel.send(msg.Reload())
         else:
-            self._reload_pending = True
+            self.reload_pending = True
             log.warning(
                 "reload postponed until the controller has restarted (the controller is "
                 "the process that loads the config)"
@@ -245,15 +235,15 @@ class ControllerManager:
             failed_upgrade=instance.failed_upgrade,
             taking_over=instance.phase is Phase.TAKING_OVER,
             stopping=instance.phase in (Phase.GRACE, Phase.DRAINING),
-            disk_failed=self._disk_failed,
+            disk_failed=self.disk_failed,
         )
         child.channel.send(state, [instance.relay_rules, *instance.snapshot_fds])
         self._send_metrics_fds()
         self.send_worker_states()
         for slot in instance.slots:
             self._workers.connect_to_controller(slot)
-        if self._reload_pending:
-            self._reload_pending = False
+        if self.reload_pending:
+            self.reload_pending = False
             child.channel.send(msg.Reload())
 
     def _send_metrics_fds(self) -> None:
@@ -293,7 +283,7 @@ class ControllerManager:
             case msg.Upgrade(request_id):
                 self._supervisor.on_upgrade_request(request_id)
             case msg.ControllerReady(log_halted):
-                self._disk_failed &= log_halted  # Otherwise the failed log has been removed.
+                self.disk_failed &= log_halted  # Otherwise the failed log has been removed.
                 child.heartbeat_at = self._instance.loop.time()
                 child.heartbeat_timeout_s = HEARTBEAT_TIMEOUT_S
                 self._supervisor.on_controller_ready()
@@ -356,9 +346,7 @@ class ControllerManager:
 
     def _on_config_snapshot(self, fds: list[int]) -> None:
         instance = self._instance
-        for fd in instance.snapshot_fds:
-            os.close(fd)
-        instance.snapshot_fds = fds
+        instance.replace_snapshot(fds)
         self._supervisor.forward_to_new_supervisor(msg.Snapshot(), fds)
         if instance.phase is Phase.STARTING:
             instance.phase = Phase.SERVING

@@ -288,8 +288,7 @@ def _check_port_free(addr: SocketAddress) -> None:
     Both the probe and our listeners set SO_REUSEADDR. Otherwise a predecessor's connections in
     TIME_WAIT would look like a listener.
     """
-    with _bind_socket(addr, reuse_port=False):
-        pass
+    _bind_socket(addr, reuse_port=False).close()
 
 
 def _bind_reuseport_sockets(addr: SocketAddress, slots: int, *, listen: bool = True) -> list[socket.socket]:

@@ -10,6 +10,7 @@ from enum import Enum
 from typing import Protocol
 
 from lb.ipc import supervisor_messages as msg
+from lb.ipc.channel import close_fds
 from lb.ipc.invalidations import create_invalidation_memory
 from lb.ipc.shared_counts import create_counts_memory
 from lb.ipc.shared_table import create_table_memory
@@ -120,6 +121,11 @@ class InstanceState:
         self.grace, self.drain, self.log = settings.shutdown_delay_s, settings.drain_timeout_s, settings.log
         self.quic_reset_key = settings.quic_reset_key or self.quic_reset_key
         daemon_log.apply_settings(settings.log)
+
+    def replace_snapshot(self, fds: Sequence[int]) -> None:
+        """Take ownership of a new config snapshot's descriptors, and close those of the previous one."""
+        close_fds(self.snapshot_fds)
+        self.snapshot_fds = fds
 
     def reopen_logs(self) -> None:
         """Reopen the log files in all processes."""

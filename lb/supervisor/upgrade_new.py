@@ -93,7 +93,8 @@ class Takeover:
             case handover.StartChildren():
                 self._on_start_children()
             case msg.Snapshot():
-                self._on_config_snapshot(fds)
+                self._instance.replace_snapshot(fds)
+                self._workers.send_config_snapshot()
             case msg.Unbind(addresses):
                 close_listeners(self._instance, self._workers, addresses)
             case handover.TakeControl(disk_failed):
@@ -164,13 +165,6 @@ class Takeover:
         self._stage = TakeoverStage.STARTING
         self._workers.start_missing()
         self._control.start()
-
-    def _on_config_snapshot(self, fds: list[int]) -> None:
-        instance = self._instance
-        for fd in instance.snapshot_fds:
-            os.close(fd)
-        instance.snapshot_fds = fds
-        self._workers.send_config_snapshot()
 
     # Takeover steps
 

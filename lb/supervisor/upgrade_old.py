@@ -134,9 +134,8 @@ class Upgrader:
             result = await asyncio.to_thread(_run_subprocess, args)
         except subprocess.TimeoutExpired:
             self._fail(
-                "the installed version did not start within "
-                f"{PREFLIGHT_TIMEOUT_S:g} s; the machine may "
-                "be overloaded"
+                f"the installed version did not start within {PREFLIGHT_TIMEOUT_S:g} s; "
+                "the machine may be overloaded"
             )
             return
         except (OSError, RuntimeError) as error:  # RuntimeError: no thread could be started.

@@ -65,8 +65,7 @@ class WorkerManager:
     def start_missing(self) -> None:
         """Start a worker in every empty slot."""
         for slot in self._instance.slots:
-            if slot.worker is None:
-                self.start(slot)
+            self.start(slot)
 
     def _on_exit(self, slot: WorkerSlot, child: Child) -> None:
         instance = self._instance
