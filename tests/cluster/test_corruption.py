@@ -18,6 +18,7 @@ from cluster.test_member import BY, alone, backends, file, put
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.last_known_good import LAST_GOOD_FILE, LastGoodFile
 from lb.cluster.log.registry_store import NoQuorum, RefusedError
+from lb.cluster.member import ClusterMember
 from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.operations import recovery
 from lb.cluster.operations.operations import ClusterOperations
@@ -260,6 +261,23 @@ async def test_shutdown_waits_for_a_running_recovery(tmp_path: Path) -> None:
     assert (await recovery)["cluster"] == member.registry.id
 
 
+async def test_recovery_is_refused_if_the_other_voters_cannot_be_probed(tmp_path: Path) -> None:
+    """An instance has no peer connections if its config lacks [cluster], or its certificates are unusable."""
+    async with alone(tmp_path) as member:
+        add_voter_b(member)
+        with pytest.raises(RefusedError, match="cannot check whether the other voting members are lost"):
+            await ClusterOperations(member).recover(("b",), BY)
+        assert member.replica is not None
+
+
+def add_voter_b(member: ClusterMember) -> None:
+    assert isinstance(member.replica, RaftReplica)
+    other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
+    machine = member.replica.machine
+    machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
+    member.active.update(machine.registry)
+
+
 async def test_repeated_recovery_requests_recover_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,11 +289,7 @@ async def test_repeated_recovery_requests_recover_once(
     monkeypatch.setattr(recovery, "probe_member", look_for)
     async with alone(tmp_path) as member:
         await member.propose(file("10.0.0.1:80"))
-        assert isinstance(member.replica, RaftReplica)
-        other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
-        machine = member.replica.machine
-        machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
-        member.active.update(machine.registry)
+        add_voter_b(member)
         requested = asyncio.Event()
         operations = ClusterOperations(member)
         with monkeypatch.context() as patch:

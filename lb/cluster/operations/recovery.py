@@ -43,6 +43,13 @@ async def force_new_cluster(cluster: ClusterMember, lost: tuple[str, ...], by: A
             f"{', '.join(sorted(voters)) or 'none'}",
         )
     peers, location = cluster.peers, cluster.location
+    if voters and peers is None:
+        raise RefusedError(
+            "conflict",
+            "this instance cannot check whether the other voting members are lost, so nothing was changed: "
+            f"{cluster.transport_error or 'it is running without a [cluster] section'}",
+            "correct the [cluster] section or its certificates, restart this instance, and try again",
+        )
     probes = [probe_member(peers, each, location) for each in voters.values()] if peers else []
     diagnoses = await asyncio.gather(*probes)
     running = {
