@@ -508,7 +508,7 @@ class Http2Connection(Http2Socket):
             self._charge_flood_tokens(LONG_HEAD_COST, now)  # Reading it was work, too.
             error = ClientError(431, "the request headers are too large", "limits.header_size")
             stream.reject([], stream.error_reply(error), now)
-        elif self.rejection is not None:
+        elif self.rejection is not None and not gate.must_wait(now):
             stream.reject(fields, self.rejection, now)
         elif (
             self._waiting
@@ -522,9 +522,11 @@ class Http2Connection(Http2Socket):
             self._start_request(stream, fields, now)
 
     def _start_request(self, stream: Http2Stream, fields: Headers, now: float) -> None:
-        """Start a request that no longer waits, unless there is no descriptor for its backend connection."""
+        """Start a request that no longer waits, unless a limit on connections or descriptors rejects it."""
         self._count_extra_streams()
-        if self._extra_streams and self.server.shares.available(self.connection_limits) < 0:
+        if self.rejection is not None:
+            stream.reject(fields, self.rejection, now)
+        elif self._extra_streams and self.server.shares.available(self.connection_limits) < 0:
             self.connection_limits.warn_share_used_up()
             stream.reject(fields, OUT_OF_DESCRIPTORS, now)
         else:

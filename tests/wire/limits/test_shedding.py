@@ -32,6 +32,7 @@ from harness.wire.proxy import (
 from harness.wire.tcp import greeting, logged, read_to_end, tcp_proxy
 from harness.wire.tls import TLS, ask, connected, serving
 from http2.harness import Client, connect
+from lb.http.reply import Reply
 from lb.http2.settings import RESET_RATE_LIMIT
 from lb.ipc.worker_messages import HeavyClients
 from lb.model import Listener, Upstream
@@ -216,6 +217,18 @@ def test_running_transfers_need_no_turn(protocol: str) -> None:
         if later:
             waiting.reject()
             assert client.wait(later).status == 503
+
+
+def test_http2_connection_over_a_limit_gets_its_error_in_a_turn() -> None:
+    with Proxy([]) as proxy, connect(proxy) as client:
+        until(lambda: proxy.clients and isinstance(proxy.http_clients[0], Http2Connection), "HTTP/2")
+        connection, waiting = proxy.http_clients[0], Backlog(proxy)
+        connection.rejection = Reply(429, "client_limited")
+        streams = send_together(client, 3)
+        waiting.wait_for(1)
+        waiting.release()
+        assert [client.wait(each).status for each in streams] == [429] * 3
+        assert proxy.call(lambda: proxy.server.gate.usage.of("127.0.0.1")) >= 3
 
 
 def test_http1_readiness_check_overtakes_the_other_requests_of_its_address() -> None:
