@@ -1,8 +1,9 @@
 """
 Measures goodput at twice a proxy's capacity.
 
-Requests are sent on a fixed schedule, as by independent users, who give up after `PATIENCE_S`. A CPU
-cgroup limits the proxy to a share of a core, so that one Python client can overload it.
+Requests are sent regardless of the responses, as by independent users, who give up after `PATIENCE_S`. A
+CPU cgroup limits the proxy to a share of a core, so that one Python client can overload it. A shared
+machine changes its speed from second to second, so a twin of the proxy shows the capacity at the same time.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import ssl
 import statistics
 import sys
 import time
+from bisect import bisect
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
@@ -48,6 +50,9 @@ _SATURATED_MIN = 0.7  # A proxy that uses less of its CPU share was not overload
 # The part of the client's file descriptors that waiting users may hold. Idle connections need the rest.
 _FILES_FRACTION = 0.4
 _BUSY_USERS = 32  # The requests in flight while the capacity is measured.
+_WARM_UP_S = 2.0
+_RATE_WINDOW_S = 1.0  # The load follows the twin's rate during this time.
+_POLL_S = 0.002
 _CPU_PERIOD_US = 20_000
 _CPU_QUOTA_US_MIN = 1000  # The kernel accepts no smaller quota.
 _NGINX_DEFAULT_BACKLOG = 511
@@ -174,29 +179,61 @@ def offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> Non
             users.send(sent)
             deadlines.append((start + sent / rate + PATIENCE_S, sent))
             sent += 1
-        for fd, _ in poll.poll(0.004):
+        for fd, _ in poll.poll(_POLL_S):
             users.on_ready(fd)
 
 
-def _measure_capacity(poll: select.epoll, users: Users, seconds: float) -> float:
-    """
-    Return the responses per second while a fixed number of users send one request after another.
+class _CapacityMeter:
+    """A fixed number of users who send one request after another, and so cannot overload a proxy."""
 
-    These users keep the proxy busy, but cannot overload it. The first quarter of `seconds` is a warm-up.
-    """
-    sent, rate = 0, 0.0
-    for duration in (seconds / 4, 3 * seconds / 4):
-        start, served_before = time.monotonic(), len(users.served)
-        while (elapsed := time.monotonic() - start) < duration:
-            while sent < len(users.served) + _BUSY_USERS:
-                users.send(sent)
-                sent += 1
-            for fd, _ in poll.poll(0.004):
-                users.on_ready(fd)
-        rate = (len(users.served) - served_before) / elapsed
-    for number in range(sent):
-        users.give_up(number)
-    return rate
+    def __init__(self, poll: select.epoll, users: Users) -> None:
+        self._poll = poll
+        self._users = users
+        self._sent = 0
+        self._times: list[float] = []  # The monotonic time of each response.
+
+    def advance(self, timeout_s: float) -> None:
+        """Handle the responses that arrive within `timeout_s`, and replace their requests."""
+        for fd, _ in self._poll.poll(timeout_s):
+            self._users.on_ready(fd)
+        self._times += [time.monotonic()] * (len(self._users.served) - len(self._times))
+        while self._sent < len(self._times) + _BUSY_USERS:
+            self._users.send(self._sent)
+            self._sent += 1
+
+    def rate(self, start: float, end: float) -> float:
+        """Return the responses per second between two monotonic times."""
+        return (bisect(self._times, end) - bisect(self._times, start)) / (end - start)
+
+    def stop(self) -> None:
+        """Abandon the requests in flight."""
+        for number in range(self._sent):
+            self._users.give_up(number)
+
+
+def _overload(poll: select.epoll, users: Users, meter: _CapacityMeter, seconds: float) -> tuple[float, float]:
+    """Send `LOAD_FACTOR` times the meter's rate. Return the capacity and goodput in the second half."""
+    start = time.monotonic() + _WARM_UP_S
+    while time.monotonic() < start:
+        meter.advance(_POLL_S)
+    half, end = start + seconds / 2, start + seconds
+    deadlines: deque[tuple[float, int]] = deque()
+    before, due, sent, early = start, 0.0, 0, 0
+    while (now := time.monotonic()) < end or deadlines:
+        while deadlines and deadlines[0][0] < now:
+            users.give_up(deadlines.popleft()[1])
+        if now < end:
+            due += LOAD_FACTOR * meter.rate(now - _RATE_WINDOW_S, now) * (now - before)
+        while sent < int(due):
+            users.send(sent)
+            deadlines.append((now + PATIENCE_S, sent))
+            sent += 1
+        before, early = now, sent if now < half else early
+        for fd, _ in poll.poll(_POLL_S):
+            users.on_ready(fd)
+        meter.advance(0)
+    meter.stop()
+    return meter.rate(half, end), sum(number >= early for number in users.served) / (end - half)
 
 
 @contextlib.contextmanager
@@ -285,18 +322,17 @@ def _affordable_share(server: Server, traffic: _Traffic, share: float) -> float:
     return share * min(1.0, rate_max / rate)
 
 
-def _goodput_percent(server: Server, traffic: _Traffic, share: float, seconds: float) -> float:
-    """Return the rate of timely responses in the second half of a run, as a percentage of the capacity."""
+def _goodput_percent(server: Server, twin: Server, traffic: _Traffic, share: float, seconds: float) -> float:
+    """Return the rate of timely responses, as a percentage of what `twin` serves at the same time."""
     share, worker = _affordable_share(server, traffic, share), worker_pid(server)
-    with _limited_users(server, traffic, share) as (poll, users):
-        capacity = _measure_capacity(poll, users, seconds / 2)
-    rate = LOAD_FACTOR * capacity
-    total = int(rate * seconds)
-    with _limited_users(server, traffic, share) as (poll, users):
+    with (
+        _limited_users(twin, traffic, share) as twin_users,
+        _limited_users(server, traffic, share) as (poll, users),
+    ):
         before = process_cpu_seconds(worker)
-        offer_load(poll, users, rate, total)
+        capacity, served = _overload(poll, users, _CapacityMeter(*twin_users), seconds)
         used = (process_cpu_seconds(worker) - before) / seconds
-    goodput = 100 * sum(number >= total / 2 for number in users.served) / (seconds / 2) / capacity
+    goodput = 100 * served / capacity
     details = f"capacity {capacity:.0f}/s, goodput {goodput:.0f} %, {used:.1%} of a core"
     print(f"  {server.name}: {details}", file=sys.stderr)
     if used < _SATURATED_MIN * share:
@@ -321,8 +357,12 @@ def measure_overload(testbed: StressTestbed, row: str) -> Results:
     # A backlog that is scaled like the CPU gives the same wait as nginx's default on a whole core.
     backlog = max(8, int(_NGINX_DEFAULT_BACKLOG * options.cpu_share))
     samples: Samples = {}
-    with testbed.proxies(traffic.peers, Features(health_checks=True, nginx_backlog=backlog)) as servers:
-        for server in servers * options.repeat:
-            goodput = _goodput_percent(server, traffic, options.cpu_share, options.seconds)
+    features = Features(health_checks=True, nginx_backlog=backlog)
+    with (
+        testbed.proxies(traffic.peers, features) as servers,
+        testbed.proxies(traffic.peers, features) as twins,
+    ):
+        for server, twin in list(zip(servers, twins, strict=True)) * options.repeat:
+            goodput = _goodput_percent(server, twin, traffic, options.cpu_share, options.seconds)
             samples.setdefault(server.name, []).append(goodput)
     return {row: samples}
