@@ -63,12 +63,12 @@ class ClientUsage:
 
     Attributes:
         heavy: The heavy clients at the last tick, heaviest first.
-        has_light: A client that is not heavy had recently been seen at the last tick.
+        is_unequal: At the last tick, heavy clients had most of the usage, and there were light ones too.
     """
 
     def __init__(self) -> None:
         self.heavy: list[str] = []
-        self.has_light = False
+        self.is_unequal = False
         self._clients: dict[str, float] = {}
         self._sites: dict[str, float] = {}
         self._heavy_from = HEAVY_USAGE_MIN
@@ -100,7 +100,8 @@ class ClientUsage:
         self._heavy_from = max(HEAVY_USAGE_MIN, HEAVY_FRACTION * max(named.values(), default=0.0))
         heavy = [each for each, usage in named.items() if usage >= self._heavy_from]
         self.heavy = sorted(heavy, key=named.__getitem__, reverse=True)
-        self.has_light = len(heavy) < len(named)
+        heavy_usage = sum(named[each] for each in heavy)
+        self.is_unequal = len(heavy) < len(named) and 2 * heavy_usage > sum(named.values())
 
     def heaviest(self, count: int) -> dict[str, float]:
         """Return the usage of up to `count` heavy clients, by the address or network to block."""

@@ -29,13 +29,17 @@ JITTER: Final = 24  # An accept queue that has shrunk by no more connections tha
 FLOOD_LENGTH: Final = 1024  # Resetting more connections than this in each tick takes too much CPU time.
 
 BEHIND_S: Final = 0.1  # Requests take turns once an iteration, or the wait in a UDP socket, is this long.
-SURPLUS_BACKLOG_S: Final = 0.25  # This much queued work keeps a worker busy until its next tick.
 LONG_BACKLOG_S: Final = 0.5  # With this much queued work, an overloaded worker serves the newest first.
 REJECT_AFTER_S: Final = 1.5  # An overloaded worker rejects the requests that have waited this long.
 REJECT_FRACTION: Final = 0.08  # The share of its time that it spends on that, while newer requests wait.
 REJECT_LATE_S: Final = 1.7  # A wait this long shows that the rejections need more than that share.
 WAIT_MAX_S: Final = 30.0  # Requests that have waited this long are rejected whatever that costs.
-ACCEPT_FRACTION: Final = 0.03  # The new connections per served request, while they are rationed.
+
+REUSE_MIN: Final = 2  # With this many requests per new connection, a shortened accept queue is rationed.
+BUSY_BATCH: Final = 32  # The ration applies while an iteration has this many requests to start, on average.
+BATCH_WEIGHT: Final = 0.125  # The weight of the last iteration in that average.
+SPARE_ACCEPTS: Final = 2  # The new connections per iteration otherwise. Their requests arrive only later.
+ACCEPT_FRACTION: Final = 0.005  # The ration, in new connections per served request.
 
 
 @dataclass(frozen=True)
@@ -143,11 +147,6 @@ class LoopState:
         This starves the oldest requests, so it applies only while there are too many to serve them all.
         """
         return self.is_shedding and (self.backlog_s >= LONG_BACKLOG_S or self.wait_s >= REJECT_LATE_S)
-
-    @property
-    def has_surplus(self) -> bool:
-        """Whether the open connections alone bring more requests than the worker can start."""
-        return self.backlog_s >= SURPLUS_BACKLOG_S
 
 
 def next_loop_state(state: LoopState, sample: LoopSample) -> LoopState:

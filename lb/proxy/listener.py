@@ -100,7 +100,7 @@ class Listeners:
 
         unix = sock.family == socket.AF_UNIX
         create: Any = self._loop.create_unix_server if unix else self._loop.create_server
-        options: dict[str, Any] = {"backlog": BACKLOG_MAX}
+        options: dict[str, Any] = {"backlog": shedder.backlog}
         if unix:  # Since Python 3.13, the first worker to close would unlink the socket file.
             options["cleanup_socket"] = False
         return tuple([await create(accept, sock=sock.dup(), **options) for _ in range(SERVERS_PER_QUEUE)])
@@ -193,7 +193,7 @@ class Listeners:
             is_at_limit = queue in self._throttled_since and (
                 server.free_connection_slots(queue[0]) <= ACCEPT_BATCH
             )
-            if is_at_limit or not shedder.accepted or (length := accept_queue_length(sock)) is None:
+            if is_at_limit or shedder.is_idle or (length := accept_queue_length(sock)) is None:
                 shedder.reset()
                 continue
             listener = server.listener_of(queue[0])
@@ -246,21 +246,19 @@ class Listeners:
             _, sock = self._servers[queue]
             listener = self._server.listener_name(queue[0])
             capacity = self._server.free_connection_slots(queue[0]) - self._pending[listener]
-            is_at_limit = capacity <= 0
-            capacity = self._shedders[sock].allowance(capacity)
             if capacity > 0:
                 # Move this queue to the end, for fairness between queues.
                 del self._throttled_since[queue]
                 self._throttled_since[queue] = now
-                emptied = self._accept_batch(queue[0], sock, min(capacity, ACCEPT_BATCH))
-                # The event loop's servers would exceed a ration, and restore the size of the queue.
-                if emptied and self._has_headroom(queue[0]) and not self._shedders[sock].is_rationed:
+                shedder = self._shedders[sock]
+                emptied = self._accept_batch(queue[0], sock, shedder.allowance(min(capacity, ACCEPT_BATCH)))
+                if emptied and self._has_headroom(queue[0]) and not shedder.is_rationed:
                     self._stop_throttling(queue, sock)
                     self._spawn(self._restart_servers(queue, sock))
                 else:
                     self._watch_for_manual_accept(queue, sock)
                 continue
-            paused += is_at_limit
+            paused += 1
             if queue in self._manual_queues:
                 self._manual_queues.discard(queue)
                 self._loop.remove_reader(sock.fileno())
@@ -303,7 +301,12 @@ class Listeners:
         """
         if queue not in self._manual_queues:
             self._manual_queues.add(queue)
-            self._loop.add_reader(sock.fileno(), self._run_accept_pass)
+            self._loop.add_reader(sock.fileno(), self._on_connections_waiting, self._shedders[sock])
+
+    def _on_connections_waiting(self, shedder: QueueShedder) -> None:
+        shedder.count_iteration()
+        if shedder.allowance(1) > 0:
+            self._run_accept_pass()
 
     def _accept_batch(self, address: str, sock: socket.socket, limit: int) -> bool:
         """Accept up to `limit` connections. Return True if the backlog is empty."""

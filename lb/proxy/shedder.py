@@ -21,11 +21,14 @@ from lb.net.request_queue import ClientUsage, RequestQueue, Ticket, client_key
 from lb.net.shedding import (
     ACCEPT_FRACTION,
     BACKLOG_MAX,
-    BACKLOG_MIN,
+    BATCH_WEIGHT,
     BEHIND_S,
+    BUSY_BATCH,
     CALM_S,
     REJECT_AFTER_S,
     REJECT_FRACTION,
+    REUSE_MIN,
+    SPARE_ACCEPTS,
     WAIT_MAX_S,
     LoopSample,
     LoopState,
@@ -100,6 +103,11 @@ class RequestGate:
         self._reject_at = 0.0  # The time from which rejections are within their share again.
         self._iteration_from = inf  # The time since which the current iteration is being timed.
         self._measure_at = inf  # The measurements start with the first tick.
+
+    @property
+    def waiting(self) -> int:
+        """The number of connections that wait for a turn."""
+        return len(self._queue)
 
     def must_wait(self, now: float) -> bool:
         """Return whether a request cannot start at monotonic time `now`. Otherwise, count it."""
@@ -233,14 +241,14 @@ class LoadShedder:
     Decides about new connections, and reports what the worker holds back or rejects.
 
     Attributes:
-        ration: How many connections each shortened accept queue may accept per tick, or 0 for no limit.
+        requests: The requests of the last complete tick.
         report: Sends a message to the controller.
     """
 
     def __init__(self, worker: WorkerState) -> None:
         self.gate = RequestGate(worker)
         self.probers: dict[str, None] = {}  # An ordered set of addresses, with the most recent one last.
-        self.ration = 0
+        self.requests = 0
         self.report: Callable[[HeavyClients], None] = lambda message: None
         self._worker = worker
         self._ticked_at: float | None = None
@@ -277,8 +285,7 @@ class LoadShedder:
         view[self._ratio_gauge] = int(ratio * 1e6)
         view[self._shed_requests] += rejected
         self._connection_ratio = 0.0
-        # Each connection that is accepted beyond what the worker can serve must later be rejected.
-        self.ration = max(BACKLOG_MIN, int(ACCEPT_FRACTION * requests)) if gate.state.has_surplus else 0
+        self.requests = requests
         is_overloaded = self.is_overloaded
         is_late = elapsed >= TICK_S + BEHIND_LAG_S and requests > STARTS_PER_ITERATION_MAX
         if is_overloaded or gate.is_queueing or is_late:
@@ -355,13 +362,25 @@ class LoadShedder:
 
 
 class QueueShedder:
-    """Keeps the wait in one TCP accept queue short. The caller counts connections in `accepted`."""
+    """
+    Keeps the wait in one TCP accept queue short.
+
+    Attributes:
+        accepted: The connections of the current tick, which the caller counts.
+        backlog: The present size of the queue.
+        is_rationed: Open connections compete with a shortened queue, so the caller must accept manually,
+            and keep to `allowance`.
+    """
 
     def __init__(
         self, sock: socket.socket, shedder: LoadShedder, serve: Callable[[socket.socket], None]
     ) -> None:
         """`serve` takes ownership of a connection that is spared."""
         self.accepted = 0
+        self.backlog = BACKLOG_MAX
+        self.is_rationed = False
+        self._requests_seen = 0
+        self._batch = 0.0  # The moving average of the requests per iteration.
         self._sock = sock
         self._shedder = shedder
         self._serve = serve
@@ -370,13 +389,27 @@ class QueueShedder:
         self._is_mostly_heavy = False
 
     @property
-    def is_rationed(self) -> bool:
-        """Whether the caller must accept manually, and keep to `allowance`."""
-        return self._state.backlog < BACKLOG_MAX and self._shedder.ration > 0
+    def is_idle(self) -> bool:
+        """Whether the queue needs no `update`. An overloaded worker may accept nothing for a whole tick."""
+        return not self.accepted and not self._state.is_shedding
+
+    def count_iteration(self) -> None:
+        """Note an iteration of the event loop in which connections wait to be accepted manually."""
+        requests = self._shedder.gate.requests
+        self._batch += BATCH_WEIGHT * (max(requests - self._requests_seen, 0) - self._batch)
+        self._requests_seen = requests
 
     def allowance(self, wanted: int) -> int:
-        """Return how many of `wanted` connections may be accepted now. The result may be negative."""
-        return min(wanted, self._shedder.ration - self.accepted) if self.is_rationed else wanted
+        """
+        Return how many of `wanted` connections may be accepted now. The result may be negative.
+
+        While the open connections keep the worker busy, another one adds only to the costs and the waits.
+        """
+        if not self.is_rationed:
+            return wanted
+        if self._batch + self._shedder.gate.waiting < BUSY_BATCH:
+            return min(wanted, SPARE_ACCEPTS)
+        return min(wanted, 1 + int(ACCEPT_FRACTION * self._shedder.requests) - self.accepted)
 
     def update(self, elapsed: float, length: int, listener: Listener, proxies: Networks | None) -> None:
         """
@@ -387,25 +420,30 @@ class QueueShedder:
         previous, accepted, gate = self._state, self.accepted, self._shedder.gate
         is_urgent = gate.state.is_saturated and len(gate.usage.heavy) > 0
         sample = QueueSample(
-            elapsed, accepted, length, is_urgent, self._is_mostly_heavy, gate.usage.has_light
+            elapsed, accepted, length, is_urgent, self._is_mostly_heavy, gate.usage.is_unequal
         )
         state = self._state = next_queue_state(previous, sample)
+        is_short = state.backlog < BACKLOG_MAX
         self.accepted = 0
+        has_rivals = gate.is_queueing or self._shedder.requests >= REUSE_MIN * accepted
+        # A ration would let the open connections of heavy clients keep the light ones out.
+        self.is_rationed = is_short and has_rivals and not gate.usage.is_unequal
         if not (state.is_shedding or previous.is_shedding):
             return
         # The kernel would drop the SYNs of readiness checks along with the others. The size is set at
         # every tick, because other processes that share the socket also set it.
-        self._sock.listen(BACKLOG_MAX if listener.ready_path else state.backlog)
+        self.backlog = BACKLOG_MAX if listener.ready_path else state.backlog
+        self._sock.listen(self.backlog)
         drops, self._drops = self._drops, _dropped_packets(self._sock)
         dropped = (self._drops - drops) % (1 << 32) if previous.is_shedding else 0
         discarded = self._discard(state.discard, max(accepted, SPARED_PER_TICK_MIN), listener, proxies)
-        self._shedder.count_connections(accepted, dropped + discarded, is_short=state.backlog < BACKLOG_MAX)
+        self._shedder.count_connections(accepted, dropped + discarded, is_short=is_short)
 
     def reset(self) -> None:
         """Stop shedding, and restore the size of the queue, which outlives this process."""
         if self._state.is_shedding:
             self._sock.listen(BACKLOG_MAX)
-        self._state, self.accepted = QueueState(), 0
+        self._state, self.accepted, self.backlog, self.is_rationed = QueueState(), 0, BACKLOG_MAX, False
 
     def _discard(self, count: int, spare: int, listener: Listener, proxies: Networks | None) -> int:
         """

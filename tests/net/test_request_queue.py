@@ -107,8 +107,16 @@ def test_readiness_checks_of_one_ipv6_site_count_together() -> None:
 
 def test_usage_fades_and_is_bounded() -> None:
     usage = usage_of({"192.0.2.1": 1000} | {f"10.0.{n // 256}.{n % 256}": 1 for n in range(2 * CLIENTS_MAX)})
-    assert (len(usage._clients), usage.heavy, usage.has_light) == (CLIENTS_MAX, ["192.0.2.1"], True)
+    assert (len(usage._clients), usage.heavy) == (CLIENTS_MAX, ["192.0.2.1"])
     usage.on_tick(HALF_LIFE_S)
     assert usage.of("192.0.2.1") == 500
     usage.on_tick(60.0)
-    assert (usage._clients, usage.heavy, usage.has_light) == ({}, [], False)
+    assert (usage._clients, usage.heavy) == ({}, [])
+
+
+@pytest.mark.parametrize(
+    ("requests", "is_unequal"),
+    [([1000, 1], True), ([1000], False), ([1000, 900], False), ([60], False), ([100, 60, 60], False)],
+)
+def test_usage_is_unequal_if_heavy_clients_outweigh_the_others(requests: list[int], is_unequal: bool) -> None:
+    assert usage_of({f"192.0.2.{n}": count for n, count in enumerate(requests)}).is_unequal == is_unequal

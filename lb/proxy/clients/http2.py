@@ -312,8 +312,12 @@ class Http2Connection(Http2Socket):
         engine, gate, now = self.engine, self.server.gate, monotonic()
         # TLS can deliver more data after reading is paused. That data waits for the scheduled turn.
         was_deferred = engine.deferred_bytes > 0 and len(data) > 0
-        # Requests that have to wait stay undecoded, unless a stream needs the frames behind them.
-        parks = gate.is_queueing and not self.streams and self._turns.may_park(now - self._started, len(data))
+        # Requests that have to wait stay undecoded, unless a running stream needs the frames behind them.
+        parks = (
+            gate.is_queueing
+            and len(self.streams) == len(self._waiting)
+            and self._turns.may_park(now - self._started, len(data))
+        )
         resets_max = RESETS_PER_REJECTION_MAX if gate.is_rejecting else RESETS_PER_TURN_MAX
         steps_max = (
             0 if was_deferred else gate.steps_allowed(len(data)) + STEPS_PER_STREAM * len(self.streams)
@@ -355,18 +359,18 @@ class Http2Connection(Http2Socket):
             turns.ticket = self.server.gate.enqueue(client, self._take_turn)
 
     def _take_turn(self) -> None:
-        """Start or reject the requests that have waited, and then those that are still undecoded."""
+        """Decode the input that has waited, and start or reject the requests."""
         turns = self._turns
         if turns.has_unread:  # One batch is cheaper, and it may cancel some of the parked requests.
             read_once(self._transport, self.data_received, PARSE_BATCH_BYTES)
         turns.start(monotonic())
         if self.end_reason or self._transport.is_closing():
             return
-        self._expect_write()
-        self._start_waiting_requests()
-        if self.engine.deferred_bytes:
+        if self.engine.deferred_bytes:  # These frames may cancel requests that wait.
             self._process_deferred_frames()
-        else:
+        if self._waiting:
+            self._expect_write()
+            self._start_waiting_requests()
             self.write()
         if turns.has_eof and turns.ticket is None:
             self._transport.close()
@@ -423,7 +427,7 @@ class Http2Connection(Http2Socket):
                 self.deadline = min(self.deadline, self._last_frame_at + wait)
             if now >= self.deadline and self._turns.ticket is None:
                 self.terminate("idle" if self._got_settings else "preface")
-        elif self._ping_pending:
+        elif self._ping_pending and not self._turns.has_unread:  # Otherwise, the reply may be unread.
             self.terminate("silent")
         else:
             self.deadline = self._last_frame_at + (wait if self._partial_frame else PING_AFTER_S)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import cycle
 from typing import Any
 
@@ -36,7 +37,15 @@ from lb.http.reply import Reply
 from lb.http2.settings import RESET_RATE_LIMIT
 from lb.ipc.worker_messages import HeavyClients
 from lb.model import Listener, Upstream
-from lb.net.shedding import BACKLOG_MAX, BACKLOG_MIN, BEHIND_S, LoopState
+from lb.net.shedding import (
+    ACCEPT_FRACTION,
+    BACKLOG_MAX,
+    BACKLOG_MIN,
+    BEHIND_S,
+    BUSY_BATCH,
+    SPARE_ACCEPTS,
+    LoopState,
+)
 from lb.proxy import listener as listening
 from lb.proxy.clients.eviction import QUEUE_LENGTH_ESTIMATE, accept_queue_length, estimate_accept_queue_length
 from lb.proxy.clients.http2 import Http2Connection
@@ -314,6 +323,27 @@ def test_cancelling_parked_requests_is_no_rapid_reset() -> None:
         assert connection._reset_tokens == RESET_RATE_LIMIT[0]
 
 
+def test_connection_is_parked_once_only_waiting_requests_are_left() -> None:
+    with ProtocolPair("h2", "h1").run_proxy() as setup, setup.client() as client:
+        running = client.send(method=b"POST", body=b"1", end=False)
+        until(lambda: setup.proxy.running, "the request to start")
+        connection, waiting = setup.proxy.http_clients[0], Backlog(setup.proxy)
+        assert isinstance(connection, Http2Connection)
+        decoded = client.send()
+        client.send_body(running, b"2")
+        assert client.wait(running).status == 200
+        until(lambda: list(connection.streams) == [decoded], "the first stream to close")
+        parked = [client.send()]
+        until(lambda: connection.engine.deferred_bytes, "the request to be parked")
+        parked.append(client.send())
+        until(lambda: connection._turns.has_unread, "reading to be paused")
+        for silent_s in (100, 200):  # The connection cannot read the reply to its PING.
+            setup.proxy.call(partial(connection.on_deadline, time.monotonic() + silent_s))
+        assert list(connection.streams) == [decoded]
+        waiting.release()
+        assert [client.wait(each).status for each in (decoded, *parked)] == [200] * 3
+
+
 def test_heavy_clients_are_reported_during_an_overload() -> None:
     with Proxy([]) as proxy:
         shedder, reports = proxy.server.shedder, list[HeavyClients]()
@@ -410,7 +440,9 @@ def test_new_connections_are_rationed_and_a_successor_gets_a_queue_of_the_full_s
         with flooded(proxy):
             until(lambda: backlog(shared) < 200, "a short queue")
             Backlog(proxy)
-            proxy.server.shedder.ration = 3
+            proxy.server.shedder.requests = int(2 / ACCEPT_FRACTION)
+            for _ in range(BUSY_BATCH):
+                proxy.call(lambda: proxy.server.gate.enqueue(LIGHT, lambda: None))
             until(lambda: proxy.listeners._throttled_since, "manual accepts")
             proxy.await_ticks(2)
             [shedder] = proxy.listeners._shedders.values()
@@ -419,6 +451,60 @@ def test_new_connections_are_rationed_and_a_successor_gets_a_queue_of_the_full_s
             address = proxy.listener.addresses[0]
             proxy.call(lambda: proxy.listeners.close(address, 0, permanent=False, has_successor=True))
         assert backlog(shared) == size
+
+
+def shorten(shedder: QueueShedder) -> None:
+    for _ in range(20):
+        shedder.accepted = 1
+        shedder.update(0.25, 100, LISTENER, None)
+    assert shedder.backlog == BACKLOG_MIN
+
+
+@contextmanager
+def shortened_queue(proxy: Proxy) -> Iterator[QueueShedder]:
+    """Overload an empty accept queue, at a worker whose open connections send 1,000 requests per tick."""
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        sock.setblocking(False)
+        proxy.server.shedder.requests = 1000
+        shedder = QueueShedder(sock, proxy.server.shedder, socket.socket.close)
+        shorten(shedder)
+        yield shedder
+
+
+def test_ration_applies_only_while_open_connections_keep_the_worker_busy() -> None:
+    with Proxy([]) as proxy:
+        Backlog(proxy)
+        with shortened_queue(proxy) as shedder:
+            shedder.accepted = 1 + int(ACCEPT_FRACTION * 1000)
+            for batch, allowed in [(2 * BUSY_BATCH, 0), (0, SPARE_ACCEPTS)]:
+                for _ in range(10):
+                    proxy.server.gate.requests += batch
+                    shedder.count_iteration()
+                assert shedder.allowance(100) == allowed
+
+
+@pytest.mark.parametrize(("others", "is_rationed"), [([], True), ([LIGHT], False)])
+def test_heavy_client_cannot_keep_others_out_with_the_ration(others: list[str], is_rationed: bool) -> None:
+    with Proxy([]) as proxy:
+        waiting = Backlog(proxy)
+        for client in others:
+            proxy.server.gate.usage.add(client, 1)
+        waiting.make_heavy(HEAVY)
+        with shortened_queue(proxy) as shedder:
+            assert shedder.is_rationed == is_rationed
+
+
+def test_queue_stays_short_after_a_tick_without_accepts() -> None:
+    with Proxy([]) as proxy:
+        Backlog(proxy)
+        [shedder] = proxy.listeners._shedders.values()
+
+        def overload_and_tick() -> int:
+            shorten(shedder)
+            proxy.listeners._shed_connections(proxy.listeners._ticked_at + 0.25)
+            return backlog(proxy._sock)
+
+        assert proxy.call(overload_and_tick) < 200
 
 
 def discard_all(proxy: Proxy, listener: Listener, requests: list[bytes]) -> tuple[list[bytes], bool]:
