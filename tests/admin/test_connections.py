@@ -15,6 +15,7 @@ from aiohttp import web
 
 from admin.conftest import TOKENS, admin_with_tokens, bearer
 from harness.admin_api import WAIT_TIMEOUT_S
+from harness.waiting import async_until
 from lb.admin.framework import connections
 from lb.admin.framework.connections import KEPT_BODY_BYTES_MAX, AdminListener
 
@@ -146,6 +147,35 @@ async def test_unanswered_input_is_limited(sent: bytes) -> None:
     await server.shutdown(WAIT_TIMEOUT_S)
 
     assert response == connections.HEADERS_TOO_LARGE or (not response and sent.endswith(b"\r\n\r\n"))
+
+
+@pytest.mark.parametrize("body_first", [False, True])
+async def test_an_unread_response_does_not_keep_an_unwanted_body_in_memory(
+    monkeypatch: pytest.MonkeyPatch, body_first: bool
+) -> None:
+    monkeypatch.setattr(connections, "SEND_TIMEOUT_S", 600.0)
+    requests: list[web.BaseRequest] = []
+    body = b"x" * 100_000
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        requests.append(request)
+        if body_first:
+            await request.content.wait_eof()
+        return web.Response(body=b"x" * 20_000_000)
+
+    server = web.Server(cast("Any", handle))
+    listener, listening = AdminListener(server), socket.create_server(("127.0.0.1", 0))
+    await listener.open(listening)
+    _, writer = await asyncio.open_connection(*listening.getsockname())
+    writer.write(GET + b"Content-Length: %d\r\n\r\n" % len(body))
+    await async_until(lambda: bool(requests) and (body_first or requests[0].protocol.writing_paused))
+    writer.write(body)
+
+    await async_until(lambda: requests[0].transport is None)
+    await async_until(lambda: connections.connection_of(cast("Any", requests[0]))._body is None)
+    writer.close()
+    listener.close()
+    await server.shutdown(WAIT_TIMEOUT_S)
 
 
 def test_the_input_limit_spares_bodies_and_later_requests(tmp_path: Path) -> None:

@@ -6,6 +6,8 @@ import asyncio
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -85,6 +87,31 @@ def test_only_a_small_request_waits_behind_hundreds_of_others(
         until(lambda: reply.done() or admin_api.run(count_waiters()) > others, "the request")
         admin_api.run(release())
         assert reply.result().status == status
+
+
+def test_a_large_body_is_read_only_when_its_request_has_a_turn(admin_api: AdminHarness) -> None:
+    owner = token_owner("register")
+    [limiter] = [each for each in admin_api.admin.alarms.limiters() if each.name == "admin_requests"]
+    body = b'{"ttl": "15s"}'.ljust(20_000)
+
+    async def hold(cost: int) -> None:
+        limiter.add(owner, cost)
+
+    async def is_waiting_unread() -> bool:
+        runner = admin_api.admin._runner
+        assert runner is not None
+        assert runner.server is not None
+        transports = [each.transport for each in runner.server.connections]
+        return bool(limiter.count_waiters(owner)) and not all(t.is_reading() for t in transports if t)
+
+    admin_api.run(hold(request_slots.TOKEN_REQUESTS_MAX))
+    with closing(HTTPConnection("127.0.0.1", admin_api.port, WAIT_TIMEOUT_S)) as client:
+        headers = {**bearer("register"), "Content-Type": "application/json", "Content-Length": len(body)}
+        client.request("PUT", BACKEND, headers=headers)
+        until(lambda: admin_api.run(is_waiting_unread()), "the pause")
+        client.send(body)
+        admin_api.run(hold(-request_slots.TOKEN_REQUESTS_MAX))
+        assert client.getresponse().status == 201
 
 
 @pytest.mark.parametrize("times_out", [False, True])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, nullcontext
 from typing import Final
 
 from aiohttp import web
@@ -51,7 +51,8 @@ class RequestSlots:
                     pass  # While it waits, the connection is evicted with the owner's idle ones.
                 try:
                     async with asyncio.timeout(WAIT_MAX_S):
-                        await self.limiter.acquire(owner, cost)
+                        with connection.reading_paused() if is_large else nullcontext():
+                            await self.limiter.acquire(owner, cost)
                 except TimeoutError:
                     raise self.limiter.refuse(owner) from None
                 # The request's task also sends the response, which takes memory until the client reads it.

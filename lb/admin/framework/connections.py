@@ -221,6 +221,18 @@ class AdminConnection(web.RequestHandler):
         finally:
             self._listener.mark_idle(self)
 
+    @contextmanager
+    def reading_paused(self) -> Iterator[None]:
+        """Leave further input with the client during the block, so that it takes no memory."""
+        transport = self.transport if self.transport and self.transport.is_reading() else None
+        if transport is not None:
+            transport.pause_reading()
+        try:
+            yield
+        finally:
+            if transport is not None and self.transport is not None:
+                transport.resume_reading()
+
     @property
     def disconnect_future(self) -> asyncio.Future[None]:
         """A future that completes when the client disconnects, for long-running handlers."""
@@ -245,8 +257,9 @@ class AdminConnection(web.RequestHandler):
         self._received += len(data)
         if was_idle and self._messages:
             self._body = self._messages[0][1]
-        # The body has its own limits. It counts twice, to allow for chunk headers and for unparsed chunks.
-        if self._received <= INPUT_BYTES_MAX + 2 * (self._body.total_bytes if self._body else 0):
+        if self._body and self._body.is_eof() and self._body.total_bytes > KEPT_BODY_BYTES_MAX:
+            self.close()  # This request is the last one, so further input is not parsed.
+        if not self._has_too_much_input():
             return
         if was_idle and self.transport is not None and self._task_handler is not None:
             self._task_handler.cancel()  # A refused request must have no effect.
@@ -254,6 +267,28 @@ class AdminConnection(web.RequestHandler):
             self.force_close()
         else:
             self.evict()
+
+    async def start(self) -> None:
+        """Serve requests, and then free the input, because closing waits until the client reads."""
+        try:
+            await super().start()
+        finally:
+            self.close()
+            self._messages.clear()
+            self._body = self._parser = None
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        if self._has_too_much_input():
+            self.evict()
+
+    def _has_too_much_input(self) -> bool:
+        body = self._body
+        if body is None or (self.writing_paused and not body.at_eof()):
+            # A client could otherwise keep an unwanted body in memory by not reading the response.
+            return self._received > INPUT_BYTES_MAX
+        # The body has its own limits. It counts twice, to allow for chunk headers and for unparsed chunks.
+        return self._received > INPUT_BYTES_MAX + 2 * body.total_bytes
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._cancel_header_timer()
