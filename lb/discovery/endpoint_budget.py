@@ -25,7 +25,7 @@ from lb.ipc.backend_endpoints import (
     token_owner,
     upstream_owner,
 )
-from lb.registry.commands import BackendFields
+from lb.registry.commands import LEASE_ACTOR, BackendFields
 from lb.registry.state import Registry
 from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.fair_limiter import FairLimiter, Owner
@@ -201,15 +201,27 @@ def _charge_upstream(
             continue
         charge, by = before.charges.get(key), backend.changed.by
         if charge is None or charge.backend is not backend:
-            # An overdue lease has no token as its last writer, and must not make room for further backends.
-            owner = charge.owner if charge and not by.token else token_owner(by.token_name)
-            charge = _Charge(backend, owner, _base_cost(backend.address, backend.labels, by.note))
+            cost = _base_cost(backend.address, backend.labels, by.note)
+            keeps = charge and _keeps_owner(charge, backend, cost)
+            charge = _Charge(backend, charge.owner if charge and keeps else token_owner(by.token_name), cost)
         found.charges[key] = charge
         if needs_resolving(backend.address):
             found.named.append(key)
         else:
             found.literal[charge.owner] += charge.cost
     return found
+
+
+def _keeps_owner(charge: _Charge, backend: BackendEntry, cost: int) -> bool:
+    """
+    Return whether a changed backend still counts for its earlier owner, and not for its last writer.
+
+    An overdue lease has no token as its last writer, and an agent may renew the leases of another token.
+    Neither must make room for further backends.
+    """
+    by = backend.changed.by
+    is_same = backend.address == charge.backend.address and cost <= charge.cost
+    return not by.token or (by.source == LEASE_ACTOR.source and is_same)
 
 
 def _base_cost(address: str, labels: Mapping[str, str | None], note: str) -> int:

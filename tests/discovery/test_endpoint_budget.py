@@ -85,6 +85,17 @@ def test_a_full_token_can_renew_but_not_add() -> None:
             check("ci", "a", [added], "")
 
 
+@pytest.mark.parametrize(("note", "payer"), [("", "ci"), ("x" * 1024, "agent")], ids=["same", "grown"])
+def test_a_renewal_moves_the_cost_to_its_token_only_if_it_adds_to_it(note: str, payer: str) -> None:
+    instance = Instance()
+    for by in ("ci", LEASE_ACTOR, replace(LEASE_ACTOR, token="agent", note=note)):
+        instance.add("a", PORTS[:10], by=by)
+        instance.used("a")
+
+    has_room = instance.budget.limiter.has_room
+    assert [name for name in ("ci", "agent") if not has_room(token_owner(name))] == [payer]
+
+
 def test_names_are_collected_with_their_owners() -> None:
     instance = Instance()
     instance.add("a", ["large.example:80", "srv://_http._tcp.a.example", "10.0.0.1:80", "unix:/a"])
