@@ -170,7 +170,7 @@ class BackendCommand(UpstreamCommand):
 
     Attributes:
         site: The site that has `own_backends` in this upstream, according to the proposer's config.
-        own_only: Backends of a host name can be changed only by the token that added the name.
+        own_only: The author may change only leased backends, and only those of its own host names.
         hosts_max: As in `SiteHostCommand`.
     """
 

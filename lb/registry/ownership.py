@@ -4,7 +4,7 @@ Decides who may remove a backend: the config file, a deploy, or the agent that h
 An address that the file lists belongs to the file, unless an agent holds a lease on it. However, a
 running deploy owns the backends of both versions. If the file drops one of them, it stays with the
 source FILE until the deploy replaces it, or until the file's list changes after the deploy.
-These two rules apply from `DEPLOY_GUARDS_LEVEL` on.
+These two rules, and those for the backends of tokens, apply from `DEPLOY_GUARDS_LEVEL` on.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from lb.registry.commands import (
+    BackendCommand,
     Command,
     PatchUpstream,
+    PutBackend,
     RefusalCode,
     RefusalError,
     RemoveBackend,
@@ -136,6 +138,32 @@ def check_can_roll_back(registry: Registry, edit: UpstreamEdit) -> None:
             f"deploy {deploy.id} of {edit.name} would have no old backend left to return to",
             "wait for the deploy to end, promote or abort it, or retry with --force",
         )
+
+
+def check_only_leased_backends(registry: Registry, command: BackendCommand, edit: UpstreamEdit) -> None:
+    """
+    Raise `RefusalError` if a register token's command changes a backend that has no lease.
+
+    The admin API checks this too, but cannot see a backend that an earlier entry of the log is about to add.
+    """
+    if registry.feature_level < DEPLOY_GUARDS_LEVEL or not command.own_only:
+        return
+    for key, _ in command.backend_edits():
+        if (before := edit.before.backends.get(key)) and before.ttl is None:
+            raise RefusalError(
+                RefusalCode.CONFLICT,
+                f'backend {key} has no lease (ttl), so a token with the role "register" cannot change it',
+                "the backend has just been added by an operator, a deploy or the config file",
+            )
+
+
+def keep_networks_of_address(registry: Registry, edit: UpstreamEdit, command: PutBackend) -> None:
+    """Keep an address within the networks of the token that chose it, if a `PutBackend` only inherits it."""
+    before, after = edit.before.backends.get(command.key), edit.get(command.key)
+    if registry.feature_level < DEPLOY_GUARDS_LEVEL or command.fields.address or not (before and after):
+        return
+    if before.name and before.networks is not None:
+        edit.put(command.key, replace(after, networks=before.networks))
 
 
 def removed_backend_keys(command: Command) -> tuple[str, ...]:

@@ -56,7 +56,12 @@ from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
 from lb.registry.migration import MigrateRegistry, mark_registry_moved, registry_moved_reply
-from lb.registry.ownership import apply_file_merge, check_can_roll_back
+from lb.registry.ownership import (
+    apply_file_merge,
+    check_can_roll_back,
+    check_only_leased_backends,
+    keep_networks_of_address,
+)
 from lb.registry.restore import check_restored_revision, is_own_backup, plan_restore
 from lb.registry.revision_bump import BumpRevision, apply_revision_bump, set_all_etag_revisions
 from lb.registry.rollouts import (
@@ -127,6 +132,7 @@ def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Reg
                 edits = list(_end_overrides(registry, command))
             case BackendCommand():
                 edits = [_build_upstream_edit(registry, command)]
+                check_only_leased_backends(registry, command, edits[0])
                 if not command.force:
                     check_can_roll_back(registry, edits[0])
                 return _commit_edits(claim_hosts(registry, command, edits[0]), command, edits)
@@ -188,6 +194,7 @@ def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
     match command:
         case PutBackend():
             _put_backend(edit, command, stamp)
+            keep_networks_of_address(registry, edit, command)
             _drain_if_retired(registry, edit, command)
         case PatchBackend():
             _check_if_match(command, edit.before, command.key)

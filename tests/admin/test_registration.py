@@ -91,6 +91,17 @@ def test_token_can_remove_its_backend_even_if_it_is_the_last(admin_api: AdminHar
     assert not admin_api.instance.store.registry.upstreams["app"].backends
 
 
+def test_renewal_by_name_keeps_the_networks_of_the_token_that_chose_the_address(
+    admin_api: AdminHarness,
+) -> None:
+    path, store = "/v1/upstreams/app/backends/web", admin_api.instance.store
+    admin_api.ask("PUT", path, {"address": "127.0.0.1:80", "ttl": "15s", "weight": 2}, **MINE)
+
+    assert admin_api.ask("PUT", path, {"ttl": "15s"}, **bearer("write")).status == 200
+    backend = store.registry.upstreams["app"].backends["web"]
+    assert (backend.networks is not None, backend.weight) == (True, 2)
+
+
 # --- Agents ---
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from lb.model import State
-from lb.registry.commands import ApplyFile, BackendFields, Command, RefusalCode, SyncFile
+from lb.registry.commands import ApplyFile, BackendCommand, BackendFields, Command, RefusalCode, SyncFile
 from lb.registry.deploy_changes import is_replaced
 from lb.registry.deploys import DeployStage, PromoteDeploy
 from lb.registry.ownership import level_for_running_deploys
@@ -198,3 +198,30 @@ def test_replaced_backends_are_told_from_those_that_an_operator_drained() -> Non
 
     backends = app(registry).backends.items()
     assert [key for key, each in backends if is_replaced(registry.deploys["app"], each)] == [A]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [remove(A), put(A, BackendFields(ttl=15), **AGENT), patch(A, BackendFields(ttl=15))],
+    ids=["remove", "replace", "renew"],
+)
+def test_a_register_token_cannot_change_a_backend_that_was_added_just_before(command: BackendCommand) -> None:
+    command = replace(command, own_only=True)
+
+    assert refusal_code(listing(OLD, NEW), command) is RefusalCode.CONFLICT
+    apply_accepted(apply_accepted(listing(NEW), put(A, BackendFields(ttl=15))), command)
+    apply_accepted(listing(OLD, NEW, level=1), command)  # Older members accept it.
+
+
+@pytest.mark.parametrize(
+    ("key", "address", "level", "is_limited"),
+    [("web", None, 2, True), ("web", B, 2, False), (B, None, 2, False), ("web", None, 1, False)],
+)
+def test_only_a_write_that_names_an_address_lifts_its_networks(
+    key: str, address: str | None, level: int, is_limited: bool
+) -> None:
+    registry = apply_accepted(listing(OLD, level=level), put(key, BackendFields(address=B, ttl=15), **AGENT))
+
+    registry = apply_accepted(registry, put(key, BackendFields(address=address, weight=2)))
+
+    assert app(registry).backends[key].networks == (AGENT["networks"] if is_limited else None)

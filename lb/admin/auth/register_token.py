@@ -98,7 +98,8 @@ def is_lease_renewal(existing: BackendEntry, fields: BackendFields, networks: tu
         bool(existing.ttl)
         and may_renew_lease(fields)
         and fields.address in (None, existing.address)
-        and networks == existing.networks
+        # A name without an address does not choose the address, so it cannot change its networks.
+        and (networks == existing.networks or (existing.name is not None and fields.address is None))
     )
 
 
