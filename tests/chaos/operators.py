@@ -49,19 +49,19 @@ class Request(NamedTuple):
 
 
 @contextlib.contextmanager
-def servers() -> Iterator[list[str]]:
+def servers() -> Iterator[list[Backend]]:
     """Run two healthy backends. They use Unix sockets, which members in any network namespace can reach."""
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-"))
         made = [Backend(name, f"unix:{directory}/{name}") for name in "ab"]
         for backend in made:
             stack.callback(backend.close)
-        yield [backend.address for backend in made]
+        yield made
 
 
-def operators_config(addresses: Sequence[str]) -> str:
+def operators_config(made: Sequence[Backend]) -> str:
     """Return the tables that the operators need, given the result of `servers`."""
-    backends = f'backends = ["{addresses[0]}", "{addresses[1]}"]\n{HEALTH}'
+    backends = f'backends = ["{made[0].address}", "{made[1].address}"]\n{HEALTH}'
     return f"""
 [listener.db]
 address = "127.0.0.2:{{port}}"
@@ -179,7 +179,8 @@ class Operator(threading.Thread):
 class Operators:
     """One operator for each subject. The cluster's config must include `operators_config`."""
 
-    def __init__(self, cluster: Cluster, addresses: Sequence[str], seed: int) -> None:
+    def __init__(self, cluster: Cluster, backends: Sequence[Backend], seed: int) -> None:
+        addresses = [each.address for each in backends]
         self._cluster = cluster
         self._operators = [Operator(subject, cluster, addresses, seed) for subject in SUBJECTS]
         path = f"/v1/upstreams/shop/backends/{addresses[0].replace('/', '%2F')}"

@@ -183,13 +183,13 @@ def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Out
     rng = random.Random(seed)
     started = time.monotonic()
     with (
-        servers() as addresses,
-        behind_a_bad_network(workdir, seed, before, "" if before else operators_config(addresses)) as network,
+        servers() as backends,
+        behind_a_bad_network(workdir, seed, before, "" if before else operators_config(backends)) as network,
     ):
         cluster, proxy = network
         fault_targets = FaultTargets(cluster, proxy, rng, proxy.fired)
         client_pool, leader_poller = ClientPool(cluster, seed), LeaderPoller(cluster, goal.poll_seconds)
-        operators = None if before else Operators(cluster, addresses, seed)
+        operators = None if before else Operators(cluster, backends, seed)
         client_pool.start()
         leader_poller.start()
         try:

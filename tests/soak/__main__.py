@@ -108,11 +108,11 @@ def running_targets(directory: Path, rng: random.Random) -> Iterator[FaultTarget
 
 
 def inject_faults(targets: FaultTargets, seconds: float) -> list[InjectedFault]:
-    """Inject faults until the time is up: first each one once, then at random."""
+    """Inject faults in shuffled rounds until the time is up, and each one at least once."""
     end = time.monotonic() + seconds
     injected: list[InjectedFault] = []
     waiting: list[Fault] = []
-    while time.monotonic() < end:
+    while time.monotonic() < end or len(injected) < len(FAULTS):
         if not waiting:
             waiting = targets.rng.sample(FAULTS, len(FAULTS))
         fault = waiting.pop()

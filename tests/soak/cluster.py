@@ -3,10 +3,10 @@ A long-running fault test of a cluster whose members have their own networks and
 
 `PYTHONPATH=tests python -m soak.cluster --seconds 3600` runs three members, then five, each for
 half of the time. Members are killed, stopped, paused and partitioned in one or both directions.
-Their disks become slow or full, and every member is replaced twice. Meanwhile clients write and
-read, backends hold leases, processes hold locks, and operators send their commands. The exit status
-is 1 on a violation: `chaos.checkers` checks reads and writes, `soak.ttl_checks` checks leases and
-locks, and `chaos.command_checks` checks the commands.
+Their disks become slow or full, the primary database fails, and every member is replaced twice.
+Meanwhile clients write and read, backends hold leases, processes hold locks, and operators deploy
+and send other commands. The exit status is 1 on a violation: `chaos.checkers` checks reads and
+writes, `soak.ttl_checks` checks leases and locks, and `chaos.command_checks` checks the commands.
 
 Creating the networks and mounts requires root.
 """
@@ -22,15 +22,16 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from chaos.faults import NETWORK, PROCESSES, FaultInjection, FaultSchedule, FaultTargets
-from chaos.operators import Operators, operators_config, servers
+from chaos.operators import Operators, operators_config, primary_on, servers
 from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms, restart_the_ended
 from harness.daemons.cluster import Cluster, Instance
-from harness.daemons.daemon import until
+from harness.daemons.daemon import Backend, until
 from harness.tested_build import IMPORT_PATH
 from soak.clients import pass_time
 from soak.netns import NamespaceNetwork, isolate_process, run
@@ -122,6 +123,27 @@ def full_disk(fault_targets: FaultTargets) -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def failed_primary(backends: Sequence[Backend], fault_targets: FaultTargets) -> Iterator[None]:
+    """Fail the primary's health check. A majority must fail over, even during a network fault."""
+    cluster, first = fault_targets.group, fault_targets.leader()
+    primary = until(lambda: primary_on(first), lambda: f"{first.name} responds\n{cluster.log()}")["address"]
+    victim, successor = sorted(backends, key=lambda each: each.address != primary)
+
+    def has_failed_over(member: Instance) -> bool:
+        shown = primary_on(member)
+        is_agreed = shown["open"] and not shown["alone"]
+        return bool(is_agreed and [shown["address"]] == shown["candidates"] == [successor.address])
+
+    victim.healthy = False
+    yield
+    until(
+        lambda: 2 * sum(map(has_failed_over, cluster)) > len(cluster.members),
+        lambda: f"a failover to {successor.address}\n{cluster.log()}",
+    )
+    victim.healthy = True
+
+
 DISKS: dict[str, FaultInjection] = {"slow disk": slow_disk, "leader's disk full": full_disk}
 
 
@@ -129,14 +151,16 @@ class Soak:
     """One cluster with its clients and faults."""
 
     def __init__(
-        self, cluster: Cluster, namespaces: NamespaceNetwork, seed: int, addresses: list[str]
+        self, cluster: Cluster, namespaces: NamespaceNetwork, seed: int, backends: list[Backend]
     ) -> None:
         self.fired: Counter[str] = Counter()
         self.slowest = 0.0  # Longest member replacement, in seconds.
         self._targets = FaultTargets(cluster, namespaces, random.Random(seed), self.fired)
         self._cluster = cluster
+        self._faults = PROCESSES | DISKS
+        self._faults["primary failed"] = partial(failed_primary, backends)
         self.client_pool = ClientPool(cluster, seed, rest=REST_SECONDS)
-        self.operators = Operators(cluster, addresses, seed)
+        self.operators = Operators(cluster, backends, seed)
         self.leader_poller = LeaderPoller(cluster)
         admin_endpoints = [(each.name, each.admin_endpoint) for each in cluster]
         self.expiry_recorder = ExpiryRecorder(9, admin_endpoints, cluster.leader().status()["revision"] + 1)
@@ -150,7 +174,7 @@ class Soak:
         return [*self.leased_backends, *self.holders]
 
     def run(self, seconds: float) -> list[str]:
-        """Inject faults for `seconds` and return the violations."""
+        """Inject faults for `seconds`, and each kind at least once. Return the violations."""
         self.client_pool.start()
         self.operators.start()
         for thread in (self.leader_poller, self.expiry_recorder, *self.ttl_clients):
@@ -180,13 +204,14 @@ class Soak:
     def _inject_faults(self, seconds: float) -> None:
         fault_targets, names = self._targets, list(self._cluster.instances)
         network = FaultSchedule({name: NETWORK[name] for name in NETWORK_FAULTS}, fault_targets.rng)
-        others = FaultSchedule({**PROCESSES, **DISKS}, fault_targets.rng)
+        others = FaultSchedule(self._faults, fault_targets.rng)
         began = time.monotonic()
         replacements = REPLACEMENTS * len(names)
         done = 0
-        while (passed := time.monotonic() - began) < seconds or done < replacements:
+        kinds = {*NETWORK_FAULTS, *self._faults}
+        while (passed := time.monotonic() - began) < seconds or done < replacements or kinds - {*self.fired}:
             restart_the_ended(self._cluster)
-            if passed >= (done + 1) * seconds / (replacements + 1):
+            if done < replacements and passed >= (done + 1) * seconds / (replacements + 1):
                 self._replace(names[done % len(names)])
                 done += 1
                 continue
@@ -279,14 +304,14 @@ def soak(names: str, seed: int, seconds: float) -> bool:
         stack.callback(run, "umount", "--lazy", *[str(directory / name / "state") for name in names])
         namespaces = NamespaceNetwork()
         stack.callback(namespaces.close)
-        addresses = stack.enter_context(servers())
-        config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n{operators_config(addresses)}'
+        backends = stack.enter_context(servers())
+        config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n{operators_config(backends)}'
         more = f"voters = {len(names)}"
         cluster = Cluster(directory, config, names, network=namespaces, make=Member, more=more)
         stack.callback(cluster.end)
         cluster.start()
         began = time.monotonic()
-        cluster_soak = Soak(cluster, namespaces, seed, addresses)
+        cluster_soak = Soak(cluster, namespaces, seed, backends)
         violations = cluster_soak.run(seconds)
         duration = time.monotonic() - began
         print(f"{len(names)} members, {duration:,.0f} s, seed {seed}: {len(violations)} violations")

@@ -7,12 +7,16 @@ import random
 import resource
 import signal
 import socket
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from e2e.backends.test_bad_backends import REFUSING, Process, is_out
-from harness.daemons.daemon import Daemon, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, until
+from harness.daemons.databases import databases, write
+from harness.daemons.programs import lb
+from lb.errors import ExitCode
 from soak.clients import Failure, pass_time
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -29,6 +33,19 @@ backends = ["{good}", "{refusing}"]
 panic_threshold = "0%"
 outlier = {{ errors = 1, eject = "5m" }}
 """
+DATABASE_UPSTREAM = """
+[listener.db]
+address = "127.0.0.1:{listener_port}"
+protocol = "tcp"
+upstream = "db"
+[upstream.db]
+backends = {addresses}
+primary = "follow"
+limits.queue_timeout = "60s"
+health = {{ path = "/", port = {check_port}, interval = "300ms" }}
+"""
+SESSIONS = 8  # Database connections before a failover, and again during it.
+DEPLOY_OPTIONS = ("--steps=50,100", "--step-time=3s", "--by=request")
 
 
 @dataclass
@@ -53,11 +70,22 @@ class FaultTargets:
             and all(map(self.in_use, self.backends))
         )
 
-    def in_use(self, backend: Process) -> bool:
+    def in_use(self, backend: Process | Backend) -> bool:
         """Whether a backend is healthy and not ejected."""
         address = backend.address
         state = self.daemon.admin(f"/v1/upstreams/app/backends/{address}").json()
         return state["health"] == "healthy" and not is_out(self.daemon, address)
+
+    def load(self, config: str) -> None:
+        """Write the config file and reload it."""
+        self.daemon.write(config)
+        response = self.daemon.admin("/v1/config/reload", "POST")
+        assert response.status == 200, response.text
+
+    def run_lb(self, *words: str, expected: ExitCode = ExitCode.OK) -> None:
+        """Run an `lb` command, and check its exit code."""
+        result = lb(self.daemon, *words)
+        assert result.status == expected, f"lb {' '.join(words)}: {result.status}\n{result.out}{result.err}"
 
     def connect(self, number: int) -> socket.socket:
         """Connect from one of several addresses."""
@@ -97,6 +125,35 @@ def stop_backend(targets: FaultTargets) -> None:
         paused.send(signal.SIGCONT)
 
 
+@contextmanager
+def added_backend(targets: FaultTargets) -> Iterator[Backend]:
+    """Add a backend whose responses can be changed to the clients' upstream, and later remove it."""
+    with closing(Backend("added")) as backend:
+        targets.run_lb("backend", "add", "app", backend.address)
+        until(lambda: backend.requests and targets.in_use(backend), "the added backend is in use")
+        yield backend
+        targets.run_lb("backend", "drain", "app", backend.address, "--wait", "30s")
+        targets.run_lb("backend", "remove", "app", backend.address)
+
+
+def fail_requests(targets: FaultTargets) -> None:
+    """Make a backend respond with 503 while it passes its health check, until it is ejected."""
+    with added_backend(targets) as backend:
+        backend.status = "503 Service Unavailable"
+        until(lambda: is_out(targets.daemon, backend.address), "the ejection")
+        backend.status = "200 OK"
+        until(lambda: targets.in_use(backend), "the end of the ejection")
+
+
+def fail_health_check(targets: FaultTargets) -> None:
+    """Make a backend fail its health check while it still serves requests, and then recover."""
+    with added_backend(targets) as backend:
+        backend.healthy = False
+        until(lambda: not targets.in_use(backend), "the backend is out of rotation")
+        backend.healthy, before = True, backend.requests
+        until(lambda: targets.in_use(backend) and backend.requests > before, "the backend is in use again")
+
+
 def kill_worker(targets: FaultTargets) -> None:
     """Kill a worker with SIGKILL."""
     pid = targets.rng.choice(targets.daemon.workers())
@@ -122,22 +179,72 @@ def kill_controller_during_ejection(targets: FaultTargets) -> None:
     """Kill the controller while a backend is ejected. The next controller must restore the ejection."""
     daemon, before = targets.daemon, targets.daemon.config
 
-    def load(config: str) -> None:
-        daemon.write(config)
-        assert daemon.admin("/v1/config/reload", "POST").status == 200
-
     def is_ejected() -> bool:
         return bool(daemon.admin(f"/v1/upstreams/ejecting/backends/{REFUSING}").json()["ejected"])
 
     config = before + EJECTING_UPSTREAM.format(good=targets.backends[0].address, refusing=REFUSING)
-    load(config)
+    targets.load(config)
     until(lambda: daemon.ask("/ejecting").status and is_ejected(), "the ejection")
     # A reload returns only after its snapshot, which includes the ejection, has been published.
-    load(config + 'balance = "random"\n')
+    targets.load(config + 'balance = "random"\n')
     kill_controller(targets)
     targets.wait_for_recovery()
     assert is_ejected(), "the new controller has lost the ejection"
-    load(before)
+    targets.load(before)
+
+
+def deploy(targets: FaultTargets, *, kills_controller: bool = False) -> None:
+    """Deploy new backends, kill the old ones as soon as exit code 0 allows it, and update the config."""
+    daemon, old = targets.daemon, list(targets.backends)
+    new = [Process(each.name, port) for each, port in zip(old, free_ports(len(old)), strict=True)]
+    targets.backends += new  # They are then stopped even if the deploy fails.
+    targets.run_lb("deploy", "app", *(each.address for each in new), *DEPLOY_OPTIONS, "--no-wait")
+    if kills_controller:
+        until(lambda: daemon.admin("/v1/deploys/app").json()["stage"] != "waiting", "the first step")
+        kill_controller(targets)
+    targets.run_lb("deploy", "app", "--follow")
+    config = daemon.config
+    for replaced, replacement in zip(old, new, strict=True):
+        replaced.close()
+        targets.backends.remove(replaced)
+        config = config.replace(f'"{replaced.address}"', f'"{replacement.address}"')
+    targets.load(config)
+
+
+def deploy_broken_release(targets: FaultTargets) -> None:
+    """Deploy a backend that passes its health check but responds with 500. It must be rolled back."""
+    with closing(Backend("broken")) as broken:
+        broken.status = "500 Internal Server Error"
+        targets.run_lb("deploy", "app", broken.address, *DEPLOY_OPTIONS, expected=ExitCode.ROLLED_BACK)
+
+
+def fail_over(targets: FaultTargets, *, kills_controller: bool = False) -> None:
+    """Promote another database server. Old sessions must end, and new ones must wait for the promotion."""
+    before = targets.daemon.config
+    [port] = free_ports(1)
+    with databases() as db, ExitStack() as stack:
+
+        def open_sessions() -> list[socket.socket]:
+            connect = partial(socket.create_connection, ("127.0.0.1", port), WAIT_TIMEOUT_S)
+            return [stack.enter_context(connect()) for _ in range(SESSIONS)]
+
+        old, new = targets.rng.sample(db.all, 2)
+        db.only_pass(old)
+        addresses = [each.address for each in db.all]
+        tables = DATABASE_UPSTREAM.format(listener_port=port, addresses=addresses, check_port=db.check_port)
+        targets.load(before + tables)
+        sessions = open_sessions()
+        assert {write(each) for each in sessions} == {old.name}, "a session did not reach the primary"
+        db.only_pass()
+        if kills_controller:
+            kill_controller(targets)
+        until(lambda: not any(map(write, sessions)), "the sessions of the demoted primary end")
+        sessions = open_sessions()
+        db.only_pass(new)
+        assert {write(each) for each in sessions} == {new.name}, "a session did not reach the new primary"
+        assert db.sequence() == old.name + new.name, f"the writes went to {db.sequence()}"
+        targets.wait_for_recovery()
+        targets.load(before)
 
 
 def reload(targets: FaultTargets) -> None:
@@ -145,10 +252,8 @@ def reload(targets: FaultTargets) -> None:
     before = targets.daemon.config
     for number in range(5):
         route = f'[route.r{number}]\npath = "/r{number}"\nrespond = {{ status = 204 }}\n'
-        targets.daemon.write(before + route)
-        assert targets.daemon.admin("/v1/config/reload", "POST").status == 200
-    targets.daemon.write(before)
-    assert targets.daemon.admin("/v1/config/reload", "POST").status == 200
+        targets.load(before + route)
+    targets.load(before)
 
 
 def reload_invalid_config(targets: FaultTargets) -> None:
@@ -245,10 +350,17 @@ def is_rejected(failure: Failure) -> bool:
 FAULTS = (
     Fault("a backend killed", kill_backend, is_failed_post),
     Fault("a backend paused", stop_backend, lambda each: each.kind in ("504", "502")),
+    Fault("a backend fails requests", fail_requests, lambda each: each.kind == "503", failures_max=32),
+    Fault("a backend fails its health check", fail_health_check),
     Fault("a worker killed", kill_worker, is_interrupted, failures_max=16),
     Fault("a worker paused", hang_worker, is_interrupted, failures_max=16),
     Fault("the controller killed", kill_controller),
     Fault("the controller killed during an ejection", kill_controller_during_ejection),
+    Fault("a deploy", deploy),
+    Fault("the controller killed during a deploy", partial(deploy, kills_controller=True)),
+    Fault("a broken release", deploy_broken_release, lambda each: each.kind == "500"),
+    Fault("a failover", fail_over),
+    Fault("the controller killed during a failover", partial(fail_over, kills_controller=True)),
     Fault("reloads", reload),
     Fault("an invalid config", reload_invalid_config),
     Fault("a drain", drain),

@@ -74,20 +74,20 @@ class Databases:
     """The servers `a`, `b` and `c`, which have the same ports, and the writes that they have received."""
 
     def __init__(self) -> None:
-        self.port, self._check_port = ports = free_ports(2)
+        self.port, self.check_port = ports = free_ports(2)
         self.writes: list[Write] = []
         self.all = [Database(name, f"127.0.0.{11 + n}", ports, self.writes) for n, name in enumerate("abc")]
         self.a, self.b, self.c = self.all
 
     def config(self, upstream: str, health: str = "", backends: list[str] | None = None) -> str:
         """Return a config with further lines for the upstream, and further keys for its check."""
-        check = f'path = "/", port = {self._check_port}, interval = "100ms", timeout = "30s"'
+        check = f'path = "/", port = {self.check_port}, interval = "100ms", timeout = "30s"'
         addresses = backends or [each.address for each in self.all]
         return tcp_config(*addresses, upstream=f"{upstream}\nhealth = {{ {check}{health and ', '}{health} }}")
 
     def add_ipv6_address(self, server: Database) -> None:
         """Let a server also listen on `::1`."""
-        self.all.append(Database(server.name, "::1", [self.port, self._check_port], self.writes))
+        self.all.append(Database(server.name, "::1", [self.port, self.check_port], self.writes))
 
     def only_pass(self, *passing: Database) -> None:
         for each in self.all:
