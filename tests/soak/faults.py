@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from e2e.backends.test_bad_backends import REFUSING, Process, is_out
-from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, is_alive, until
 from harness.daemons.databases import databases, write
 from harness.daemons.programs import lb
 from lb.errors import ExitCode
@@ -282,6 +282,8 @@ def upgrade(targets: FaultTargets) -> None:
         RECOVERY_SECONDS_MAX,
     )
     targets.daemon.wait_upgraded()
+    # Until then another upgrade is refused, and the next round of faults may begin with one.
+    until(lambda: not is_alive(before), "the previous version has drained its clients and exited")
 
 
 def open_idle_connections(targets: FaultTargets) -> None:
