@@ -255,6 +255,8 @@ class QuicListener(QuicServer):
             tls.count_handshake(result, "TLSv1.3" if result == "ok" else "")
         if result != "ok":
             self._failed_at.append(monotonic_ns())
+            if network:  # Otherwise, a client that abandons its handshakes would never become heavy.
+                server.shedder.count_new_client(transport.peer[0])
             return
         # A reload during the handshake may have replaced HTTP/3 with a setting that it would bypass.
         admitted = server.admit_quic_client(self._address, transport.peer[0]) if listener.http3 else None

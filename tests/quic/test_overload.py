@@ -45,6 +45,18 @@ def test_only_a_heavy_address_is_refused_and_unproven_addresses_are_not_counted(
         assert usage.of(LIGHT) > 0
 
 
+@pytest.mark.parametrize("is_proven", [True, False])
+def test_failed_handshake_counts_if_its_address_is_proven(
+    is_proven: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_proven:
+        monkeypatch.setattr("lb.proxy.quic_listener.RETRY_FROM_HANDSHAKES", 0)
+    with serving() as server:
+        Backlog(server.proxy)
+        server.client(HEAVY, alpn_protocols=["h2"]).wait_for_close()
+        assert server.proxy.call(lambda: server.proxy.server.gate.usage.of(HEAVY)) == is_proven
+
+
 @pytest.mark.parametrize(("source", "streams"), [(HEAVY, 0), (LIGHT, 1)])
 def test_backlog_in_the_socket_starts_the_turns_and_drops_heavy_datagrams(source: str, streams: int) -> None:
     with serving() as server:
