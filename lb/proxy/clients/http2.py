@@ -361,7 +361,9 @@ class Http2Connection(Http2Socket):
     def _take_turn(self) -> None:
         """Decode the input that has waited, and start or reject the requests."""
         turns = self._turns
-        if turns.has_unread:  # One batch is cheaper, and it may cancel some of the parked requests.
+        # One batch is cheaper, and it may cancel some of the parked requests. A turn may decode far less
+        # than it reads, so without the limit, the rest would grow and be copied in every turn.
+        if turns.has_unread and self.engine.deferred_bytes < PARSE_BATCH_BYTES:
             read_once(self._transport, self.data_received, PARSE_BATCH_BYTES)
         turns.start(monotonic())
         if self.end_reason or self._transport.is_closing():

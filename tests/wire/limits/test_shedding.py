@@ -32,8 +32,9 @@ from harness.wire.proxy import (
 )
 from harness.wire.tcp import greeting, logged, read_to_end, tcp_proxy
 from harness.wire.tls import TLS, ask, connected, serving
-from http2.harness import Client, connect
+from http2.harness import Client, connect, frame
 from lb.http.reply import Reply
+from lb.http2.sender import END_HEADERS, END_STREAM, HEADERS, RST_STREAM
 from lb.http2.settings import RESET_RATE_LIMIT
 from lb.ipc.worker_messages import HeavyClients
 from lb.model import Listener, Upstream
@@ -48,7 +49,7 @@ from lb.net.shedding import (
 )
 from lb.proxy import listener as listening
 from lb.proxy.clients.eviction import QUEUE_LENGTH_ESTIMATE, accept_queue_length, estimate_accept_queue_length
-from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.clients.http2 import PARSE_BATCH_BYTES, Http2Connection
 from lb.proxy.shedder import CHECK_EVERY, PROBES_PER_ADDRESS_MAX, STARTS_PER_ITERATION_MAX, QueueShedder
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 
@@ -321,6 +322,26 @@ def test_cancelling_parked_requests_is_no_rapid_reset() -> None:
         waiting.release(is_late=True)
         assert client.wait(streams[-1]).ended
         assert connection._reset_tokens == RESET_RATE_LIMIT[0]
+
+
+def test_parked_input_does_not_grow_faster_than_it_is_decoded() -> None:
+    block = b"\x82\x86\x84\x01\x7e" + b"a" * 126  # A GET request with a long host name.
+    cancelled = b"".join(
+        frame(HEADERS, END_HEADERS | END_STREAM, each, block) + frame(RST_STREAM, 0, each, bytes(4))
+        for each in range(3, 4000, 2)
+    )
+    with Proxy([]) as proxy, connect(proxy) as client:
+        assert client.wait(client.send()).ended
+        connection, waiting, gate = proxy.http_clients[0], Backlog(proxy), proxy.server.gate
+        assert isinstance(connection, Http2Connection)
+        client.sock.sendall(cancelled)
+        sizes = []
+        for _ in range(8):
+            until(lambda: connection._turns.has_unread, "reading to be paused")
+            sizes.append(proxy.call(lambda: connection.engine.deferred_bytes))
+            proxy.call(lambda: gate.hurry(next(iter(gate._queue._tickets))))
+            waiting.wait_for(1)
+        assert max(sizes) <= max(sizes[0], 2 * PARSE_BATCH_BYTES)
 
 
 def test_connection_is_parked_once_only_waiting_requests_are_left() -> None:
