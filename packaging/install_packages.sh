@@ -165,6 +165,15 @@ case ${1-} in
     # The HTTP/3 benchmark needs a newer Caddy than Debian 12's.
     [ -n "${HTTP3_CADDY-}" ] || from_conda caddy caddy =2.11
     ;;
+  day)
+    need etcd etcd-server
+    need h2load nghttp2-client
+    need ip iproute2
+    need patroni patroni python3-etcd
+    need pebble pebble
+    need pg_ctlcluster postgresql
+    install_missing
+    ;;
   etcd)
     need etcd etcd-server
     install_missing
@@ -196,7 +205,7 @@ case ${1-} in
     ;;
   *)
     echo "Usage: $0 GROUP" >&2
-    echo "The groups are venv, compiler, test, integration, servers, bench, etcd, instructions, deb, release, skopeo and gh." >&2
+    echo "The groups are venv, compiler, test, integration, servers, bench, day, etcd, instructions, deb, release, skopeo and gh." >&2
     exit 2
     ;;
 esac

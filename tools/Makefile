@@ -1,4 +1,4 @@
-# Tasks that are needed rarely: dependency pins, generated files, the simulator and the fuzzers.
+# Tasks that are needed rarely: dependency pins, generated files, the simulator, the fuzzers and the day in production.
 # To list the targets, run `make -f tools/Makefile` in the root of the checkout.
 
 ifeq ($(wildcard tools/Makefile),)
@@ -8,11 +8,12 @@ include Makefile
 
 OLDEST := out/oldest
 AUDIT := out/audit
+DJANGO := out/django
 # One lock file for all supported Python versions and architectures, with the hash of each file.
 LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
   --no-annotate --custom-compile-command "make -f tools/Makefile lock"
 
-.PHONY: lock newest oldest audit lock-oldest compat-list transcripts pictures recording simulate mutants soak-deep
+.PHONY: lock newest oldest audit lock-oldest compat-list transcripts pictures recording simulate mutants soak-deep day
 
 lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) pyproject.toml --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
@@ -75,3 +76,15 @@ soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the
 	HELLO_EXAMPLES=$(or $(EXAMPLES),100000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/net/test_client_hello.py
 	PLUGIN_EXAMPLES=$(or $(EXAMPLES),10000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/plugins/test_plugin_properties.py
 	PYTHONPATH=tests $(BIN)/python -m quic.fuzzer --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
+
+# NEW and OLD are each a bundle's archive or an installed `lb`. By default, NEW is the bundle of the last
+# `make release`, and OLD is the last version in tests/versions.
+day: $(VENV)/.installed-dev day-packages $(TOOLS)/.installed $(DJANGO)/.installed ## Run a day in production in an hour (needs root; options: SECONDS=3600, SEED=7, NEW=FILE, OLD=FILE)
+	PYTHONPATH=tests $(BIN)/python -m soak.day --seconds $(or $(SECONDS),3600) --seed $(or $(SEED),7) \
+	  --new $(or $(NEW),out/release/accord-lb-*-linux-$$(uname -m).tar.gz) $(if $(OLD),--old $(OLD)) \
+	  --gunicorn $(DJANGO)/bin/gunicorn $(OPTIONS)
+
+$(DJANGO)/.installed: examples/django/requirements.txt $(VENV)/pyvenv.cfg
+	@$(PYTHON) -m venv --clear $(DJANGO)
+	@$(DJANGO)/bin/pip install --quiet --requirement $< 'psycopg[binary]>=3.2'
+	@touch $@

@@ -49,7 +49,7 @@ class Pebble(Server):
 
     It resolves names through `dns_address`, and sends HTTP-01 challenges to `http_port`. With
     `requires_eab`, it requires external account binding. With `profiles`, it offers `PROFILES` if
-    its version supports them.
+    its version supports them. `lifetime_s` replaces the default lifetime of its certificates.
     """
 
     kind = "pebble"
@@ -63,6 +63,7 @@ class Pebble(Server):
         host: str = "127.0.0.1",
         requires_eab: bool = False,
         profiles: bool = False,
+        lifetime_s: int = 0,
     ) -> None:
         super().__init__(work_dir, "-dnsserver", dns_address)
         self.host = host
@@ -82,6 +83,8 @@ class Pebble(Server):
             "externalAccountBindingRequired": requires_eab,
             "externalAccountMACKeys": {"kid-1": EAB_KEY},
         }
+        if lifetime_s:
+            config["certificateValidityPeriod"] = lifetime_s
         if profiles:
             config["profiles"] = {
                 name: {"description": name, "validityPeriod": seconds} for name, seconds in PROFILES.items()

@@ -58,18 +58,12 @@ DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
 NETWORK_FAULTS = ("leader cut off", "member cut off", "pair cut", "one way cut", "leader deaf")
 
 
-class Member(Instance):
-    """An instance with its own network namespace and disk."""
+class NamespacedInstance(Instance):
+    """An instance with its own network namespace."""
 
     def __init__(self, directory: Path, name: str, *, network: NamespaceNetwork, **more: Any) -> None:
         super().__init__(directory, name, network=network, **more)
-        self._place = network.places[name]
-        self._slow = directory / "slow"
-        here = Path(__file__).parent / "slow_disk"
-        self.environ = {"PYTHONPATH": f"{here}{os.pathsep}{IMPORT_PATH}", "LB_SLOW_DISK": str(self._slow)}
-        self.data_dir.mkdir(mode=0o700)
-        size = f"size={DISK_MIB}m,mode=700"
-        run("mount", "-t", "tmpfs", "-o", size, "tmpfs", str(self.data_dir))
+        self.place = network.places[name]
 
     @property
     def admin_endpoint(self) -> str:
@@ -83,7 +77,20 @@ class Member(Instance):
         self.path.write_text(text.replace(f"127.0.0.1:{self.peer_port}", self.peer_address))
 
     def launch(self, *options: str, **more: Any) -> None:
-        self._place.within(lambda: super(Member, self).launch(*options, **more))
+        self.place.within(lambda: super(NamespacedInstance, self).launch(*options, **more))
+
+
+class Member(NamespacedInstance):
+    """An instance with its own network namespace and disk."""
+
+    def __init__(self, directory: Path, name: str, *, network: NamespaceNetwork, **more: Any) -> None:
+        super().__init__(directory, name, network=network, **more)
+        self._slow = directory / "slow"
+        here = Path(__file__).parent / "slow_disk"
+        self.environ = {"PYTHONPATH": f"{here}{os.pathsep}{IMPORT_PATH}", "LB_SLOW_DISK": str(self._slow)}
+        self.data_dir.mkdir(mode=0o700)
+        size = f"size={DISK_MIB}m,mode=700"
+        run("mount", "-t", "tmpfs", "-o", size, "tmpfs", str(self.data_dir))
 
     def wipe(self) -> None:
         for path in self.data_dir.iterdir():
