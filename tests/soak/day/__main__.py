@@ -176,7 +176,7 @@ class Day:
 
 def read_access_logs(output: Path, names: set[str]) -> Mapping[str, Mapping[str, str]]:
     """Return the entries of the requests with these IDs, which customers send as the query string."""
-    found = {}
+    found: dict[str, Mapping[str, str]] = {}
     for path in output.glob("access-*.log"):
         with path.open() as log:
             found |= {entry["query"]: entry for entry in map(json.loads, log) if entry["query"] in names}

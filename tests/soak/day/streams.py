@@ -59,7 +59,7 @@ class Clients:
                 peer.send(MESSAGE)
                 assert peer.recv(TIMEOUT_S) == MESSAGE
 
-    def grpc(self) -> None:
+    def call(self) -> None:
         self._calls += 1
         if self._calls % CHANNEL_CALLS == 0:
             self._channel.close()
@@ -97,7 +97,7 @@ class Clients:
 KINDS: dict[str, Callable[[Clients], None]] = {
     "http2": Clients.http2,
     "websocket": Clients.websocket,
-    "grpc": Clients.grpc,
+    "grpc": Clients.call,
     "cut": Clients.cut,
 }
 
@@ -158,8 +158,10 @@ async def serve_and_send() -> None:
 
     await start.wait()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
-    instances = json.loads(os.environ["DAY_INSTANCES"]).items()
-    await asyncio.gather(*(asyncio.to_thread(keep_sending, *each, output, stop) for each in instances))
+    instances: dict[str, str] = json.loads(os.environ["DAY_INSTANCES"])
+    await asyncio.gather(
+        *(asyncio.to_thread(keep_sending, *each, output, stop) for each in instances.items())
+    )
     grpc_server.stop(0).wait()
     await runner.cleanup()
 
