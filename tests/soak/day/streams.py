@@ -12,7 +12,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import ssl
 import threading
 import time
@@ -23,8 +22,8 @@ from pathlib import Path
 import grpc
 import pycurl
 from aiohttp import web
+from websockets.asyncio.client import connect
 from websockets.exceptions import WebSocketException
-from websockets.sync.client import connect
 
 from soak.day.journal import SITE, Journal, Request
 
@@ -51,13 +50,15 @@ class Clients:
         assert self._curl.getinfo(pycurl.INFO_HTTP_VERSION) == pycurl.CURL_HTTP_VERSION_2_0
 
     def websocket(self) -> None:
-        sock = socket.create_connection((self._address, 443), TIMEOUT_S)
-        with connect(
-            f"wss://{SITE}/streams/echo", sock=sock, ssl=self._trust, open_timeout=TIMEOUT_S
-        ) as peer:
+        # The threaded client reads and writes one TLS connection concurrently, and sometimes loses a write.
+        asyncio.run(asyncio.wait_for(self._exchange_messages(), TIMEOUT_S))
+
+    async def _exchange_messages(self) -> None:
+        url = f"wss://{SITE}/streams/echo"
+        async with connect(url, host=self._address, ssl=self._trust, open_timeout=None) as peer:
             for _ in range(5):
-                peer.send(MESSAGE)
-                assert peer.recv(TIMEOUT_S) == MESSAGE
+                await peer.send(MESSAGE)
+                assert await peer.recv() == MESSAGE
 
     def call(self) -> None:
         self._calls += 1
