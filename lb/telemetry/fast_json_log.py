@@ -20,6 +20,7 @@ VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2", b"HTTP/3", b"TCP")
 _PROTOS: Final = [b'","proto":"%b","status":' % version for version in VERSIONS]
 REDACTED: Final = b"***"
 FRAGMENTS_MAX: Final = 16_384  # cached fragments of each kind: clients, and names from the config
+FRAGMENT_LIFETIME_S: Final = 60  # Otherwise, past clients and backends would fill the caches for hours.
 _THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 _UNITS: Final = [b"%d." % number for number in range(1000)]
 # Bytes that JSON does not escape: printable ASCII except `"` and `\`.
@@ -88,7 +89,16 @@ def _prefix_with_earlier_attempts(fragment: CachedRouteJson, record: Record) -> 
 class FastJsonFormatter:
     """Formats records that no plugin has answered and that have no client data that needs escaping."""
 
-    __slots__ = ("_clients", "_fragments", "_instance", "_last", "_listeners", "_redact_query", "_worker")
+    __slots__ = (
+        "_clients",
+        "_fragments",
+        "_instance",
+        "_last",
+        "_listeners",
+        "_period",
+        "_redact_query",
+        "_worker",
+    )
 
     def __init__(self, instance: str, worker: int, *, redact_query: bool) -> None:
         self._instance = instance
@@ -99,14 +109,17 @@ class FastJsonFormatter:
         self._fragments: dict[_FragmentKey, CachedRouteJson] = {}
         # The last fragment for each backend; most requests end like the previous one.
         self._last: dict[str, CachedRouteJson] = {}
+        self._period = 0  # The caches are emptied when it changes.
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return a line for each record, or b"" for a record that needs the slow path."""
         if needs_escapes(records):
             return [b""] * len(records)
+        period = int(records[0].ended) // FRAGMENT_LIFETIME_S if records else self._period
         for cache in (self._listeners, self._clients, self._fragments, self._last):
-            if len(cache) > FRAGMENTS_MAX:
+            if len(cache) > FRAGMENTS_MAX or period != self._period:
                 cache.clear()
+        self._period = period
         return [self._format_line(record) for record in records]
 
     def _format_line(self, record: Record) -> bytes:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from lb.errors import OperatorError
 from lb.model import AccessLog as Settings
 from lb.telemetry.access_log_format import COMBINED, JSON_FIELDS, check_format, make_log_formatter
-from lb.telemetry.fast_json_log import FRAGMENTS_MAX, FastJsonFormatter
+from lb.telemetry.fast_json_log import FRAGMENT_LIFETIME_S, FRAGMENTS_MAX, FastJsonFormatter
 from telemetry.records import record
 
 
@@ -285,6 +285,13 @@ def test_fragment_caches_are_bounded() -> None:
         made.lines([record(backend_key=str(start + at)) for at in range(batch)])
     assert len(made._fragments) <= FRAGMENTS_MAX + batch
     assert len(made._last) <= FRAGMENTS_MAX + batch
+
+
+def test_fragments_of_past_backends_and_clients_are_dropped() -> None:
+    made = FastJsonFormatter("a", 1, redact_query=False)
+    for number, ended in enumerate((0.0, 1.0, float(FRAGMENT_LIFETIME_S))):
+        made.lines([record(backend_key=str(number), client_address=f"10.0.0.{number}", ended=ended)])
+        assert {len(made._fragments), len(made._last), len(made._clients)} == {(1, 2, 1)[number]}
 
 
 LOGGED = st.lists(st.sampled_from([b"/a", b"?", b"b=c", b'"', b"\\", b"\n", b"\xff", b" ", b"%"])).map(
