@@ -132,7 +132,7 @@ class Day:
             except (AssertionError, OSError) as error:
                 problems.append(str(error))
         self.say(
-            f"writes: {len(stored):,} orders, {autoscaler.changes:,} backend changes, {len(added)} domains"
+            f"writes: {len(stored):,} orders, {autoscaler.changes:,} registry changes, {len(added)} domains"
         )
         return problems
 

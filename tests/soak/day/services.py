@@ -29,6 +29,9 @@ SITE_SERVERS = ("10.78.0.11", "10.78.0.12")
 SQL_PORT, API_PORT, ETCD_PORT, RELAY_PORT = 5432, 8008, 2379, 5000
 CHANGING_BACKENDS = 4
 CHANGE_INTERVAL_S = 2.0
+# The cluster log and the idempotency results grow until their limits, after about 22,000 writes. Locks
+# supply these writes in the first half of an hour, so that the second half shows whether memory levels off.
+WARM_UP_LOCKS, LOCKS_PER_CHANGE = 12_000, 30
 
 
 def kill_all(pids: Sequence[int]) -> None:
@@ -157,6 +160,7 @@ class Autoscaler:
         self.pause = threading.Lock()
         self._hosts = hosts
         self._numbers = itertools.count()
+        self._lock_numbers = iter(range(WARM_UP_LOCKS))
 
     def replace_backend(self, host: Host) -> None:
         """Add a backend at a new address, and remove the oldest one, which must still be registered."""
@@ -171,6 +175,12 @@ class Autoscaler:
             call(host, "DELETE", f"/v1/upstreams/streams/backends/{oldest}")
             self.changes += 1
 
+    def _warm_up(self, host: Host) -> None:
+        for number in itertools.islice(self._lock_numbers, LOCKS_PER_CHANGE):
+            token = call(host, "PUT", f"/v1/locks/job-{number}", {"owner": "day", "ttl": "60s"})["token"]
+            call(host, "DELETE", f"/v1/locks/job-{number}?token={token}")
+            self.changes += 2
+
     def is_applied_on(self, host: Host) -> bool:
         """Return whether an instance has exactly the acknowledged backends, and the one in its config."""
         return host.backends("streams").keys() == {*self.addresses, f"{SITE_SERVERS[0]}:{HTTP_PORT}"}
@@ -184,9 +194,10 @@ class Autoscaler:
             while not stop.wait(CHANGE_INTERVAL_S):
                 try:
                     with self.pause:
-                        self.replace_backend(next(turns))
+                        self.replace_backend(host := next(turns))
+                        self._warm_up(host)
                 except Exception as error:  # The verdict reports it; the thread's death would go unnoticed.
-                    self.problems.append(f"a change of backends failed: {error!r}")
+                    self.problems.append(f"a change to the registry failed: {error!r}")
 
         thread = threading.Thread(target=keep_changing)
         thread.start()
