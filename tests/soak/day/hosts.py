@@ -72,18 +72,23 @@ def build_of(release: Path) -> str:
 class Host(NamespacedInstance):
     """An instance that runs from its own installation, and is operated with the `lb` command there."""
 
+    @property
+    def prefix(self) -> Path:
+        """The installation. A change next to the config file would start a parser while it is replaced."""
+        return self.directory.with_suffix(".installed")
+
     def install(self, release: Path) -> None:
         """Replace the installation, and give the config file the spelling of that release."""
-        installed, staged = self.directory / "accord", self.directory / "staged"
+        installed, staged = self.prefix, self.prefix.with_suffix(".staged")
         run("cp", "--archive", "--link", release, staged)
         if installed.exists():
-            installed.rename(self.directory / "replaced")
+            installed.rename(installed.with_suffix(".replaced"))
         staged.rename(installed)
         self.respell = respell_for(next(installed.glob("python/lib/python3.*/site-packages")))
         self.write(self.config)
 
     def launch(self, *options: str, **more: Any) -> None:
-        command = [str(self.directory / "accord/lb"), "run", "-c", str(self.path)]
+        command = [str(self.prefix / "lb"), "run", "-c", str(self.path)]
         with self.err.open("ab") as log:
             to = log.fileno()
             self.process = self.place.within(lambda: started(command, self.directory, OWN_PACKAGE, to, to))
@@ -93,7 +98,7 @@ class Host(NamespacedInstance):
         """Run a command on this host, check its exit status, and return its output."""
         environ = os.environ | OWN_PACKAGE | {"LB_CONFIG": str(self.path)}
         done: subprocess.CompletedProcess[str] = self.place.within(
-            lambda: run(self.directory / "accord/lb", *words, check=False, env=environ, cwd=self.directory)
+            lambda: run(self.prefix / "lb", *words, check=False, env=environ, cwd=self.directory)
         )
         text = f"{self.name}$ lb {' '.join(words)}\n{done.stdout}{done.stderr}"
         with self.err.with_name("commands.log").open("a") as log:

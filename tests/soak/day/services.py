@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -28,10 +29,10 @@ DATABASE_SERVERS = ("10.78.0.5", "10.78.0.6", "10.78.0.7")
 SITE_SERVERS = ("10.78.0.11", "10.78.0.12")
 SQL_PORT, API_PORT, ETCD_PORT, RELAY_PORT = 5432, 8008, 2379, 5000
 CHANGING_BACKENDS = 4
-CHANGE_INTERVAL_S = 2.0
+CHANGE_INTERVAL_S, PAUSE_MIN_S = 2.0, 0.2
 # The cluster log and the idempotency results grow until their limits, after about 22,000 writes. Locks
 # supply these writes in the first half of an hour, so that the second half shows whether memory levels off.
-WARM_UP_LOCKS, LOCKS_PER_CHANGE = 12_000, 30
+WARM_UP_LOCKS, LOCKS_PER_CHANGE = 12_000, 24
 
 
 def kill_all(pids: Sequence[int]) -> None:
@@ -40,7 +41,15 @@ def kill_all(pids: Sequence[int]) -> None:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
-    until(lambda: not any(map(is_alive, pids)), "the end of the killed processes")
+    until(lambda: all(map(is_gone, pids)), "the end of the killed processes")
+
+
+def is_gone(pid: int) -> bool:
+    """Return whether a process has closed its sockets. A zombie has not, while another thread is exiting."""
+    try:
+        return not is_alive(pid) and len(os.listdir(f"/proc/{pid}/task")) <= 1
+    except OSError:
+        return True
 
 
 def sql(address: str, statement: str, port: int = RELAY_PORT) -> str:
@@ -190,8 +199,9 @@ class Autoscaler:
         stop = threading.Event()
 
         def keep_changing() -> None:
-            turns = itertools.cycle(self._hosts)
-            while not stop.wait(CHANGE_INTERVAL_S):
+            turns, began = itertools.cycle(self._hosts), time.monotonic()
+            while not stop.wait(max(PAUSE_MIN_S, began + CHANGE_INTERVAL_S - time.monotonic())):
+                began = time.monotonic()
                 try:
                     with self.pause:
                         self.replace_backend(host := next(turns))
