@@ -50,6 +50,9 @@ BEHIND_LAG_S: Final = 0.05  # A busy worker whose tick is this late keeps its su
 CHECK_EVERY: Final = 16  # The clock is compared after this many requests, while they do not take turns.
 MEASURE_EVERY_S: Final = 0.05  # At most one event loop iteration is timed in this interval.
 STARTS_PER_ITERATION_MAX: Final = 32  # While requests take turns. More requests at once cost more each.
+# Running transfers take no turns and can make iterations slow, so a fixed number would starve new requests.
+EXTRA_STARTS_MAX: Final = 480  # Light clients may start this many more,
+EXTRA_FRACTION: Final = 0.25  # until the turns have taken this fraction of the time since the previous ones.
 TURNS_MAX_S: Final = 0.1  # An iteration's turns also end after this time, and so do its rejections.
 # A step is the work of decoding one chunk, frame or TLS record. Tiny ones cost far more than their size.
 STEPS_PER_READ_MAX: Final = 64  # Outside a turn, and in addition to the steps that the read's size earns.
@@ -100,6 +103,7 @@ class RequestGate:
         self._credit = 0  # The requests that the current iteration may still start.
         self._used = 0  # The requests of the current turn.
         self._turns_until = 0.0
+        self._turns_ended_at = inf  # This is set only if the previous iteration gave turns.
         self._reject_at = 0.0  # The time from which rejections are within their share again.
         self._iteration_from = inf  # The time since which the current iteration is being timed.
         self._measure_at = inf  # The measurements start with the first tick.
@@ -187,6 +191,7 @@ class RequestGate:
         self._is_scheduled = False
         oldest, now = self._queue.oldest(), monotonic()
         if oldest is None:
+            self._turns_ended_at = inf
             return
         self._schedule()  # First, so that a turn that raises does not strand the others.
         self._wait_s = max(self._wait_s, now - oldest.since)
@@ -201,13 +206,17 @@ class RequestGate:
             self._reject_at, oldest = min(due, now + CALM_S), self._queue.oldest()
         self._credit, self._turns_until = STARTS_PER_ITERATION_MAX, monotonic() + TURNS_MAX_S
         newest_first = self.state.is_newest_first
+        extra_until = now + EXTRA_FRACTION * (now - self._turns_ended_at)
         while (ticket := self._queue.pop(newest_first=newest_first)) is not None:
             if ticket.since < expired_before:
                 self.reject(ticket)
             else:
                 self._turns += 1
                 self.usage.add(ticket.client, self._run_turn(ticket))
-            if self._credit <= 0 or monotonic() > self._turns_until:
+            self._turns_ended_at = monotonic()
+            has_extra = self._turns_ended_at < extra_until and not self.usage.is_heavy(ticket.client)
+            credit = self._credit + (EXTRA_STARTS_MAX if has_extra else 0)
+            if credit <= 0 or self._turns_ended_at > self._turns_until:
                 break
         if not self.is_queueing:  # Decoding alone can keep the worker busy, without any long iteration.
             self._turns_s += monotonic() - now

@@ -50,7 +50,13 @@ from lb.net.shedding import (
 from lb.proxy import listener as listening
 from lb.proxy.clients.eviction import QUEUE_LENGTH_ESTIMATE, accept_queue_length, estimate_accept_queue_length
 from lb.proxy.clients.http2 import PARSE_BATCH_BYTES, Http2Connection
-from lb.proxy.shedder import CHECK_EVERY, PROBES_PER_ADDRESS_MAX, STARTS_PER_ITERATION_MAX, QueueShedder
+from lb.proxy.shedder import (
+    CHECK_EVERY,
+    EXTRA_STARTS_MAX,
+    PROBES_PER_ADDRESS_MAX,
+    STARTS_PER_ITERATION_MAX,
+    QueueShedder,
+)
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 
 HEAVY, LIGHT = "127.0.0.2", "127.0.0.3"
@@ -178,6 +184,28 @@ def test_iteration_gives_no_more_turns_once_it_has_started_enough_requests() -> 
 
         assert 0 < proxy.call(iterate) <= STARTS_PER_ITERATION_MAX
         assert all(client.wait(each).ended for client in streams for each in streams[client])
+
+
+def test_only_light_clients_get_more_turns_after_a_slow_iteration() -> None:
+    with Proxy([]) as proxy:
+        gate = proxy.server.gate
+        Backlog(proxy).make_heavy(HEAVY)
+
+        def count_turns(client: str, iteration_s: float) -> int:
+            tickets = [gate.enqueue(client, lambda: None) for _ in range(2 * EXTRA_STARTS_MAX)]
+            gate.usage.add(HEAVY, 100_000)  # The other client stays light, however often this is repeated.
+            gate.usage.on_tick(0.0)
+            gate._turns_ended_at = time.monotonic() - iteration_s
+            gate._run_turns()
+            count = len(tickets) - gate.waiting
+            for ticket in tickets:
+                gate.cancel(ticket)
+            return count
+
+        assert proxy.call(lambda: count_turns(HEAVY, 10.0)) <= STARTS_PER_ITERATION_MAX
+        assert proxy.call(lambda: count_turns(LIGHT, -10.0)) <= STARTS_PER_ITERATION_MAX
+        most = STARTS_PER_ITERATION_MAX + EXTRA_STARTS_MAX
+        until(lambda: proxy.call(lambda: count_turns(LIGHT, 10.0)) == most, "an iteration without a stall")
 
 
 def test_request_that_waits_for_its_turn_takes_no_descriptor() -> None:
