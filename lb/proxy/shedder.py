@@ -51,7 +51,7 @@ CHECK_EVERY: Final = 16  # The clock is compared after this many requests, while
 MEASURE_EVERY_S: Final = 0.05  # At most one event loop iteration is timed in this interval.
 STARTS_PER_ITERATION_MAX: Final = 32  # While requests take turns. More requests at once cost more each.
 # Running transfers take no turns and can make iterations slow, so a fixed number would starve new requests.
-EXTRA_STARTS_MAX: Final = 480  # Light clients may start this many more,
+EXTRA_STARTS_MAX: Final = 480  # This many more may start,
 EXTRA_FRACTION: Final = 0.25  # until the turns have taken this fraction of the time since the previous ones.
 TURNS_MAX_S: Final = 0.1  # An iteration's turns also end after this time, and so do its rejections.
 # A step is the work of decoding one chunk, frame or TLS record. Tiny ones cost far more than their size.
@@ -214,7 +214,7 @@ class RequestGate:
                 self._turns += 1
                 self.usage.add(ticket.client, self._run_turn(ticket))
             self._turns_ended_at = monotonic()
-            has_extra = self._turns_ended_at < extra_until and not self.usage.is_heavy(ticket.client)
+            has_extra = self._turns_ended_at < extra_until and not self._delays_others(ticket.client)
             credit = self._credit + (EXTRA_STARTS_MAX if has_extra else 0)
             if credit <= 0 or self._turns_ended_at > self._turns_until:
                 break
@@ -222,6 +222,10 @@ class RequestGate:
             self._turns_s += monotonic() - now
             if self._turns_s >= BEHIND_S:
                 self.start_queueing()
+
+    def _delays_others(self, client: str) -> bool:
+        """Return whether a client is heavy beside light ones, unlike a CDN that sends all of the traffic."""
+        return self.usage.is_unequal and self.usage.is_heavy(client)
 
     def _run_turn(self, ticket: Ticket) -> int:
         """Resume a connection, and return the cost in requests. A turn without a request costs one."""

@@ -186,7 +186,7 @@ def test_iteration_gives_no_more_turns_once_it_has_started_enough_requests() -> 
         assert all(client.wait(each).ended for client in streams for each in streams[client])
 
 
-def test_only_light_clients_get_more_turns_after_a_slow_iteration() -> None:
+def test_slow_iteration_earns_more_turns_except_for_a_heavy_client_beside_light_ones() -> None:
     with Proxy([]) as proxy:
         gate = proxy.server.gate
         Backlog(proxy).make_heavy(HEAVY)
@@ -202,9 +202,10 @@ def test_only_light_clients_get_more_turns_after_a_slow_iteration() -> None:
                 gate.cancel(ticket)
             return count
 
-        assert proxy.call(lambda: count_turns(HEAVY, 10.0)) <= STARTS_PER_ITERATION_MAX
-        assert proxy.call(lambda: count_turns(LIGHT, -10.0)) <= STARTS_PER_ITERATION_MAX
         most = STARTS_PER_ITERATION_MAX + EXTRA_STARTS_MAX
+        until(lambda: proxy.call(lambda: count_turns(HEAVY, 10.0)) == most, "an iteration without a stall")
+        assert proxy.call(lambda: count_turns(LIGHT, -10.0)) <= STARTS_PER_ITERATION_MAX
+        assert proxy.call(lambda: count_turns(HEAVY, 10.0)) <= STARTS_PER_ITERATION_MAX
         until(lambda: proxy.call(lambda: count_turns(LIGHT, 10.0)) == most, "an iteration without a stall")
 
 
