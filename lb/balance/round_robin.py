@@ -149,7 +149,8 @@ def best_resume_position(turns: Sequence[C], due: dict[tuple[str, str], float], 
         if name in following:
             following[name] = at
         error = sum(
-            abs((turn - at) * occurrences[name] / count - due[name]) for name, turn in following.items()
+            (abs((turn - at) * occurrences[name] / count - due[name]) for name, turn in following.items()),
+            0.0,
         )
         if error <= best:
             best, best_at = error, at

@@ -100,8 +100,8 @@ class ClientUsage:
         self._heavy_from = max(HEAVY_USAGE_MIN, HEAVY_FRACTION * max(named.values(), default=0.0))
         heavy = [each for each, usage in named.items() if usage >= self._heavy_from]
         self.heavy = sorted(heavy, key=named.__getitem__, reverse=True)
-        heavy_usage = sum(named[each] for each in heavy)
-        self.is_unequal = len(heavy) < len(named) and 2 * heavy_usage > sum(named.values())
+        heavy_usage = sum((named[each] for each in heavy), 0.0)
+        self.is_unequal = len(heavy) < len(named) and 2 * heavy_usage > sum(named.values(), 0.0)
 
     def heaviest(self, count: int) -> dict[str, float]:
         """Return the usage of up to `count` heavy clients, by the address or network to block."""

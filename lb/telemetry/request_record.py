@@ -174,7 +174,7 @@ def delays_of(record: Record) -> Delays:
 
 def note_body_wait(record: Record, started: float, now: float) -> None:
     """Record that Accord has waited for the request body until `now`. Both times are monotonic."""
-    failed_s = sum(each[1] for each in record.tries if each[2].startswith("backend_"))
+    failed_s = sum((each[1] for each in record.tries if each[2].startswith("backend_")), 0.0)
     seconds = now - started - failed_s - (record.connect_s or 0.0)
     if seconds >= DELAY_MIN_S and record.first_byte_s is None:
         delays = delays_of(record)

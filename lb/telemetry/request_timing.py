@@ -55,7 +55,7 @@ class Delays:
 
     def add_body_wait(self, seconds: float) -> None:
         """Attribute the first `seconds` of the request to the client, except for the other delays."""
-        others = sum(self.plugins.values()) + self.queue_s + self.blocked_s
+        others = sum(self.plugins.values(), 0.0) + self.queue_s + self.blocked_s
         self.client_s = max(self.client_s, seconds - others)
 
     def without_upload(self, first_byte_s: float, attempt_started: float, connect_s: float | None) -> float:
@@ -84,7 +84,7 @@ def divide_duration(entry: Mapping[str, Any], delays: Delays) -> dict[str, Any]:
         offset = delays.attempt_offset_s * 1000 or sum(each["duration_ms"] for each in attempts[:-1])
         sending = total - offset - first_byte - delays.response_plugins_s * 1000
     measured = {
-        "plugins_ms": sum(delays.plugins.values()) * 1000,
+        "plugins_ms": sum(delays.plugins.values(), 0.0) * 1000,
         "queue_ms": delays.queue_s * 1000,
         "client_ms": delays.client_s * 1000,
         "connect_ms": _connect_ms(entry),
