@@ -436,7 +436,7 @@ class ProxyServer(AdmissionServer):
         received = known or path.partition(b"?")[0].decode("ascii")
         normalised = known or normalise_path(received)
         values, host = HeaderCookieQueryLookup(fields.block, path), normalise_host(fields.host)
-        if self.tcp_routes.routers and self._reject_if_passed_through(client, head, started, host, info):
+        if self.tcp_routes.routers and self._reject_if_passed_through(client, head, started, host):
             return
         match = self.config.router.route_request(
             listener.name, host, normalised, method.decode("ascii"), values
@@ -538,7 +538,7 @@ class ProxyServer(AdmissionServer):
         blocked, info = self.config.blocks.clients, self._client_info(client, head.fields)
         if blocked is None or info.address not in blocked or _is_readiness_probe(client, head):
             return False
-        self.respond(client, head, started, BLOCKED_REPLY, info)
+        self.respond(client, head, started, BLOCKED_REPLY)
         return True
 
     def _reject_if_shed(self, client: Client, head: RequestHead, started: float) -> bool:
@@ -558,9 +558,7 @@ class ProxyServer(AdmissionServer):
                 gate.usage.add(client_key(address), 1)
         return False
 
-    def _reject_if_passed_through(
-        self, client: Client, head: RequestHead, started: float, host: str, info: ClientInfo
-    ) -> bool:
+    def _reject_if_passed_through(self, client: Client, head: RequestHead, started: float, host: str) -> bool:
         """
         Return 421 for a host that has a passthrough route. True if rejected.
 
@@ -571,7 +569,7 @@ class ProxyServer(AdmissionServer):
         if router is None or not router.is_passed_through(host) or _is_readiness_probe(client, head):
             return False
         reply = Reply(421, "no_route", "this host uses TLS passthrough, so it needs its own connection")
-        self.respond(client, head, started, reply, info)
+        self.respond(client, head, started, reply)
         return True
 
     def count_unlogged_request(self, listener: str, method: bytes, status: int) -> None:
@@ -603,10 +601,9 @@ class ProxyServer(AdmissionServer):
             reply = Reply(405, "no_route", "the TRACE method is not allowed", (("Allow", ""),))
         self.respond(client, head, started, reply)
 
-    def respond(
-        self, client: Client, head: RequestHead, started: float, reply: Reply, info: ClientInfo | None = None
-    ) -> None:
-        context, info = self.config.route_context(client.listener.name, None, ""), info or client.info
+    def respond(self, client: Client, head: RequestHead, started: float, reply: Reply) -> None:
+        context = self.config.route_context(client.listener.name, None, "")
+        info = self._client_info(client, head.fields)
         client.exchange = Exchange(self.worker, context, None, client, info, head, started)
         client.exchange.target = mask_userinfo(head.target)
         client.exchange.respond(reply)

@@ -184,7 +184,7 @@ class AlarmMonitor:
         worst = max(errors, key=errors.__getitem__)
         return (
             f"{share:.0%} of responses are 4xx, mostly {worst} (normally {baseline:.0%}); run `lb "
-            "events` to see whether a recent change removed a route"
+            "events` to see whether a recent change removed a route or blocked a client"
         )
 
     def _disk_and_log_file_alarms(self, reading: MetricsSnapshot) -> Iterator[api.Alarm]:

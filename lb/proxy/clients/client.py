@@ -46,10 +46,8 @@ class Server(ABC):
         """
 
     @abstractmethod
-    def respond(
-        self, client: Client, head: RequestHead, started: float, reply: Reply, info: ClientInfo | None = None
-    ) -> None:
-        """Send a local response without routing. `info` overrides the connection's client info."""
+    def respond(self, client: Client, head: RequestHead, started: float, reply: Reply) -> None:
+        """Send a local response without routing."""
 
     @abstractmethod
     def reject_bad_request(self, client: Client, reply: Reply, data: bytes) -> None:

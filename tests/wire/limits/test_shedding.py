@@ -159,6 +159,19 @@ def test_only_a_heavy_http1_client_stays_connected_after_a_rejection(source: str
     assert b"this worker is overloaded" in head + body
 
 
+@pytest.mark.parametrize("protocol", ["h1", "h2"])
+def test_rejection_is_logged_for_the_client_behind_a_trusted_proxy(protocol: str) -> None:
+    """Otherwise, `lb client list` blames the proxy, and blocking that would block everybody."""
+    listener = replace(LISTENER, trusted_proxies=("127.0.0.1",))
+    with ProtocolPair(protocol, "h1").run_proxy(listener=listener, log="/dev/null") as setup:
+        waiting = Backlog(setup.proxy)
+        with setup.client() as client:
+            stream = client.send(b"/", (b"x-forwarded-for", b"192.0.2.7"))
+            waiting.reject()
+            assert client.wait(stream).status == 503
+        assert logged(setup.proxy)[0]["client"] == "192.0.2.7"
+
+
 def test_only_the_first_http2_rejection_of_a_tick_has_details() -> None:
     with ProtocolPair("h2", "h1").run_proxy() as setup, connect(setup.proxy) as client:
         waiting = Backlog(setup.proxy)
