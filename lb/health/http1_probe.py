@@ -65,8 +65,8 @@ async def send_request(
     connection: ProbeConnection, method: str, path: str, headers: Iterable[tuple[str, str]]
 ) -> Http1Response:
     """Send a request without a body, and read the headers of the final response. May raise ProbeError."""
-    lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
-    await connection.send(f"{method} {path} HTTP/1.1\r\n{lines}Connection: close\r\n\r\n".encode())
+    lines = [f"{method} {path} HTTP/1.1", *map(": ".join, headers), "Connection: close\r\n\r\n"]
+    await connection.send("\r\n".join(lines).encode())
     rest = b""
     for _ in range(INTERIM_RESPONSES_MAX + 1):
         try:
@@ -80,8 +80,8 @@ async def send_request(
 
 async def _read_head(connection: ProbeConnection, data: bytes) -> tuple[ResponseHead, bytes]:
     """Read a response head that starts with `data`. Return it and the bytes after it."""
-    searched = 0
-    while (end := _END_OF_HEAD.search(data, max(0, searched - 2), RESPONSE_HEAD_BYTES_MAX)) is None:
+    start = 0
+    while (end := _END_OF_HEAD.search(data, start, RESPONSE_HEAD_BYTES_MAX)) is None:
         if data:
             validate_partial_response(data[: len(b"HTTP/1.")])
         if len(data) >= RESPONSE_HEAD_BYTES_MAX:
@@ -90,7 +90,7 @@ async def _read_head(connection: ProbeConnection, data: bytes) -> tuple[Response
             if data:
                 raise BackendError("the connection closed before the end of the headers")
             raise NoResponseError("the backend closed the connection without a response")
-        searched, data = len(data), data + more
+        start, data = max(0, len(data) - 2), data + more
     # Shell scripts that answer health checks often mix line endings. The proxy rejects that, because
     # it could be an injected header, but a probe forwards nothing.
     raw = data[: end.end()].replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")

@@ -272,7 +272,9 @@ async def _evaluate_http1_response(response: http1_probe.Http1Response, target: 
     if check.body is not None and not await response.body_matches(re.escape(check.body.encode())):
         reason = f"status {status}, but the body does not contain {check.body!r}"
         return _unexpected_response(reason, status)
-    return ProbeResult(True, f"status {status}{_describe_redirect(response)}"[:REASON_MAX])
+    if where := response.location.partition("?")[0]:  # The query string may vary.
+        return ProbeResult(True, f"status {status}{REDIRECT_MARKER}{where}"[:REASON_MAX])
+    return ProbeResult(True, f"status {status}")
 
 
 def _unexpected_response(reason: str, status: int) -> ProbeResult:
@@ -301,12 +303,6 @@ def _redirects_to_https(status: int, location: str, path: str) -> bool:
     if not 300 <= status <= 399 or not location.lower().startswith("https://"):
         return False
     return "/" + location[len("https://") :].partition("/")[2] == path
-
-
-def _describe_redirect(response: http1_probe.Http1Response) -> str:
-    """Describe the redirect target, without the query string, which may vary."""
-    where = response.location.partition("?")[0]
-    return f"{REDIRECT_MARKER}{where}" if where else ""
 
 
 def _host_header_mismatch_hint(target: ProbeTarget, status: int) -> str:

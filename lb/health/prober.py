@@ -151,8 +151,7 @@ def _passed_without_redirect(last: LastCheck | None) -> bool:
 
 def _timeout_result(error: TimeoutError, target: ProbeTarget) -> ProbeResult:
     """Describe a timeout, distinguishing a missing connection from a missing or wrong response."""
-    # `__cause__` would be the same exception, but Debian 12's Python does not set it.
-    notes, seconds = getattr(error.__context__, "__notes__", ()), target.check.timeout
+    notes, seconds = getattr(error.__cause__, "__notes__", ()), target.check.timeout
     if WRONG_REPLY in notes:
         return wrong_reply(target.check)
     if UNCONNECTED in notes:

@@ -32,11 +32,14 @@ class StallAwareTimeout:
         self._loop = loop
         self._step = seconds / STEPS
         self._steps = self._late_steps = 0
-        self._timeout = asyncio.timeout(None)
-        self._timer: asyncio.TimerHandle | None = None
+        self._has_expired = False
+        self._timer: asyncio.Handle | None = None
 
     async def __aenter__(self) -> Self:
-        await self._timeout.__aenter__()
+        # Wrapping `asyncio.timeout` would add about 5 % to the bytecodes of every health check.
+        task = asyncio.current_task(self._loop)
+        assert task is not None, "internal error: a time limit needs a task"
+        self._task, self._earlier_cancellations = task, task.cancelling()
         self._begin_step()
         return self
 
@@ -46,28 +49,28 @@ class StallAwareTimeout:
         timer, self._timer = self._timer, None
         assert timer is not None, "internal error: the time limit was never started"
         timer.cancel()
-        self.spent = self._steps * self._step + min(self._step_elapsed(), self._step)
-        # The timeout refers to its task. If that is cancelled later, its traceback refers to this object.
-        try:
-            await self._timeout.__aexit__(kind, error, traceback)
-        finally:
-            del self._timeout
+        self.spent = self._steps * self._step + min(self._loop.time() - self._step_start, self._step)
+        is_only_cancellation = self._has_expired and self._task.uncancel() <= self._earlier_cancellations
+        del self._task  # If the task is cancelled later, its traceback refers to this object.
+        if is_only_cancellation and kind is asyncio.CancelledError:
+            raise TimeoutError from error
 
     def _begin_step(self) -> None:
         self._step_start = self._loop.time()
         self._timer = self._loop.call_later(self._step, self._end_step)
-
-    def _step_elapsed(self) -> float:
-        return self._loop.time() - self._step_start
 
     def _end_step(self) -> None:
         self._steps += 1
         if self._steps >= STEPS:
             # Timers run before socket callbacks, so after a stall the response may be waiting
             # unread.
-            stalled = self._step_elapsed() > 2 * self._step
+            stalled = self._loop.time() - self._step_start > 2 * self._step
             if not stalled or self._late_steps >= LATE_STEPS_MAX:
-                self._timeout.reschedule(self._loop.time())
+                self._timer = self._loop.call_soon(self._expire)
                 return
             self._late_steps += 1
         self._begin_step()
+
+    def _expire(self) -> None:
+        self._has_expired = True
+        self._task.cancel()

@@ -461,6 +461,22 @@ async def test_timeout_is_enforced() -> None:
         pass
 
 
+async def test_timeout_withdraws_only_its_own_cancellation() -> None:
+    loop = asyncio.get_running_loop()
+
+    async def cancelled_during_expiry() -> None:
+        async with StallAwareTimeout(loop, 0.01):
+            try:
+                await loop.create_future()
+            finally:
+                task.cancel()
+
+    task = loop.create_task(cancelled_during_expiry())
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert task.cancelling() == 1
+
+
 async def test_timeout_expires_even_if_the_loop_is_always_late() -> None:
     loop = asyncio.get_running_loop()
 
