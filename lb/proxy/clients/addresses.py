@@ -24,8 +24,9 @@ def peer_address(transport: asyncio.Transport) -> str:
     if isinstance(peer, tuple):
         return normalise_peer_ip(peer[0])
     # A disconnected TCP peer has no name either, and must not be mistaken for a local client.
-    unix = transport.get_extra_info("socket").family == socket.AF_UNIX
-    return UNIX if unix else UNKNOWN_ADDRESS
+    # Ask for the socket only now, because the transport keeps the object that it creates for it.
+    sock = transport.get_extra_info("socket")
+    return UNIX if sock is not None and sock.family == socket.AF_UNIX else UNKNOWN_ADDRESS
 
 
 def socket_addresses(transport: asyncio.Transport) -> ProxyAddresses | None:

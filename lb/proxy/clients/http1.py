@@ -236,8 +236,7 @@ class ClientConnection(Client):
             return self.info.address
         if self.proxy_addresses is not None:
             return self.proxy_addresses.source[0]
-        connected = self._transport is not None and self._transport.get_extra_info("socket")
-        return peer_address(self._transport) if connected else UNKNOWN_ADDRESS
+        return UNKNOWN_ADDRESS if self._transport is None else peer_address(self._transport)
 
     @property
     def exchanges(self) -> tuple[ClientExchange, ...]:

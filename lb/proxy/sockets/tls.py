@@ -178,7 +178,7 @@ class TlsTransport(asyncio.Transport):
             preface: Plaintext to send before the ClientHello, such as a PROXY header.
             session: A session to resume, from a connection with the same context and name.
         """
-        super().__init__()
+        # The base class is not initialised, as that only allocates a dictionary for its `get_extra_info`.
         self._app = app
         self._observer = observer
         self._raw: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
