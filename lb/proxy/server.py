@@ -258,10 +258,10 @@ class ProxyServer(AdmissionServer):
         return client.rejection is not None and client.connection_limits.rejected > self.shares.rejected_max
 
     def _maybe_wrap_tls(self, client: NewClient) -> NewClient | TlsTransport:
-        tls = self.tls_of(client.listener)
-        if tls is None or isinstance(client, TcpConnection):  # That one first reads the ClientHello.
+        if isinstance(client, TcpConnection):  # It first reads the ClientHello.
             return client
-        return self.wrap_tls(client, tls)
+        tls = self.tls_of(client.listener)
+        return client if tls is None else self.wrap_tls(client, tls)
 
     def wrap_tls(self, client: NewClient, tls: ServerTls) -> TlsTransport:
         wrapped = tls.wrap(client)

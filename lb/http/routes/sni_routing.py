@@ -48,6 +48,8 @@ class SniRouter:
 
     def find(self, name: str) -> Route | None:
         """Return the route for a lower-case name without a trailing dot. "" means no name."""
+        if not name:
+            return self._by_host.get("")
         if self._runtime is not None:
             name = self._runtime.pattern_for(name)
         route = self._by_host.get(name) if name[:1] != "." else None

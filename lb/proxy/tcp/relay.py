@@ -73,6 +73,9 @@ class StreamKind(Enum):
     POSTGRES_CANCEL = 4  # Like OPAQUE, but they are one CancelRequest, and nothing may follow on either side.
 
 
+_PLAINTEXT_KINDS: Final = frozenset({StreamKind.OPAQUE, StreamKind.POSTGRES_CANCEL})
+
+
 class RelayState(Enum):
     """The state of a `Relay`."""
 
@@ -257,8 +260,8 @@ class Relay(SocketOwner):
         self._give_up(503, "queue_timeout")
 
     def _leave_queue(self) -> None:
-        entry, self._queue_entry = self._queue_entry, None
-        if entry is not None:
+        if (entry := self._queue_entry) is not None:
+            self._queue_entry = None
             self._upstream.leave_queue(entry)
 
     def _connect(self, endpoint: LiveEndpoint, now: float) -> None:
@@ -266,8 +269,7 @@ class Relay(SocketOwner):
         self._record.backend_key = endpoint.key
         endpoint.relays.add(self)
         pool, pool_key = endpoint.pool, DEFAULT_KEY
-        is_plaintext = self._kind is StreamKind.OPAQUE or self._kind is StreamKind.POSTGRES_CANCEL
-        encrypt = is_plaintext and endpoint.address.startswith(HTTPS)
+        encrypt = endpoint.address.startswith(HTTPS) and self._kind in _PLAINTEXT_KINDS
         if encrypt:
             name = sni_from_host(self._record.host) if pool.sni_from_host else ""
             pool_key = PoolKey(self._connection.proxy_header(pool.send_proxy), name)
@@ -285,7 +287,6 @@ class Relay(SocketOwner):
 
     def _check_target(self, owner: str | None) -> None:
         """Raise ForbiddenBackendError if the backend is a socket of `owner` that must not be reached."""
-        self._leave_hop()
         if owner is not None:
             self._hop = self._worker.own_sockets.add_hop(self._record.listener_name, owner)
 
@@ -308,6 +309,7 @@ class Relay(SocketOwner):
         if self._upstream.unreachable:
             self._upstream.mark_reachable(endpoint)
         if endpoint.address.startswith(UNIX_PREFIX):  # A link may have changed since `_connect`.
+            self._leave_hop()
             try:
                 peer = sock.transport.get_extra_info("peername")
                 self._check_target(self._worker.own_sockets.owner_of_peer(peer))
@@ -454,9 +456,10 @@ class Relay(SocketOwner):
         # The last plain socket needs no shutdown(2), because it is about to be closed.
         if (not receiver.eof or receiver.is_tls) and not receiver.transport.is_closing():
             receiver.transport.write_eof()
-        self.deadline = min(self.deadline, monotonic() + ERROR_POLL_S)
         if receiver.eof:
             self._close_when_flushed(sock, receiver)
+        else:  # Polling continues from the first EOF until the connection ends.
+            self.deadline = min(self.deadline, monotonic() + ERROR_POLL_S)
 
     def _record_backend_fin(self) -> None:
         if self._uploaded_at_fin == _NO_FIN:

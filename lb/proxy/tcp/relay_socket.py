@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import select
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from select import POLLERR, POLLRDHUP
 from time import monotonic
 
 from lb.proxy.sockets.raw_socket import abort_transport, poll_socket, read_remaining
@@ -137,11 +137,11 @@ class RelaySocket:
 
     def has_error(self) -> bool:
         """Whether the connection was reset or has timed out, even if the socket is not being read."""
-        return bool(poll_socket(self.transport, select.POLLERR) & select.POLLERR)
+        return poll_socket(self.transport, POLLERR) & POLLERR != 0
 
     def has_fin(self) -> bool:
         """Whether the peer has finished sending, even if some of its data has not been read."""
-        return bool(poll_socket(self.transport, select.POLLRDHUP) & select.POLLRDHUP)
+        return poll_socket(self.transport, POLLRDHUP) & POLLRDHUP != 0
 
     def close(self, *, reset: bool) -> None:
         """Close the socket and stop reporting events. With `reset`, unsent data is lost and RST is sent."""
