@@ -36,7 +36,10 @@ from soak.netns import isolate_process
 OUTPUT = ROOT / "out/day"
 KINDS = ("home", "static", "search", *verdicts.DATABASE_KINDS, *streams.KINDS)
 PAUSE_S = 3.0  # Between two events.
-LIFETIME_MIN_S, LIFETIME_MAX_S = 240, 900  # Of certificates, which are renewed after half of that time.
+# Certificates are renewed after half of their lifetime. That must be after the upgrades, because an
+# instance cannot start the helper for an order between the installation and `lb upgrade`.
+LIFETIME_MIN_S, LIFETIME_MAX_S = 500, 900
+SECONDS_MIN = 300  # The first renewals are then part of the day.
 PROBLEMS_LISTED_MAX = 15
 
 Verdicts = dict[str, list[str] | None]  # The problems of each verdict, or None if it could not be judged.
@@ -199,6 +202,8 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--only", action="append", choices=events.EVENTS, help="run only this kind of event")
     arguments = parser.parse_args()
+    if arguments.seconds < SECONDS_MIN:
+        parser.error(f"no certificate would be renewed in that time; use at least {SECONDS_MIN} seconds")
     if os.geteuid():
         parser.error("only root can create the network namespaces")
     return arguments
