@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from harness.wire.overload import Backlog
 from harness.wire.proxy import Connection, response
 from quic.harness import Client, Server, serving
 from quic.peer import CANCELLED, DATA, frame, head, request
@@ -71,3 +72,29 @@ def test_request_can_be_cancelled_while_it_waits() -> None:
         client.run_until(lambda: not open_streams(server))
         assert server.proxy.call(lambda: getattr(server.proxy.http_clients[0], "header_bytes", None)) == 0
         assert client.ask().status == 200
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [None, b"", frame(DATA, b"abc"), head([(b"x-sum", b"1")])],
+    ids=["timeout", "no body", "body", "trailers"],
+)
+@pytest.mark.parametrize("status", [200, 503])
+def test_late_end_does_not_skip_the_turns(
+    rest: bytes | None, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lb.proxy.clients.http3.END_WAIT_S", 0.0 if rest is None else 1000.0)
+    with serving(echo_head) as server:
+        client = server.connect()
+        backlog = Backlog(server.proxy)
+        stream = send_head(server, client, b"GET")
+        backlog.wait_for(1)
+        gate = server.proxy.server.gate
+        server.proxy.call(lambda: gate.reject(next(iter(gate._queue._tickets))))
+        if rest is not None:
+            client.quic.send_stream_data(stream, rest, end_stream=True)
+        client.run_until(lambda: server.proxy.call(lambda: gate.waiting) == 1)
+        backlog.release(is_overloaded=True, is_late=status == 503)
+        if rest is None:
+            client.quic.send_stream_data(stream, b"", end_stream=True)
+        assert client.wait(stream).status == status

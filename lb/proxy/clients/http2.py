@@ -644,6 +644,23 @@ class Http2Connection(Http2Socket):
 
     # Called by streams.
 
+    def start_delayed_request(self, stream: Http2Stream, fields: Headers, events: list[Event]) -> None:
+        """
+        Start a request that its stream has held back, and handle the stream's `events`.
+
+        After the request's turn has ended, it needs another one. A client could otherwise have requests
+        served whose turn rejected them, and have any number of them start at once.
+        """
+        gate, now = self.server.gate, monotonic()
+        if gate.turn is None and gate.must_wait(now):
+            self._waiting[stream] = fields, []
+            stream.set_memory_charge(memory_size(fields) + STREAM_BYTES, 0)
+            self.flush_frames_soon()  # The write asks for the turn.
+        elif not stream.is_shed:
+            stream.set_memory_charge(0, 0)
+            stream.start_request(fields, now)
+        self._handle_events(events, now)
+
     def parse_head(self, fields: Headers, *, end_stream: bool) -> RequestHead:
         """Parse request headers. Raises ClientError."""
         limits = self.listener.limits

@@ -12,6 +12,7 @@ from time import monotonic, monotonic_ns
 from typing import TYPE_CHECKING, Final
 
 from lb.http.message import RequestHead
+from lb.http2.events import DataReceived, Event, TrailersReceived
 from lb.http2.fields import Headers, as_pairs, memory_size
 from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.translate import HTTP3
@@ -48,44 +49,46 @@ class Http3Stream(Http2Stream):
     later packet. A request such as a GET waits briefly for it, or else it would count as having a body.
     """
 
-    __slots__ = ("_discard_until", "_held_fields")
+    __slots__ = ("_discard_until", "_held_fields", "_was_held")
 
     def __init__(self, connection: Http2Connection, stream_id: int, *, end_stream: bool) -> None:
         super().__init__(connection, stream_id, end_stream=end_stream)
         self._held_fields: Headers | None = None
+        self._was_held = False
         self._discard_until = 0.0  # The rest of an answered request may arrive until this time.
 
     def start_request(self, fields: Headers, now: float) -> None:
-        if self._request_done or not _probably_has_no_body(fields):
+        if self._request_done or self._was_held or not _probably_has_no_body(fields):
             super().start_request(fields, now)
             return
-        self._held_fields = fields
+        self._held_fields, self._was_held = fields, True
         self.set_memory_charge(memory_size(fields), 0)
         self.deadline = now + END_WAIT_S
         self._watch_deadline()
 
-    def _start_held_request(self, fields: Headers) -> None:
+    def _start_held_request(self, fields: Headers, events: list[Event]) -> None:
+        """Start the request, and then handle the `events` that have ended its wait."""
         self._held_fields, self.deadline = None, NEVER
-        self.set_memory_charge(0, 0)
-        if not self.is_shed:
-            super().start_request(fields, monotonic())
+        self._connection.start_delayed_request(self, fields, events)
 
     def on_data(self, payload: bytes, *, end_stream: bool) -> None:
         if self._held_fields is not None and (payload or end_stream):
             self._request_done = not payload
-            self._start_held_request(self._held_fields)
-        super().on_data(payload, end_stream=end_stream)
+            self._start_held_request(self._held_fields, [DataReceived(self.id, payload, end_stream)])
+        else:
+            super().on_data(payload, end_stream=end_stream)
 
     def on_trailers(self, fields: Headers) -> None:
-        if self._held_fields is not None:
-            self._start_held_request(self._held_fields)
-        super().on_trailers(fields)
+        if self._held_fields is None:
+            super().on_trailers(fields)
+        else:
+            self._start_held_request(self._held_fields, [TrailersReceived(self.id, fields)])
 
     def on_deadline(self, now: float) -> None:
         if self._held_fields is None:
             super().on_deadline(now)
         else:
-            self._start_held_request(self._held_fields)
+            self._start_held_request(self._held_fields, [])
 
     def schedule_reset_or_send_timeout(self, now: float) -> None:
         if not self._response_done or self.write_paused:
