@@ -175,7 +175,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         record_data(directory)
-        copy_of_package(directory / "program")
+        program = copy_of_package(directory / "program")
+        shutil.copytree(ROOT / "plugins", program / "plugins")  # Even the default HTTPS redirect needs one.
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as archive:
             archive.add(directory, ".", filter=_alike)
