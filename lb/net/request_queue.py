@@ -49,7 +49,7 @@ def is_anonymous(client: str) -> bool:
 def _site_of(client: str) -> str:
     """Return the /48 of an IPv6 client, all of which may belong to one subscriber, or else ""."""
     # An anonymous key keeps its prefix, so a site's readiness checks count apart from its requests.
-    return client.rpartition(":")[0] if client.count(":") == _NETWORK_COLONS else ""
+    return client.rpartition(":")[0] if ":" in client and client.count(":") == _NETWORK_COLONS else ""
 
 
 def _decay(usage: dict[str, float], factor: float) -> dict[str, float]:
@@ -127,15 +127,26 @@ class Ticket:
         self.resume = resume
 
 
+class _WaitingClient:
+    """A client that has tickets, the oldest of which is first."""
+
+    __slots__ = ("key", "level", "tickets")
+
+    def __init__(self, key: str, level: int) -> None:
+        self.key = key
+        self.level = level
+        self.tickets: OrderedDict[Ticket, None] = OrderedDict()
+
+
 class RequestQueue:
     """The connections that have requests to start. Each has one ticket, so the connection limits apply."""
 
     def __init__(self, usage: ClientUsage) -> None:
         self._usage = usage
-        self._tickets: OrderedDict[Ticket, None] = OrderedDict()  # The oldest is first.
-        self._by_client: dict[str, OrderedDict[Ticket, None]] = {}
-        self._levels: list[OrderedDict[str, None]] = [OrderedDict() for _ in range(LEVELS)]
-        self._level_of: dict[str, int] = {}
+        self._tickets: OrderedDict[Ticket, _WaitingClient] = OrderedDict()  # The oldest is first.
+        self._clients: dict[str, _WaitingClient] = {}
+        self._levels: list[OrderedDict[_WaitingClient, None]] = [OrderedDict() for _ in range(LEVELS)]
+        self._lowest = 0  # The levels below this one are empty.
 
     def __len__(self) -> int:
         return len(self._tickets)
@@ -146,21 +157,22 @@ class RequestQueue:
 
     def add(self, ticket: Ticket) -> None:
         """Add a ticket that is no older than the others."""
-        client = ticket.client
-        if client not in self._by_client:
-            self._by_client[client] = OrderedDict()
-        self._tickets[ticket] = self._by_client[client][ticket] = None
-        self._place(client, self._usage.level(client))
+        client, level = self._clients.get(ticket.client), self._usage.level(ticket.client)
+        if client is None:
+            client = self._clients[ticket.client] = _WaitingClient(ticket.client, level)
+            self._levels[level][client] = None
+        else:
+            self._move(client, level)
+        self._tickets[ticket], client.tickets[ticket] = client, None
+        self._lowest = min(self._lowest, level)
 
     def remove(self, ticket: Ticket) -> None:
         """Remove a ticket, if it is in the queue."""
-        if ticket in self._tickets:
-            client = ticket.client
-            del self._tickets[ticket]
-            del self._by_client[client][ticket]
-            if not self._by_client[client]:
-                del self._by_client[client]
-                del self._levels[self._level_of.pop(client)][client]
+        client = self._tickets.get(ticket)
+        if client is not None:
+            del self._tickets[ticket], client.tickets[ticket]
+            if len(client.tickets) == 0:
+                del self._clients[client.key], self._levels[client.level][client]
 
     def pop(self, *, newest_first: bool) -> Ticket | None:
         """
@@ -169,22 +181,26 @@ class RequestQueue:
         The clients of one level take turns, each with its oldest ticket. With `newest_first`, the client
         that arrived last is served instead, with its newest ticket.
         """
-        for level, clients in enumerate(self._levels):
-            while clients:
-                client = next(reversed(clients)) if newest_first else next(iter(clients))
-                current = self._usage.level(client)  # It rises as the client's other tickets are served.
-                if current > level or not newest_first:
-                    self._place(client, current)
-                if current <= level:
-                    tickets = self._by_client[client]
-                    ticket = next(reversed(tickets)) if newest_first else next(iter(tickets))
-                    self.remove(ticket)
-                    return ticket
+        while len(self._clients) > 0:
+            level = self._lowest
+            clients = self._levels[level]
+            if len(clients) == 0:
+                self._lowest += 1
+                continue
+            client = next(reversed(clients)) if newest_first else next(iter(clients))
+            current = self._usage.level(client.key)  # It rises as the client's other tickets are served.
+            if current > level or not newest_first:
+                self._move(client, current)
+                self._lowest = min(level, current)
+            if current <= level:
+                ticket = next(reversed(client.tickets)) if newest_first else next(iter(client.tickets))
+                self.remove(ticket)
+                return ticket
         return None
 
-    def _place(self, client: str, level: int) -> None:
+    def _move(self, client: _WaitingClient, level: int) -> None:
         """Move a client to the end of a level."""
-        if client in self._level_of:
-            del self._levels[self._level_of[client]][client]
-        self._levels[level][client] = None
-        self._level_of[client] = level
+        clients = self._levels[client.level]
+        if level != client.level or len(clients) > 1:
+            del clients[client]
+            self._levels[level][client], client.level = None, level

@@ -19,7 +19,7 @@ CALM_S: Final = 1.0  # The overload has ended once nothing has been rejected for
 STEADY_FRACTION: Final = 0.9  # A value that keeps this fraction of its previous size is not falling.
 
 BACKLOG_MAX: Final = 4096
-BACKLOG_MIN: Final = 8
+BACKLOG_MIN: Final = 2
 BACKLOG_TICKS: Final = 2  # A shortened accept queue holds the connections that this many ticks accept.
 BACKLOG_GROWTH: Final = 4  # The factor by which that queue grows in each tick with spare capacity.
 QUEUE_WAIT_MAX_S: Final = 1.0
@@ -39,7 +39,7 @@ REUSE_MIN: Final = 2  # With this many requests per new connection, a shortened 
 BUSY_BATCH: Final = 32  # The ration applies while an iteration has this many requests to start, on average.
 BATCH_WEIGHT: Final = 0.125  # The weight of the last iteration in that average.
 SPARE_ACCEPTS: Final = 2  # The new connections per iteration otherwise. Their requests arrive only later.
-ACCEPT_FRACTION: Final = 0.005  # The ration, in new connections per served request.
+ACCEPT_FRACTION: Final = 0.003  # The ration, in new connections per served request.
 
 
 @dataclass(frozen=True)

@@ -47,7 +47,7 @@ def test_order(served: dict[str, int], arrivals: str, newest_first: bool, order:
     queue = fill(usage_of(served), arrivals)
     tickets = iter(lambda: queue.pop(newest_first=newest_first), None)
     assert " ".join(f"{each.client}{each.since:.0f}" for each in tickets) == order
-    assert (len(queue), queue.oldest(), queue._level_of, queue._by_client) == (0, None, {}, {})
+    assert (len(queue), queue.oldest(), queue._clients, any(queue._levels)) == (0, None, {}, False)
 
 
 @pytest.mark.parametrize("newest_first", [False, True])

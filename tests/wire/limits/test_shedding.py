@@ -503,7 +503,7 @@ def test_new_connections_are_rationed_and_a_successor_gets_a_queue_of_the_full_s
         with flooded(proxy):
             until(lambda: backlog(shared) < 200, "a short queue")
             Backlog(proxy)
-            proxy.server.shedder.requests = int(2 / ACCEPT_FRACTION)
+            proxy.server.shedder.requests = int(2.5 / ACCEPT_FRACTION)
             for _ in range(BUSY_BATCH):
                 proxy.call(lambda: proxy.server.gate.enqueue(LIGHT, lambda: None))
             until(lambda: proxy.listeners._throttled_since, "manual accepts")
