@@ -54,7 +54,7 @@ from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.registry.values import Actor
 from lb.support.gc_control import gc_paused
-from lb.support.linux import malloc_trim, set_trim_threshold
+from lb.support.linux import malloc_trim
 from lb.support.tasks import RestartingTasks
 from lb.support.wall_clock import wall_time
 from lb.telemetry import daemon_log
@@ -64,9 +64,6 @@ log = logging.getLogger(__name__)
 FIRST_LOOKUPS_S = 2.0  # Slower DNS lookups are left out of the first config snapshot.
 TASKS_MAX = 1024
 GC_AFTER_OBJECTS = 20_000
-# Larger blocks go back to the kernel when freed. By default, malloc raises this limit after the first large
-# request body, and the gaps that later ones leave in the heap then take a third of the memory.
-FREED_BYTES_MAX = 256 * 1024
 
 
 class Ending(Enum):
@@ -126,7 +123,6 @@ class Controller:
     async def _run(self) -> None:
         # A single write allocates the default threshold of 700 objects, most of them short-lived.
         gc.set_threshold(GC_AFTER_OBJECTS)
-        set_trim_threshold(FREED_BYTES_MAX)
         init = await self._init
         with gc_paused():
             await self._start(*init)

@@ -9,14 +9,16 @@ import socket
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
-from aiohttp import web
+from aiohttp import StreamReader, web
+from aiohttp.test_utils import make_mocked_request
 
 from admin.conftest import TOKENS, admin_with_tokens, bearer
 from harness.admin_api import WAIT_TIMEOUT_S
 from harness.waiting import async_until
-from lb.admin.framework import connections
+from lb.admin.framework import connections, middleware
 from lb.admin.framework.connections import KEPT_BODY_BYTES_MAX, AdminListener
 
 pytestmark = pytest.mark.core
@@ -186,3 +188,16 @@ def test_the_input_limit_spares_bodies_and_later_requests(tmp_path: Path) -> Non
             client.request("PUT", "/v1/upstreams/app/backends/10.0.0.9:80", body, headers)
             assert b'"revision"' in client.getresponse().read()
         client.close()
+
+
+@pytest.mark.parametrize(("size", "is_large"), [(10, False), (middleware.LARGE_BODY_BYTES, True)])
+async def test_only_a_large_body_makes_malloc_return_large_blocks(
+    size: int, is_large: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    thresholds: list[int] = []
+    monkeypatch.setattr(middleware, "set_trim_threshold", thresholds.append)
+    payload = StreamReader(Mock(), 1 << 20, loop=asyncio.get_running_loop())
+    payload.feed_data(b'{"a": "%b"}' % (b"x" * size))
+    payload.feed_eof()
+    await middleware.read_json_body(make_mocked_request("PUT", "/", payload=payload))
+    assert thresholds == [middleware.LARGE_BODY_BYTES] * is_large

@@ -35,9 +35,11 @@ from lb.registry.pending_restore import FIRST_BATCH_KEY
 from lb.support.error_text import truncate_for_error
 from lb.support.fair_limiter import LimitReachedError
 from lb.support.host_port import split_host_port
+from lb.support.linux import set_trim_threshold
 
 BODY_BYTES_MAX = 1024 * 1024
 BODY_TIMEOUT_S = 10.0
+LARGE_BODY_BYTES = 256 * 1024
 LIMIT_MAX = 100_000  # The highest `?limit` of any operation.
 
 SECURITY_HEADERS = {
@@ -273,6 +275,10 @@ async def read_json_body(
         ) from None
     except ConnectionError:
         raise BadRequest("the connection closed before the request body was complete") from None
+    if len(body) > LARGE_BODY_BYTES:
+        # Large bodies leave gaps in the heap that take a third of the memory, so large blocks now go back to
+        # the kernel when freed. That makes large scrapes slower, so it is not done from the start.
+        set_trim_threshold(LARGE_BODY_BYTES)
     if not body:
         return {}
     try:
