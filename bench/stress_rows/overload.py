@@ -217,23 +217,26 @@ def _overload(poll: select.epoll, users: Users, meter: _CapacityMeter, seconds: 
     while time.monotonic() < start:
         meter.advance(_POLL_S)
     half, end = start + seconds / 2, start + seconds
-    deadlines: deque[tuple[float, int]] = deque()
-    before, due, sent, early = start, 0.0, 0, 0
-    while (now := time.monotonic()) < end or deadlines:
-        while deadlines and deadlines[0][0] < now:
-            users.give_up(deadlines.popleft()[1])
-        if now < end:
-            due += LOAD_FACTOR * meter.rate(now - _RATE_WINDOW_S, now) * (now - before)
-        while sent < int(due):
-            users.send(sent)
-            deadlines.append((now + PATIENCE_S, sent))
-            sent += 1
-        before, early = now, sent if now < half else early
+    sent_at: list[float] = []
+    before, due, abandoned = start, 0.0, 0
+    # The load continues until the last counted user has given up. Otherwise, a long queue would earn a bonus.
+    while (now := time.monotonic()) < end + PATIENCE_S:
+        while abandoned < len(sent_at) and sent_at[abandoned] + PATIENCE_S < now:
+            users.give_up(abandoned)
+            abandoned += 1
+        due += LOAD_FACTOR * meter.rate(now - _RATE_WINDOW_S, now) * (now - before)
+        while len(sent_at) < int(due):
+            users.send(len(sent_at))
+            sent_at.append(now)
+        before = now
         for fd, _ in poll.poll(_POLL_S):
             users.on_ready(fd)
         meter.advance(0)
+    for number in range(abandoned, len(sent_at)):
+        users.give_up(number)
     meter.stop()
-    return meter.rate(half, end), sum(number >= early for number in users.served) / (end - half)
+    served = sum(half <= sent_at[number] < end for number in users.served)
+    return meter.rate(half, end), served / (end - half)
 
 
 @contextlib.contextmanager
@@ -331,7 +334,7 @@ def _goodput_percent(server: Server, twin: Server, traffic: _Traffic, share: flo
     ):
         before = process_cpu_seconds(worker)
         capacity, served = _overload(poll, users, _CapacityMeter(*twin_users), seconds)
-        used = (process_cpu_seconds(worker) - before) / seconds
+        used = (process_cpu_seconds(worker) - before) / (seconds + PATIENCE_S)
     goodput = 100 * served / capacity
     details = f"capacity {capacity:.0f}/s, goodput {goodput:.0f} %, {used:.1%} of a core"
     print(f"  {server.name}: {details}", file=sys.stderr)
