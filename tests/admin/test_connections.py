@@ -9,10 +9,10 @@ import socket
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import Mock
 
 import pytest
 from aiohttp import StreamReader, web
+from aiohttp.base_protocol import BaseProtocol
 from aiohttp.test_utils import make_mocked_request
 
 from admin.conftest import TOKENS, admin_with_tokens, bearer
@@ -196,7 +196,8 @@ async def test_only_a_large_body_makes_malloc_return_large_blocks(
 ) -> None:
     thresholds: list[int] = []
     monkeypatch.setattr(middleware, "set_trim_threshold", thresholds.append)
-    payload = StreamReader(Mock(), 1 << 20, loop=asyncio.get_running_loop())
+    loop = asyncio.get_running_loop()
+    payload = StreamReader(BaseProtocol(loop), 1 << 20, loop=loop)
     payload.feed_data(b'{"a": "%b"}' % (b"x" * size))
     payload.feed_eof()
     await middleware.read_json_body(make_mocked_request("PUT", "/", payload=payload))
