@@ -202,6 +202,8 @@ def deploy(targets: FaultTargets, *, kills_controller: bool = False) -> None:
     if kills_controller:
         until(lambda: daemon.admin("/v1/deploys/app").json()["stage"] != "waiting", "the first step")
         kill_controller(targets)
+        # `--follow` reconnects only after its first response, and a restart may outlast one request.
+        until(lambda: daemon.admin("/v1/deploys/app").status == 200, "a response", RECOVERY_SECONDS_MAX)
     targets.run_lb("deploy", "app", "--follow")
     config = daemon.config
     for replaced, replacement in zip(old, new, strict=True):
