@@ -302,7 +302,7 @@ class Keepalive(Section):
     idle_max: Annotated[int, Integer(0, 10_000)] = setting(
         128,
         "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time"
-        " can keep extra connections for up to a second.",
+        " can keep extra connections for up to five seconds.",
     )
     idle_timeout: Seconds = setting(
         4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."

@@ -251,6 +251,11 @@ class BackendConnection(BackendStream):
         return self._phase is _IDLE and not self.closed and not self._poll.poll(0)
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the connection has no request, and this worker has not closed it."""
+        return self._phase is _IDLE
+
+    @property
     def closed(self) -> bool:
         """Whether the connection is closed or closing."""
         return self._phase is _CLOSED or self._transport.is_closing()

@@ -17,7 +17,7 @@ from lb.proxy.worker_state import WorkerState
 KEEPALIVE_REQUESTS_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
 IDLE_HINT_MAX_S: Final = 60.0
 FOLLOW_S_MAX: Final = 0.05  # An older pending connection says too little about a new one.
-SURPLUS_IDLE_S: Final = 1.0  # How long a worker that is behind keeps a connection beyond `idle_max`.
+SURPLUS_IDLE_S: Final = 5.0  # How long a worker that is behind keeps a connection beyond `idle_max`.
 
 
 class Http1ConnectAttempt(ConnectionWaiter):
@@ -192,8 +192,9 @@ class Http1Pool(Pool):
         return None
 
     def _discard_stale(self, connection: BackendConnection, now: float) -> None:
-        """Close an unusable connection. If it has not timed out, the backend ended it early."""
-        if now < connection.deadline:
+        """Close an unusable connection, and note if the backend ended it before its idle timeout."""
+        # A connection that this worker has closed stays in the pool until the next loop iteration.
+        if connection.is_idle and now < connection.deadline:
             self.record_backend_idle_close(connection)
         connection.close()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from dataclasses import replace
 
 import pytest
@@ -22,6 +23,7 @@ from harness.wire.proxy import (
 from lb.model import Drain, Endpoint, State, Upstream, UpstreamLimits
 from lb.proxy import exchange, live_config
 from lb.proxy.backends import http1, idle_estimator
+from lb.proxy.backends.http1_pool import Http1Pool
 
 pytestmark = pytest.mark.core
 
@@ -89,6 +91,22 @@ def test_no_reuse_after_a_large_upload_if_the_backend_was_seen_closing(
         proxy.backends[0].pool.avoid_race_until = float("inf")
         uploaded = number_of(sock, UPLOAD)
         assert number_of(sock) != uploaded
+
+
+def test_own_idle_timeout_is_not_taken_for_that_of_the_backend() -> None:
+    """Each such mistake would shorten the next idle timeout, until connections are hardly reused."""
+    with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        number_of(sock)
+        until(lambda: proxy.idle == 1, "the connection to be pooled")
+        pool = proxy.backends[0].pool
+        assert isinstance(pool, Http1Pool)
+
+        def expire_and_acquire() -> object:
+            pool._idle[0].on_deadline(time.monotonic())
+            return pool.acquire(time.monotonic())
+
+        assert proxy.call(expire_and_acquire) is None
+        assert pool.avoid_race_until == 0
 
 
 def answering_once(connection: Connection, number: int) -> None:
