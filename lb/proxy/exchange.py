@@ -93,7 +93,9 @@ from lb.telemetry.request_record import delays_of, note_body_wait
 # after waiting this long for the request body is not penalised. Not Final: tests patch it.
 ABANDONED_S = 3.0
 
-STREAM_MIN_S: Final = 0.1  # Only responses that last longer are checked for being a stream.
+# A response is checked for being a stream only if its body lasts longer. A unary gRPC call can therefore be
+# slow, and an overloaded worker, whose requests are all slow, does not pay for the check.
+STREAM_MIN_S: Final = 0.1
 
 
 class ExchangeState(Enum):
@@ -1191,10 +1193,9 @@ class Exchange(FilterExchange):
             now = monotonic()  # The caller may have read the clock before a plugin's hook ran.
         seconds = self.seconds = now - self.started
         if seconds > STREAM_MIN_S and self.first_byte_s is not None:
-            response = self._response_head
-            if self.is_tunnel or (response is not None and is_streaming(self.head, response)):
-                # The lifetime of a WebSocket or an event stream is not latency.
-                seconds = self._attempt_started + self.first_byte_s - self.started
+            headers_s = self._attempt_started + self.first_byte_s - self.started
+            if seconds - headers_s > STREAM_MIN_S and self._is_stream():
+                seconds = headers_s  # The lifetime of a WebSocket or an event stream is not latency.
         self._response_head = None
         route.add((self.method, self.status), seconds)
         route.bytes_in += self.bytes_in
@@ -1214,9 +1215,7 @@ class Exchange(FilterExchange):
         self.user = b"" if hooks is None else hooks.user
         self.tls_version = self.client_info.tls_version
         if monitored:
-            # A stream that ends right after its headers, such as a unary gRPC call, can be slow.
-            long_lived = self.seconds - seconds > STREAM_MIN_S
-            monitor.add(self, self._attempt_started - self.started, long_lived=long_lived)
+            monitor.add(self, self._attempt_started - self.started, long_lived=seconds < self.seconds)
         if failed:
             worker.failed.append(self)
             if self.status >= FAILED_STATUS or (outcome.startswith("backend_") and not self.is_tunnel):
@@ -1225,6 +1224,10 @@ class Exchange(FilterExchange):
             log.append(self)
             if len(log.records) >= FLUSH_LINES:
                 log.flush()
+
+    def _is_stream(self) -> bool:
+        response = self._response_head
+        return self.is_tunnel or (response is not None and is_streaming(self.head, response))
 
     # Accessors and mutators for plugins and the cache.
 
