@@ -105,6 +105,8 @@ class ClusterMember:
         )
         # Returns the status reported to peers; see `serve`.
         self.own_report: Callable[[], InstanceReport] = InstanceReport
+        # Called between batches of entries. A member that catches up applies many in one turn of the loop.
+        self.on_progress: Callable[[], None] = lambda: None
         self.transport_error = ""  # Why peer connections cannot be set up, if they cannot.
         self._store = _store_settings(config())
         self._leader = NO_MEMBER
@@ -682,6 +684,7 @@ class ClusterMember:
 
     def _on_applied_entries(self, applied: Sequence[AppliedEntry]) -> None:
         """Handle applied entries. Callbacks are deferred, as this runs inside the Ready loop."""
+        self.on_progress()
         self._update_active_registry()
         if self.leader_tasks is not None:
             self.leader_tasks.on_registry_change(applied)
@@ -695,6 +698,7 @@ class ClusterMember:
         self._waiters.notify()  # Last, so that the waiting tasks see the effects of those callbacks.
 
     def _notify_of_applied_changes(self, changed: Sequence[AppliedEntry]) -> None:
+        self.on_progress()
         for each in changed:
             self.monitor.divergence.hash_registry_if_due(each)
             if each.member_change:

@@ -179,6 +179,7 @@ async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool)
     name = settings.name if deps.saved is None and settings.is_renamed_from(stored) else stored
     reset_key = await asyncio.to_thread(load_reset_key, directory)
     member = ClusterMember(directory, name, lambda: deps.current.get().cluster, wall_time)
+    member.on_progress = deps.supervisor.report_progress
     operations = ClusterOperations(member)
     deps.resources.push_async_callback(member.close)
     await member.open(DISK_FAILED if disk_failed else "", serving=serving)

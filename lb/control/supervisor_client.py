@@ -171,6 +171,10 @@ class SupervisorClient:
         """Report that a reload has finished. `error` is empty on success."""
         self._channel.send(msg.ReloadFinished(error))
 
+    def report_progress(self) -> None:
+        """Show the supervisor that long work on the event loop is not a hang."""
+        self._channel.report_progress()
+
     def notify_ready(self, *, log_halted: bool) -> None:
         """Report that startup is complete. `log_halted` means that the cluster log is unusable."""
         self._channel.send(msg.ControllerReady(log_halted))

@@ -15,6 +15,7 @@ import socket
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from time import monotonic
 from types import SimpleNamespace, UnionType
 from typing import Any
 
@@ -62,6 +63,7 @@ class SupervisorLink:
         sock = socket.socket(fileno=fd)
         self._channel = Channel(sock, self._loop, accepted, on_message, on_end, SPARE_FDS)
         self._channel.send(Hello(BUILD_ID))
+        self._heartbeat_at = monotonic()
         self._schedule_heartbeat()
 
     def send_latest(self, message: Message, fds: Sequence[int] = ()) -> None:
@@ -77,7 +79,13 @@ class SupervisorLink:
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat now. It reports readiness probes, which matter during shutdown."""
+        self._heartbeat_at = monotonic()
         self._channel.send(Heartbeat(probed=self._take_probed()))
+
+    def report_progress(self) -> None:
+        """Send a heartbeat if one is overdue. Long work that holds up the event loop's timers calls this."""
+        if monotonic() - self._heartbeat_at > HEARTBEAT_INTERVAL_S:  # The loop's clock stands still too.
+            self.send_heartbeat()
 
     def _on_heartbeat_timer(self) -> None:
         self._on_heartbeat(self._loop.time() - self._due)

@@ -22,7 +22,7 @@ class Config:
     inflight_max: int = 256  # unacknowledged AppendEntries per follower
     inflight_bytes_max: int = 8 << 20
     uncommitted_bytes_max: int = 16 << 20
-    apply_bytes_max: int = 1 << 20  # Maximum bytes per batch of entries to apply.
+    apply_bytes_max: int = 64 << 10  # Maximum bytes per batch of entries to apply: a few hundred entries.
     pinned_bytes_max: int = 32 << 20  # log retained for followers that are receiving a snapshot
     snapshot_chunk_bytes: int = 64 << 10
     snapshot_bytes_max: int = 64 << 20

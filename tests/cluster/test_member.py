@@ -12,6 +12,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import cast
 
@@ -110,6 +111,29 @@ async def test_writes_take_effect_if_the_replayed_log_ends_below_the_last_good_r
         await member.propose(put("10.0.0.2:80"))
 
         assert backends(member) == {"10.0.0.1:80", "10.0.0.2:80"}
+
+
+async def test_member_reports_progress_while_it_applies_a_backlog(tmp_path: Path) -> None:
+    """The backlog holds up the heartbeat timer, so the supervisor would otherwise kill the controller."""
+    batch, batches = 100, 10
+    async with alone(tmp_path) as member:
+        await member.propose(file("10.0.0.1:80"))
+        for first in range(1, batch * batches, batch):
+            await asyncio.gather(*(member.propose(put("10.0.0.2:80", first + n)) for n in range(batch)))
+        newest = member.registry.revision
+    member = ClusterMember(tmp_path, "a", lambda: None, lambda: 1_000.0)
+    delivered = list[object]()
+    work_done = [0]  # At each report, the entries applied plus the entries that a subscriber has received.
+    member.subscribe_applied(delivered.extend)
+    member.on_progress = lambda: work_done.append(member.require_replica().registry.revision + len(delivered))
+    try:
+        await member.open()
+        await async_until(lambda: len(delivered) == newest)
+    finally:
+        await member.close()
+
+    assert newest > batch * batches
+    assert max(after - before for before, after in pairwise([*work_done, 2 * newest])) < newest / 2
 
 
 async def test_single_instance_is_a_cluster_that_commits_immediately(tmp_path: Path) -> None:
