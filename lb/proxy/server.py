@@ -48,7 +48,7 @@ from lb.proxy.overload import FdBudget
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.hooks import run_request_plugins
 from lb.proxy.shedder import OVERLOADED, LoadShedder
-from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.sockets.tls import HANDSHAKE_BYTES_MAX, TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
 from lb.proxy.tcp.client import TcpConnection
 from lb.proxy.worker_state import WorkerState
@@ -270,15 +270,16 @@ class ProxyServer(AdmissionServer):
         return wrapped
 
     def _hold_handshake(self, client: NewClient, transport: TlsTransport, data: bytes) -> bool:
-        """Make a TLS handshake take turns like a request, which costs less. Return whether it must wait."""
+        """Make a TLS handshake take turns like a request. Return whether `data` needs no further handling."""
         gate = self.gate
         key = self.queue_key(client.listener, direct_client(client.peer), b"", id(client))
         transport.decrypt_in_turns(gate, key)
         if not gate.must_wait(monotonic()):
-            return False
-        transport.pause_reading()
-        transport.deferred = data  # The ticket may outlive the connection, so it must not hold the data.
-        gate.enqueue(key, partial(self._resume_handshake, transport))
+            if len(data) <= HANDSHAKE_BYTES_MAX:
+                return False
+            data = transport.advance_handshake_partly(data)
+        if data:
+            transport.wait_for_turn(data, partial(self._resume_handshake, transport))
         return True
 
     def _resume_handshake(self, transport: TlsTransport) -> None:

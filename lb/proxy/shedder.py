@@ -162,8 +162,13 @@ class RequestGate:
 
     def hurry(self, ticket: Ticket) -> None:
         """Give a connection its turn now, because there is no memory for it to wait."""
-        self._queue.remove(ticket)
-        self.usage.add(ticket.client, self._run_turn(ticket))
+        if self.state.is_shedding and self.usage.is_heavy(ticket.client):
+            self.reject(
+                ticket
+            )  # It could otherwise use up the memory in order to overtake the light clients.
+        else:
+            self._queue.remove(ticket)
+            self.usage.add(ticket.client, self._run_turn(ticket))
 
     def reject_all(self) -> bool:
         """Reject the requests that wait, because the worker is stopping. Return whether there were any."""

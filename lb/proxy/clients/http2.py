@@ -959,7 +959,7 @@ class Http2Connection(Http2Socket):
         retry them.
         """
         self.deadline = now + TICK_S
-        if self._turns.ticket is not None and self.engine.deferred_bytes:
+        if self.engine.deferred_bytes and self._turns.postpones_goaway(now):
             return  # A GOAWAY would refuse the parked requests.
         elapsed = now - self._draining_since
         holding = self._goaway_fragile and elapsed < FRAGILE_DRAIN_S

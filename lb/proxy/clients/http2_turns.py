@@ -12,11 +12,14 @@ from lb.model import Listener
 from lb.net.request_queue import Ticket
 from lb.net.shedding import BEHIND_S
 from lb.proxy.shedder import RequestGate
+from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls import has_deferred_records
 
 # Input this small on a connection this young is decoded at once, because it may be a readiness check.
 PROBE_BYTES_MAX: Final = 256
 PROBE_AGE_MAX_S: Final = 1.0
+# Undecoded input postpones a GOAWAY for this long. A client can keep some waiting for as long as it likes.
+GOAWAY_POSTPONED_MAX_S: Final = 10.0
 
 
 class Http2Turns:
@@ -31,10 +34,11 @@ class Http2Turns:
             not rapid resets.
     """
 
-    __slots__ = ("_gate", "excused_until", "has_eof", "has_unread", "ticket")
+    __slots__ = ("_gate", "_goaway_at", "excused_until", "has_eof", "has_unread", "ticket")
 
     def __init__(self, gate: RequestGate) -> None:
         self._gate = gate
+        self._goaway_at = NEVER
         self.ticket: Ticket | None = None
         self.has_eof = False
         self.has_unread = False
@@ -52,6 +56,13 @@ class Http2Turns:
         if self.ticket is not None and now - self.ticket.since >= BEHIND_S:
             self.excused_until = now + BEHIND_S
         self.ticket, self.has_unread = None, False
+
+    def postpones_goaway(self, now: float) -> bool:
+        """Return whether a GOAWAY that is due at monotonic time `now` must wait for undecoded input."""
+        if self.ticket is None:
+            return False
+        self._goaway_at = min(self._goaway_at, now + GOAWAY_POSTPONED_MAX_S)
+        return now < self._goaway_at
 
     def cancel(self) -> None:
         """Leave the queue, because the connection is closed."""

@@ -30,6 +30,7 @@ from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from lb.http.client_info import ClientCertificate
+from lb.net.request_queue import Ticket
 from lb.net.tls import alert_name_from_error
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.raw_socket import read_remaining
@@ -39,6 +40,8 @@ RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in on
 NO_PROGRESS_BYTES_MAX: Final = 128 * 1024
 RECORD_HEADER_BYTES: Final = 5  # Its last two bytes are the length of the rest (RFC 8446 5.1).
 RECORDS_PER_CHECK: Final = 8  # The limit of the `RecordGate` is checked after this many records.
+# A handshake continues with this many bytes per turn. In tiny records, they cost as much as a key exchange.
+HANDSHAKE_BYTES_MAX: Final = 16 * 1024
 STEPS_PER_EMPTY_RECORD: Final = 16  # A record without plaintext may be a KeyUpdate, which derives new keys.
 
 
@@ -104,7 +107,9 @@ class RecordGate(Protocol):
 
     def count_steps(self, steps: int) -> None: ...
 
-    def enqueue(self, client: str, resume: Callable[[], None]) -> object: ...
+    def enqueue(self, client: str, resume: Callable[[], None]) -> Ticket: ...
+
+    def cancel(self, ticket: Ticket) -> None: ...
 
 
 class _SharedBuffers(threading.local):
@@ -152,6 +157,7 @@ class TlsTransport(asyncio.Transport):
         "_raw",
         "_record_layer",
         "_record_left",
+        "_ticket",
         "_tls",
         "client_certificate",
         "deadline",
@@ -198,12 +204,13 @@ class TlsTransport(asyncio.Transport):
         self._error: Exception | None = None
         self._gate: RecordGate | None = None
         self._client_key = ""
+        self._ticket: Ticket | None = None  # The latest place in the gate's queue.
         self._is_read_paused = False  # The application has paused reading.
         self._record_left = 0  # With a gate, the bytes of the current record that have not arrived.
         self._partial_header = b""  # With a gate, an incomplete record header, which OpenSSL has not seen.
         self.deferred = b""  # The rest of a read, which waits for a turn while reading is paused.
         self.deadline = NEVER  # The deadline for the handshake.
-        # If this returns true for a handshake's data, its owner passes the data again later, or aborts.
+        # If this returns true for a handshake's data, its owner has taken charge of the data.
         self.hold_handshake: Callable[[TlsTransport, bytes], bool] | None = None
         self.client_certificate: ClientCertificate | None = None  # set if the client presented one
 
@@ -242,7 +249,9 @@ class TlsTransport(asyncio.Transport):
         self._fail_handshake(error)
         self._phase = _CLOSED
         app = self._app
-        self.hold_handshake, self.deferred = None, b""
+        if self._ticket is not None and self._gate is not None:
+            self._gate.cancel(self._ticket)
+        self.hold_handshake, self._ticket, self.deferred = None, None, b""
         del self._app, self._observer  # Break the cycles, so no garbage collection is needed.
         # An alert explains the reset that follows it.
         app.connection_lost(self.alert_error or error or self._error)
@@ -312,6 +321,21 @@ class TlsTransport(asyncio.Transport):
     def decrypt_in_turns(self, gate: RecordGate, client_key: str) -> None:
         """Leave the records that exceed the gate's limit for one read to the turns of `client_key`."""
         self._gate, self._client_key = gate, client_key
+
+    def wait_for_turn(self, data: bytes, resume: Callable[[], None]) -> None:
+        """Keep `data` in `deferred`, and pause reading. Call `resume` in a turn, unless the socket closes."""
+        assert self._gate is not None, "internal error: the connection takes no turns"
+        self.deferred = data
+        self._raw.pause_reading()
+        self._ticket = self._gate.enqueue(self._client_key, resume)
+
+    def advance_handshake_partly(self, data: bytes) -> bytes:
+        """Give the handshake `HANDSHAKE_BYTES_MAX` of `data`. Return the rest if the handshake needs more."""
+        rest = self._advance_handshake(data[:HANDSHAKE_BYTES_MAX]) + data[HANDSHAKE_BYTES_MAX:]
+        if self._phase is _HANDSHAKING:
+            return rest
+        self.data_received(rest)
+        return b""
 
     def get_write_buffer_size(self) -> int:
         return self._raw.get_write_buffer_size()
@@ -506,9 +530,7 @@ class TlsTransport(asyncio.Transport):
         self._partial_header = b""
         while at < size and not ended and failure is None:
             if steps >= steps_max:
-                self.deferred = data[at:]
-                self._raw.pause_reading()
-                gate.enqueue(self._client_key, self._take_turn)
+                self.wait_for_turn(data[at:], self._take_turn)
                 break
             check_at = records + RECORDS_PER_CHECK
             while records < check_at and end + RECORD_HEADER_BYTES <= size:

@@ -50,6 +50,7 @@ from lb.net.shedding import (
 from lb.proxy import listener as listening
 from lb.proxy.clients.eviction import QUEUE_LENGTH_ESTIMATE, accept_queue_length, estimate_accept_queue_length
 from lb.proxy.clients.http2 import PARSE_BATCH_BYTES, Http2Connection
+from lb.proxy.clients.http2_turns import GOAWAY_POSTPONED_MAX_S
 from lb.proxy.shedder import (
     CHECK_EVERY,
     EXTRA_STARTS_MAX,
@@ -57,6 +58,7 @@ from lb.proxy.shedder import (
     STARTS_PER_ITERATION_MAX,
     QueueShedder,
 )
+from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 
 HEAVY, LIGHT = "127.0.0.2", "127.0.0.3"
@@ -252,6 +254,17 @@ def test_tls_handshake_waits_for_its_turn_or_is_rejected(protocol: str, padding:
         assert proxy.server.gate.usage.of("127.0.0.1") >= 2
 
 
+def test_tls_handshake_leaves_the_queue_when_it_times_out() -> None:
+    with serving() as (proxy, _), proxy.connect() as sock:
+        waiting = Backlog(proxy)
+        sock.sendall(in_records(hello_message(b"")))
+        waiting.wait_for(1)
+        transport = proxy.http_clients[0]._transport
+        assert isinstance(transport, TlsTransport)
+        proxy.call(lambda: transport.on_deadline(time.monotonic()))
+        waiting.wait_for(0)
+
+
 @pytest.mark.parametrize("protocol", ["h1", "h2"])
 def test_running_transfers_need_no_turn(protocol: str) -> None:
     body = bytes(300_000)  # Each direction needs several window updates.
@@ -326,6 +339,30 @@ def test_waiting_request_is_answered_before_the_end(protocol: str, event: str, s
         assert client.wait(stream).status == status
 
 
+def test_frames_that_wait_for_turns_postpone_a_goaway_only_for_a_while() -> None:
+    with Proxy([]) as proxy, connect(proxy) as client:
+        assert client.ask().ended
+        connection, waiting = proxy.http_clients[0], Backlog(proxy)
+        assert isinstance(connection, Http2Connection)
+        client.sock.sendall(frame(0xFF, 0, 0) * 100)  # Frames of an unknown type are ignored.
+        waiting.wait_for(1)
+
+        def drain() -> list[bool]:
+            connection.close_when_idle()
+            now, has_ended = time.monotonic(), []
+            for elapsed in (
+                0,
+                GOAWAY_POSTPONED_MAX_S / 2,
+                GOAWAY_POSTPONED_MAX_S,
+                2 * GOAWAY_POSTPONED_MAX_S,
+            ):
+                connection.on_deadline(now + elapsed)
+                has_ended.append(connection.end_reason == "drain")
+            return has_ended
+
+        assert proxy.call(drain) == [False, False, False, True]  # The notice precedes the end.
+
+
 @pytest.mark.parametrize("protocol", ["h1", "h2"])
 def test_waiting_bytes_are_counted_until_the_client_leaves(protocol: str) -> None:
     with ProtocolPair(protocol, "h1").run_proxy() as setup:
@@ -342,12 +379,19 @@ def test_waiting_bytes_are_counted_until_the_client_leaves(protocol: str) -> Non
         until(lambda: not held(), "the bytes to be released")
 
 
-def test_large_http1_request_does_not_wait_without_memory() -> None:
+@pytest.mark.parametrize(
+    ("heavy", "is_overloaded", "status"),
+    [(HEAVY, True, 200), ("127.0.0.1", False, 200), ("127.0.0.1", True, 503)],
+)
+def test_large_http1_request_does_not_wait_without_memory(
+    heavy: str, is_overloaded: bool, status: int
+) -> None:
     with ProtocolPair("h1", "h1").run_proxy() as setup, setup.client() as client:
-        Backlog(setup.proxy)
+        Backlog(setup.proxy).make_heavy(heavy)
+        setup.proxy.server.gate.state = LoopState(is_queueing=True, is_shedding=is_overloaded)
         setup.proxy.server.worker.buffer_budget = 0
         reply = client.ask(b"/", (b"x-a", b"1" * 7000), (b"x-b", b"1" * 7000))
-        assert (reply.status, reply.fields[b"connection"]) == (200, b"close")
+        assert (reply.status, reply.fields[b"connection"]) == (status, b"close")
 
 
 def test_cancelling_parked_requests_is_no_rapid_reset() -> None:

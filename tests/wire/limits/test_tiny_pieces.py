@@ -14,17 +14,19 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from harness.client_hellos import extension, hello_message, in_records
 from harness.wire import tcp
 from harness.wire.overload import Backlog
 from harness.wire.peers import ProtocolPair, ReceivedRequest
 from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, read_all, until
-from harness.wire.tls import PEM_FILES, TLS, connected, trusting_context
+from harness.wire.tls import PEM_FILES, TLS, connected, serving, trusting_context
 from http2.harness import Client, frame
 from lb.http1.framing import LAST_CHUNK, LOOKAHEAD_CHUNKS_MAX, ChunkedDecoder
 from lb.http2.sender import DATA, END_HEADERS, HEADERS, PREFACE, RST_STREAM, SETTINGS, WINDOW_UPDATE
 from lb.http2.settings import new_downstream_connection
 from lb.net.shedding import BEHIND_S
 from lb.proxy.shedder import STEPS_PER_READ_MAX, STEPS_PER_REQUEST, STEPS_PER_TURN_MAX
+from lb.proxy.sockets.tls import HANDSHAKE_BYTES_MAX, TlsTransport
 
 BODY = bytes(number % 251 for number in range(2 * STEPS_PER_TURN_MAX + 500))
 POST = b"POST / HTTP/1.1\r\nHost: a.example\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -167,6 +169,46 @@ def test_tls_close_is_handled_after_the_deferred_input(record_bytes: int, is_com
         assert read_all(sock)
         until(lambda: not proxy.running, "the request to end")
         assert [each.body for each in setup.asked] == [body] * is_complete
+
+
+def test_long_handshake_takes_several_turns() -> None:
+    hello = in_records(hello_message(extension(21, bytes(HANDSHAKE_BYTES_MAX // 2))), 1)
+    with serving() as (proxy, _), proxy.connect() as sock:
+        until(
+            lambda: proxy.clients and proxy.http_clients[0]._transport.get_extra_info("socket"), "the client"
+        )
+        waiting, transport = Backlog(proxy), proxy.http_clients[0]._transport
+        assert isinstance(transport, TlsTransport)
+        proxy.call(lambda: transport.data_received(hello))
+        waiting.release()
+        assert read_all(sock).startswith(b"\x15")  # Only the complete ClientHello causes this alert.
+        assert proxy.call(lambda: proxy.server.gate.usage.of("127.0.0.1")) > len(hello) // HANDSHAKE_BYTES_MAX
+
+
+def test_large_upload_can_follow_the_handshake_in_the_same_read() -> None:
+    body = BODY * 10
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = trusting_context().wrap_bio(incoming, outgoing, server_hostname="a.example")
+    run = ProtocolPair("h1", "h1").run_proxy(listener=replace(LISTENER, tls=TLS), material=PEM_FILES)
+    with run as setup, setup.proxy.connect() as sock:
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                tls.write(POST + b"%x\r\n%b\r\n" % (len(body), body) + LAST_CHUNK)
+                break
+            sock.sendall(outgoing.read())
+            incoming.write(sock.recv(65536))
+        send_at_once(setup.proxy, sock, outgoing.read())
+        until(lambda: [each.body for each in setup.asked] == [body], "the upload")
+
+
+def test_deferred_tls_records_leave_the_queue_with_their_connection(tmp_path: Path) -> None:
+    with tls_relay(tmp_path) as (proxy, sock, writer, _):
+        waiting = Backlog(proxy)
+        send_at_once(proxy, sock, b"".join(writer.key_update() for _ in range(20)))
+        waiting.wait_for(1)
+        (client,) = proxy.server.clients
+        proxy.call(lambda: client.kill("shutdown"))
+        waiting.wait_for(0)
 
 
 class RecordWriter:
