@@ -100,15 +100,16 @@ class RelaySocket:
         return True
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self.owner is None or self.transport is None:  # The connect task reports a failed handshake.
+        owner = self.owner  # Compiled code would not let a narrowed `self.owner` become None below.
+        if owner is None or self.transport is None:  # The connect task reports a failed handshake.
             return
         if not self.eof and not self.is_tls:  # The TLS transport does this itself.
             # A write may have failed before the peer's final data, such as an error message, was read.
             for data in read_remaining(self.transport):
                 if data:
                     self.data_received(data)
-        if self.owner is not None:
-            self.owner.on_reset(self)
+        if self.owner is not None:  # The data may have ended the relay.
+            owner.on_reset(self)
 
     def pause_writing(self) -> None:
         if self.owner is not None:

@@ -327,6 +327,25 @@ def test_terminating_listener_relays_a_cancel_request_unless_it_authenticates_cl
         assert CANCEL not in relay_once(proxy, CANCEL)
 
 
+def test_data_that_is_read_after_a_reset_can_end_the_relay() -> None:
+    with Origin(echo) as origin, tcp_proxy(origin) as proxy, proxy.connect() as client:
+        client.sendall(b"PING")
+        assert client.recv(1) == b"P"
+        (connection,) = proxy.server.clients
+        assert isinstance(connection, TcpConnection)
+        relay = connection._relay
+        assert relay is not None
+
+        def lose_connection() -> None:
+            relay.client.forward = relay._on_data_after_cancel_request
+            client.sendall(b"more")
+            until(lambda: has_unread_data(relay.client.transport), "the data to arrive")
+            relay.client.connection_lost(ConnectionResetError())
+
+        proxy.call(lose_connection)
+        assert logged(proxy)[0]["outcome"] == "client_error"
+
+
 def test_name_that_becomes_passthrough_during_the_handshake_is_not_decrypted() -> None:
     with by_name(listener=replace(TCP, tls=TLS), routes=[]) as proxy, proxy.connect() as client:
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
