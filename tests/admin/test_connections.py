@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import logging
+import re
 import socket
 from http.client import HTTPConnection
 from pathlib import Path
@@ -17,7 +19,8 @@ from admin.conftest import TOKENS, admin_with_tokens, bearer
 from harness.admin_api import WAIT_TIMEOUT_S
 from harness.waiting import async_until
 from lb.admin.framework import connections, middleware
-from lb.admin.framework.connections import KEPT_BODY_BYTES_MAX, AdminListener
+from lb.admin.framework.connections import KEPT_BODY_BYTES_MAX, AdminConnection, AdminListener
+from lb.errors import OperatorError
 
 pytestmark = pytest.mark.core
 
@@ -213,3 +216,20 @@ async def test_memory_is_returned_to_the_kernel_after_a_large_body(
     await server.shutdown(WAIT_TIMEOUT_S)
 
     assert steps == (["handled", "trimmed", "closed"] if is_large else ["handled", "closed"])
+
+
+async def test_an_incompatible_aiohttp_is_refused_before_any_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """aiohttp would no longer call the override, so responses would silently have no time limit."""
+    monkeypatch.delattr(web.RequestHandler, "finish_response")
+    listener = AdminListener(web.Server(cast("Any", None)))
+
+    with socket.socket() as sock, pytest.raises(OperatorError, match=r"aiohttp .* lacks finish_response"):
+        await listener.open(sock)
+
+
+def test_every_private_attribute_of_aiohttp_is_checked() -> None:
+    used = set(re.findall(r"self\.(_\w+)", inspect.getsource(AdminConnection))) - vars(AdminConnection).keys()
+
+    assert used == {name for name in connections.AIOHTTP_INTERNALS if name.startswith("_")}

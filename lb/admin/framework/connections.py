@@ -16,11 +16,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
+import aiohttp
 from aiohttp import StreamReader, web
 
 from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.framework.local_peers import PeerRefusedError, admit_local_peer
 from lb.admin.framework.middleware import SECURITY_HEADERS, problem_response
+from lb.errors import OperatorError
 from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
 from lb.net.ip import client_network
 from lb.support.local_socket import is_local_admin_socket
@@ -47,6 +49,17 @@ ACCEPT_PAUSE_S = 1.0  # Seconds to pause accepting after running out of file des
 REFUSAL_LOG_INTERVAL_S: Final = 60.0
 
 TLS_TIMEOUTS: Final = {"ssl_handshake_timeout": HEADER_TIMEOUT_S, "ssl_shutdown_timeout": TLS_SHUTDOWN_S}
+
+# The undocumented parts of `web.RequestHandler` that `AdminConnection` uses or overrides. aiohttp has no
+# public way to see the requests that are parsed but not yet handled, or to free them.
+AIOHTTP_INTERNALS: Final = (
+    "_messages",
+    "_parser",
+    "_task_handler",
+    "finish_response",
+    "handle_error",
+    "start",
+)
 
 log = logging.getLogger("lb.admin.http")
 
@@ -77,7 +90,8 @@ class AdminListener:
         self._refusal_throttle = LogThrottle(REFUSAL_LOG_INTERVAL_S)
 
     async def open(self, sock: socket.socket) -> None:
-        """Start accepting on a TCP or Unix socket."""
+        """Start accepting on a TCP or Unix socket. Raise OperatorError if aiohttp is incompatible."""
+        _require_aiohttp_internals(self.server())
         self._loop = asyncio.get_running_loop()
         self._sock = sock
         self._is_local_admin = is_local_admin_socket(sock.getsockname())
@@ -351,6 +365,15 @@ class AdminConnection(web.RequestHandler):
         if self.transport is not None:
             self.transport.write(b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\n\r\n")
         self.force_close()
+
+
+def _require_aiohttp_internals(handler: web.RequestHandler) -> None:
+    if missing := [name for name in AIOHTTP_INTERNALS if not hasattr(handler, name)]:
+        raise OperatorError(
+            f"the admin API cannot enforce its limits with aiohttp {aiohttp.__version__}, "
+            f"whose request handler lacks {', '.join(missing)}",
+            "install an earlier version of aiohttp or a later version of Accord",
+        )
 
 
 def connection_of(request: web.Request) -> AdminConnection:
