@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +15,7 @@ from certificates.test_acme_invalid_responses import FaultyCa, Said, faulty_ca, 
 from harness.waiting import async_until
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order import order_process
-from lb.certificates.order.order_process import OrderProcess
+from lb.certificates.order.order_process import OrderProcess, TransientError
 from lb.errors import OperatorError
 
 __all__ = ["faulty_ca"]
@@ -68,3 +70,23 @@ async def test_killed_process_fails_its_order_and_is_replaced(faulty_ca: FaultyC
             await stalled
         await orders._process.wait()
         assert isinstance(await orders.run(order_request(faulty_ca)), msg.Issued)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_failure_after_an_installation_asks_for_an_upgrade_and_is_retried_soon(
+    faulty_ca: FaultyCa, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_replaced: bool
+) -> None:
+    """The usual backoff would grow to a day, and would outlast the upgrade."""
+    python = tmp_path / "python"
+    python.write_text("#!/bin/sh\nhead -c 1 > /dev/null\necho No module named order_server >&2\n")
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    if is_replaced:
+        monkeypatch.setattr(order_process, "build_id_on_disk", lambda: "other")
+    orders = OrderProcess()
+
+    with pytest.raises(OperatorError, match="process died") as raised:
+        await orders.run(order_request(faulty_ca))
+    await orders.close()
+
+    assert isinstance(raised.value, TransientError) == ("lb upgrade" in raised.value.message) == is_replaced

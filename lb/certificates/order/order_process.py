@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from lb.certificates.order import order_messages as msg
 from lb.errors import OperatorError, error_reason
+from lb.ipc.build_id import BUILD_ID, build_id_on_disk
 from lb.ipc.message import decode_message, encode_message
 
 log = logging.getLogger(__name__)
@@ -36,7 +37,7 @@ class CaRefusedError(OperatorError):
 
 
 class TransientError(OperatorError):
-    """The CA was unreachable or had an internal error, so the same order may soon succeed."""
+    """The same order may soon succeed: the CA had an outage, or this instance awaits `lb upgrade`."""
 
 
 class RateLimitedError(CaRefusedError):
@@ -61,6 +62,9 @@ class OrderProcess:
 
     Its imports take a second of CPU time, and a new connection to the CA costs as much as an order, so
     both are reused. The process exits `IDLE_S` after the last request, which frees its memory.
+
+    After an installation, the process runs the new code under the old controller. Requests are still
+    tried, because refusing them would let certificates expire on an instance that is never upgraded.
     """
 
     def __init__(self) -> None:
@@ -119,6 +123,11 @@ class OrderProcess:
             if result is None:
                 await _abort(connection)
         if result is None:
+            if await asyncio.to_thread(build_id_on_disk) != BUILD_ID:
+                raise TransientError(
+                    "the ACME client process died, and the installed version of Accord differs from the "
+                    "running version: run `lb upgrade`"
+                )
             raise OperatorError(f"the ACME client process died: {await self._last_error()}")
         self._idle.append(connection)
         return result
