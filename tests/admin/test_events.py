@@ -7,6 +7,7 @@ import random
 import re
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, replace
 from http.client import HTTPConnection
 from pathlib import Path
@@ -517,3 +518,15 @@ def test_revision_gap_compacts_the_earlier_history() -> None:
 
     assert (log.compacted, log.newest) == (9, 11)
     assert [each.revision for each in log.events_after(9)] == [10, 11]
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize(("size", "status"), [(0, 200), (events.IGNORED_BODY_BYTES_MAX + 1, 413)])
+def test_stream_does_not_keep_a_large_request_body(
+    admin_api: AdminHarness, size: int, status: int, is_chunked: bool
+) -> None:
+    """Some clients send an empty chunked body with every request."""
+    with closing(HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)) as client:
+        client.request("GET", "/v1/events", iter([bytes(size)]) if is_chunked else bytes(size))
+        with client.getresponse() as response:
+            assert response.status == status

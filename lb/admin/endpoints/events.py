@@ -29,7 +29,7 @@ from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.auth.access import CALLER
 from lb.admin.controller_api import ControllerApi
-from lb.admin.framework.middleware import SECURITY_HEADERS
+from lb.admin.framework.middleware import SECURITY_HEADERS, read_json_body
 from lb.admin.framework.operation_decorator import EVENTS, Operation, Permission
 from lb.admin.views import linearize_read
 from lb.cluster.log.state_machine import AppliedEntry
@@ -48,6 +48,7 @@ from lb.support.fast_dataclass import dataclass
 HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_AGE_MAX_S: Final = 600.0
 HISTORY_BYTES_MAX: Final = 4 << 20
+IGNORED_BODY_BYTES_MAX: Final = 1024  # A request body stays in memory for as long as its stream is open.
 WATCHERS_MAX: Final = 1024  # Open streams. Half of them are the reserve, and one token gets half at most.
 # A stream is closed as slow if more than this accumulates while one write to it is blocked.
 LAG_EVENTS_MAX: Final = 1_000
@@ -249,6 +250,7 @@ class EventHandlers:
             self.limiter.release(owner)
 
     async def _open_stream(self, request: web.Request) -> web.StreamResponse:
+        await read_json_body(request, IGNORED_BODY_BYTES_MAX)
         start = start_revision(request)
         self._require_leader()
         await self._catch_up_event_log()
