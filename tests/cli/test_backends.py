@@ -51,6 +51,17 @@ def test_export_is_valid_config(admin_api: AdminHarness) -> None:
     assert "one is draining" in result.stderr
 
 
+def test_export_leaves_out_backends_that_a_deploy_has_replaced(admin_api: AdminHarness) -> None:
+    upstream = admin_api.get("/v1/upstreams/app").plain
+    upstream["backends"][0] |= {"state": "draining", "replaced": True}
+    with fake_admin() as fake:
+        fake.says("GET /v1/upstreams/app", upstream)
+        result = run("upstream", "export", "app", LB_ADMIN=fake.address)
+
+    assert tomllib.loads(result.stdout)["upstream"]["app"]["backends"] == [{"address": "127.0.0.1:9002"}]
+    assert result.stderr == "127.0.0.1:9001 was replaced by a deploy, so it is not exported\n"
+
+
 def test_backend_lifecycle(admin_api: AdminHarness) -> None:
     address = "127.0.0.1:9009"
 

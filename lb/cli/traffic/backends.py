@@ -243,15 +243,16 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
 def export(upstream: str) -> None:
     """Print an upstream's current backends as TOML for the config file.
 
-    Backend states such as "draining" are not exported.
+    Backends that a deploy has replaced are left out. Backend states such as "draining" are not exported.
 
     \b
     Examples:
       lb upstream export app
     """
     data = resolve_admin_client().get(api.Upstream, api_path("v1", "upstreams", upstream))
+    current = [each for each in data["backends"] if not each.get("replaced")]
     entries = []
-    for each in data["backends"]:
+    for each in current:
         entry: dict[str, object] = {"address": each["address"]}
         entry |= {"name": each["name"]} if each["name"] else {}
         entry |= {"weight": each["weight"]} if each["weight"] != 1 else {}
@@ -267,8 +268,11 @@ def export(upstream: str) -> None:
         echo(f"  {{ {fields} }},")
     echo("]")
     for each in data["backends"]:
-        if each["state"] != "active":
-            echo_err(f"{each['name'] or each['address']} is {each['state']}; the state is not exported")
+        name = each["name"] or each["address"]
+        if each.get("replaced"):
+            echo_err(f"{name} was replaced by a deploy, so it is not exported")
+        elif each["state"] != "active":
+            echo_err(f"{name} is {each['state']}; the state is not exported")
 
 
 @upstream.command("remove")
