@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from cli.harness import run
 from harness.admin_api import AdminHarness
+from harness.waiting import async_until
 from lb.admin.stats.alarms import ALARMS
 
 pytestmark = pytest.mark.core
@@ -145,3 +147,20 @@ def test_usual_error_rate_raises_no_alarm(admin_api: AdminHarness) -> None:
         requests(admin_api, _200=50, _404=50)
 
     assert admin_api.get("/v1/status").plain["alarms"] == []
+
+
+def test_member_stops_reporting_not_ready_as_soon_as_it_is_ready(admin_api: AdminHarness) -> None:
+    alarms = admin_api.admin.alarms
+    admin_api.instance.why_unready = "waiting for the workers to start serving"
+    clients_wait(admin_api)
+
+    async def refresh_once() -> None:
+        refreshing = asyncio.create_task(alarms.run())
+        await async_until(lambda: "not-ready" in alarms.for_peers, 60)
+        refreshing.cancel()
+
+    admin_api.run(refresh_once())
+    admin_api.instance.why_unready = ""
+
+    assert "not-ready" not in alarms.for_peers
+    assert "accept-paused" in alarms.for_peers

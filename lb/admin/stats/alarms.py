@@ -64,7 +64,7 @@ class AlarmMonitor:
 
     def __init__(self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory) -> None:
         self._instance, self._recent, self._history = instance, recent, history
-        self.for_peers: dict[str, str] = {}  # Alarm name -> text, as reported to other members.
+        self._sampled: dict[str, str] = {}  # Alarm name -> text, as of the last refresh.
         self.admin_limiters: list[FairLimiter] = []
 
     def limiters(self) -> list[FairLimiter]:
@@ -78,13 +78,21 @@ class AlarmMonitor:
             found.setdefault(limiter.name, set()).update(limiter.held_back())
         return {name: sorted(owners)[:OWNERS_LISTED_MAX] for name, owners in found.items() if owners}
 
+    @property
+    def for_peers(self) -> dict[str, str]:
+        """The text of each alarm that is reported to other members, by the alarm's name."""
+        # The first refresh precedes the workers' start, so this alarm must not wait for the next one.
+        if "not-ready" in self._sampled and not self._instance.not_ready_reason():
+            return {name: text for name, text in self._sampled.items() if name != "not-ready"}
+        return self._sampled
+
     async def run(self) -> None:
         """
         Refresh `for_peers` periodically until cancelled, so that other members can show our alarms.
         """
         while True:
             cluster = self._instance.cluster.status()
-            self.for_peers = await compute_from_counters_in_thread(
+            self._sampled = await compute_from_counters_in_thread(
                 partial(self._alarms_for_peers, cluster), self._instance
             )
             await sleep_aligned(REFRESH_S)
