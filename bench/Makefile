@@ -17,26 +17,27 @@ TCP_OPTIONS :=
 HTTP3_OPTIONS :=
 # The HTTP/3 benchmark needs a newer Caddy than Debian 12's. micromamba installs it here.
 HTTP3_CADDY ?= out/caddy/bin/caddy
-# The `lb` program of another build, such as the last release, with which `footprint` compares this one.
+# The `lb` program of another build, such as the last release, with which `compare` and `footprint` compare this one.
 BASE ?=
+BUILDS = --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--also base=$(BASE))
 
 .PHONY: compare cluster footprint instructions instructions-python reloads servers
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
-	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
-	$(BIN)/python bench/stress.py --lb $(COMPILED)/venv/bin/lb $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
-	$(BIN)/python bench/many_certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
-	$(BIN)/python bench/hosts.py --lb $(COMPILED)/venv/bin/lb $(HOSTS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
-	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	$(BIN)/python bench/edge.py $(BUILDS) $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
+	$(BIN)/python bench/stress.py $(BUILDS) $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	$(BIN)/python bench/many_certificates.py $(BUILDS) $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
+	$(BIN)/python bench/hosts.py $(BUILDS) $(HOSTS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	$(BIN)/python bench/tcp.py $(BUILDS) $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	if [ "$(ACCORD_HTTP3)" != 0 ] && command -v $(HTTP3_CADDY) >/dev/null; then \
-	  $(BIN)/python bench/http3.py --lb $(COMPILED)/venv/bin/lb --caddy $(HTTP3_CADDY) $(HTTP3_OPTIONS) >out/part.md; \
+	  $(BIN)/python bench/http3.py $(BUILDS) --caddy $(HTTP3_CADDY) $(HTTP3_OPTIONS) >out/part.md; \
 	else echo "HTTP/3 was not measured, because it needs a build with HTTP/3, and Caddy 2.11 or newer." \
 	  "To get Caddy, install micromamba or set HTTP3_CADDY to the program." >out/part.md; \
 	fi && { cat out/part.md; echo; } | tee -a $(RESULT)
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
 	    --applications '--applications --log combined' '--applications --tls'; do \
-	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
+	  $(BIN)/python bench/compare.py $$options $(BUILDS) --only nginx,haproxy,caddy,accord,accord-pure \
 	    --rounds 3 --seconds 3 --out out/part.md $(OPTIONS) && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done
 

@@ -12,6 +12,7 @@ COLOURS = {
     "haproxy": "#9ca3af",
     "caddy": "#d1d5db",
 }
+OTHER_BUILD_COLOUR = "#60a5fa"
 
 
 def chart(cases: Mapping[str, Mapping[str, float]]) -> str:
@@ -27,7 +28,7 @@ def chart(cases: Mapping[str, Mapping[str, float]]) -> str:
             pieces += [
                 f'<text x="{LEFT - 8}" y="{middle}" text-anchor="end">{name}</text>',
                 f'<rect x="{LEFT}" y="{y}" width="{width}" height="{BAR - 3}" rx="2"'
-                f' fill="{COLOURS[name]}"/>',
+                f' fill="{COLOURS.get(name, OTHER_BUILD_COLOUR)}"/>',
                 f'<text x="{LEFT + width + 6}" y="{middle}">{cost:.1f}</text>',
             ]
             y += BAR

@@ -15,6 +15,7 @@ read the table.
     python bench/compare.py --tls                          # the same over TLS 1.3
     python bench/compare.py --applications                 # responses of Django, Rails and others
     python bench/compare.py --lb DIR/bin/lb --only nginx,accord,accord-pure
+    python bench/compare.py --also old=/other/bin/lb       # a second build in the same rounds
 
 All traffic uses free loopback ports, and every process that was started is stopped by its pid.
 """
@@ -42,9 +43,11 @@ from pathlib import Path
 from chart import chart
 from closed_loop import POSTED
 from proxy_configs import (
+    PROXY_NAMES,
     BenchError,
     Proxy,
     accord,
+    add_build_arguments,
     backend_config,
     caddy,
     certificate,
@@ -58,8 +61,6 @@ from proxy_configs import (
 from sample_app import HEADER_BLOCKS
 
 ROOT = Path(__file__).resolve().parent.parent
-# "accord-pure" is for comparison with another build given by `--lb`.
-NAMES = ("nginx", "haproxy", "caddy", "accord", "accord-pure")
 SIZES = {"1k": 1024, "64k": 65536}
 # In order: 1 KiB with a new connection per request; a 64 KiB POST; a 100 MiB file; 1 KiB in an open
 # loop at half of the first proxy's maximum rate.
@@ -383,13 +384,16 @@ def report(results: Results, arguments: argparse.Namespace) -> str:
     kind = "every request different" if arguments.vary else "12 browser headers"
     if arguments.tls:
         kind += "; TLS 1.3, P-256"
+    others = [name for name, _ in arguments.also]
     lines = [
         f"{platform.machine()}, {cpu_model()}, Linux {platform.release()}; {versions(arguments)}.",
         f"Median of {arguments.rounds} rounds in turn, {arguments.seconds} s each; "
         f"wrk, {CONNECTIONS} connections, {kind}; access logs and keep-alive on for all.",
         "",
-        "| body | proxy | CPU µs/request | x nginx | x HAProxy | requests/s | p99 ms | core 0 busy |",
-        "|---|---|---:|---:|---:|---:|---:|---:|",
+        "| body | proxy | CPU µs/request | x nginx | x HAProxy |"
+        + "".join(f" x {other} |" for other in others)
+        + " requests/s | p99 ms | core 0 busy |",
+        "|---|---|" + "---:|" * (6 + len(others)),
     ]
     for (size, name), turns in results.items():
         timed = size in (*SIZES, *KINDS, *APPLICATIONS)  # wrk times each request.
@@ -399,6 +403,7 @@ def report(results: Results, arguments: argparse.Namespace) -> str:
             f"{statistics.median(turn.cost_us for turn in turns):.1f}",
             ratio(results, size, name, "nginx"),
             ratio(results, size, name, "haproxy"),
+            *(ratio(results, size, name, other) for other in others),
             f"{statistics.median(turn.requests / turn.seconds for turn in turns):,.0f}",
             f"{statistics.median(turn.p99_ms for turn in turns):.1f}" if timed else "-",
             f"{statistics.median(turn.cpu_seconds / turn.seconds for turn in turns):.0%}",
@@ -490,7 +495,7 @@ def comma_list(allowed: tuple[str, ...]) -> Callable[[str], list[str]]:
 def parse_arguments() -> argparse.Namespace:
     """Read the command line."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--only", type=comma_list(NAMES), default=list(NAMES[:-1]), metavar="A,B")
+    parser.add_argument("--only", type=comma_list(PROXY_NAMES), default=list(PROXY_NAMES[:-1]), metavar="A,B")
     parser.add_argument("--size", type=comma_list((*SIZES, *KINDS)), default=list(SIZES))
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=int, default=5, help="the duration of one run")
@@ -500,7 +505,7 @@ def parse_arguments() -> argparse.Namespace:
         "--applications", action="store_true", help="use responses like those of real applications"
     )
     parser.add_argument("--log", default="json", help="the format of Accord's access log")
-    parser.add_argument("--lb", default=checkout_lb(), help="the command that runs Accord")
+    add_build_arguments(parser)
     parser.add_argument("--out", type=Path, help="write the table to this file too")
     parser.add_argument("--chart", type=Path, help="draw the costs into this file, as SVG")
     parser.add_argument("--keep", type=Path, help="keep the configs and logs in this directory")
@@ -568,6 +573,7 @@ def start_proxies(
         "accord-pure": lambda: accord(directory, backends, checkout_lb(), pem, "accord-pure", log),
     }
     made = [makers[name]() for name in arguments.only]
+    made += [accord(directory, backends, lb, pem, name, log) for name, lb in arguments.also]
     for proxy in made:
         proxy.scheme, proxy.port = ("https", proxy.tls_port) if pem else ("http", proxy.port)
     return [stack.enter_context(running(proxy, PROXY_CORE, directory)) for proxy in made]

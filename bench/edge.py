@@ -30,7 +30,7 @@ from edge_traffic.certificates import CERTIFICATE_ROWS, measure_certificates
 from edge_traffic.connections import MEMORY_WORKLOADS, measure_memory, measure_resumption
 from edge_traffic.cpu import WORKLOADS, measure_cpu
 from edge_traffic.testbed import LOAD_CORE, PEERS, Samples, Testbed
-from proxy_configs import checkout_lb, run_script
+from proxy_configs import add_build_arguments, run_script, selected_builds
 
 CERTIFICATE_ROUNDS_MAX = 3  # Each round starts every proxy again.
 
@@ -132,30 +132,15 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def add_build_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options that select the builds of Accord."""
-    parser.add_argument("--lb", default=checkout_lb(), help="the command that runs Accord")
-    parser.add_argument(
-        "--also", action="append", default=[], metavar="NAME=COMMAND", help="measure another Accord build too"
-    )
-
-
-def absolute(command: str) -> str:
-    """Make a relative program path absolute, because the proxies run in a temporary directory."""
-    return os.path.abspath(command) if os.path.exists(command) else command
-
-
 @contextlib.contextmanager
 def running_testbed(arguments: argparse.Namespace) -> Iterator[tuple[Testbed, contextlib.ExitStack]]:
     """Prepare this process to generate load. Yield the testbed, and the stack that stops its servers."""
-    commands = {"accord": arguments.lb, **dict(build.split("=", 1) for build in arguments.also)}
-    builds = {name: absolute(command) for name, command in commands.items()}
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     os.sched_setaffinity(0, [LOAD_CORE])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # The exit stops the servers.
     with tempfile.TemporaryDirectory(prefix="edge-") as directory, contextlib.ExitStack() as stack:
-        yield Testbed(Path(directory), builds, stack), stack
+        yield Testbed(Path(directory), selected_builds(arguments), stack), stack
 
 
 def main() -> int:

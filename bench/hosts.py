@@ -1,7 +1,7 @@
 """
 The cost of runtime host names and their certificates, compared with Caddy's on-demand TLS.
 
-    python bench/hosts.py [--lb COMMAND] [--caddy PROGRAM] [--names 10000] [--orders 40]
+    python bench/hosts.py [--lb COMMAND] [--also NAME=COMMAND] [--caddy PROGRAM] [--names 10000] [--orders 40]
 
 It needs Pebble, and Caddy 2.11 or later. Each of the names has a stored certificate in Accord. Caddy
 reads nothing about a name before its first handshake, so it is measured without stored certificates.
@@ -26,6 +26,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
@@ -34,7 +35,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from many_certificates import cpu_seconds, descendants
-from proxy_configs import BenchError, checkout_lb, free_port, program, run_script, spelt_for
+from proxy_configs import (
+    BenchError,
+    add_build_arguments,
+    free_port,
+    median_and_range,
+    program,
+    run_script,
+    selected_builds,
+    spelt_for,
+)
 
 from harness.acme_servers import Pebble
 from harness.dns_server import DnsServer
@@ -53,7 +63,7 @@ ADD_MS_TARGET = 15.0  # With the names in the config file, a reload takes 500 ti
 ACCORD_CONFIG = """
 [instance]
 workers = 1
-data_dir = "{directory}/data"
+data_dir = "{directory}/{name}.data"
 [access_log]
 output = "off"
 [admin]
@@ -157,8 +167,23 @@ class Server:
         return (self.cpu_s() - before) / count * 1000
 
 
+class Footprint(NamedTuple):
+    """The CPU seconds until a proxy is ready, for each start, and its idle memory."""
+
+    starts_s: list[float]
+    memory_mib: float
+
+
+class Changes(NamedTuple):
+    """The CPU milliseconds to add a name, for a first order, and for each further order."""
+
+    add_ms: float
+    first_order_ms: float
+    order_ms: float
+
+
 class Bench:
-    """The ports, the CA and the directory that both proxies use in turn."""
+    """The ports, the CA and the directory that the proxies use in turn."""
 
     def __init__(self, directory: Path, dns: DnsServer, orders: int) -> None:
         self.directory = directory
@@ -171,7 +196,9 @@ class Bench:
     def write_config(self, name: str, template: str, more: str = "") -> str:
         """Write a config file, and return its path."""
         ports = {"http": self.http, "https": self.https, "admin": self.admin}
-        text = template.format(directory=self.directory, ca=self.ca.directory, ca_file=self.ca.ca, **ports)
+        text = template.format(
+            directory=self.directory, name=name, ca=self.ca.directory, ca_file=self.ca.ca, **ports
+        )
         (self.directory / name).write_text(text + more)
         return str(self.directory / name)
 
@@ -194,16 +221,18 @@ class Bench:
             process.send_signal(signal.SIGINT)
             process.wait()
 
-    def start_and_idle(self, command: Sequence[str], ready_path: str) -> tuple[float, float]:
-        """Return the median CPU seconds until a proxy is ready, and its idle memory in MiB."""
-        starts, memory = [], 0.0
+    def start_and_idle(self, commands: dict[str, list[str]], ready_path: str) -> dict[str, Footprint]:
+        """Start the proxies in turn, `STARTS` times each, and return their footprints by name."""
+        starts: dict[str, list[float]] = {name: [] for name in commands}
+        memory = {}
         for number in range(STARTS):
-            with self.running(command, ready_path) as server:
-                starts.append(server.cpu_s())
-                if number == 0:
-                    server.settle()
-                    memory = server.memory_mib()
-        return median(starts), memory
+            for name, command in commands.items():
+                with self.running(command, ready_path) as server:
+                    starts[name].append(server.cpu_s())
+                    if number == 0:
+                        server.settle()
+                        memory[name] = server.memory_mib()
+        return {name: Footprint(starts[name], memory[name]) for name in commands}
 
     def wait_until_served(self, name: str, client: ssl.SSLContext) -> None:
         """Wait until a handshake for the name succeeds."""
@@ -233,8 +262,8 @@ def store_certificates(acme_directory: Path, names: Sequence[str], issuer: str) 
         path.write_bytes(file_content(text.decode(), issuer, int(now.timestamp())))
 
 
-def measure_caddy(bench: Bench, caddy: str) -> tuple[float, float, float]:
-    """Return the start time, the idle memory and the milliseconds per order."""
+def measure_caddy(bench: Bench, caddy: str) -> tuple[Footprint, float]:
+    """Return Caddy's footprint and the milliseconds per order."""
     command = [
         caddy,
         "run",
@@ -249,15 +278,15 @@ def measure_caddy(bench: Bench, caddy: str) -> tuple[float, float, float]:
         for name in bench.new_names[1:]:
             bench.wait_until_served(name, client)
 
-    start_s, memory = bench.start_and_idle(command, "/")
+    footprint = bench.start_and_idle({"caddy": command}, "/")["caddy"]
     with bench.running(command, "/") as server:
         bench.wait_until_served(bench.new_names[0], client)
-        return start_s, memory, server.cpu_ms_each(order_all, len(bench.new_names) - 1)
+        return footprint, server.cpu_ms_each(order_all, len(bench.new_names) - 1)
 
 
-def measure_orders(bench: Bench, server: Server) -> tuple[float, float]:
+def measure_orders(bench: Bench, server: Server, acme: str) -> tuple[float, float]:
     """Return the CPU milliseconds for a first order, which starts a process, and for each further one."""
-    client, acme = ssl.create_default_context(cadata=bench.ca.root()), str(bench.directory / "data/acme")
+    client = ssl.create_default_context(cadata=bench.ca.root())
 
     def order(names: Sequence[str]) -> None:
         for name in names:
@@ -272,14 +301,9 @@ def measure_orders(bench: Bench, server: Server) -> tuple[float, float]:
     )
 
 
-def measure(
-    bench: Bench, lb: list[str], caddy: str, count: int
-) -> list[tuple[str, float, float | None, float]]:
-    """Return each row's title, Accord's value, Caddy's value and the target."""
-    caddy_start_s, caddy_mib, caddy_order_ms = measure_caddy(bench, caddy)
-    config = bench.write_config("lb.toml", spelt_for(lb, ACCORD_CONFIG), bench.ca.section)
-    command = [*lb, "run", "-c", config]
-    empty_start_s, empty_mib = bench.start_and_idle(command, "/readyz")
+def measure_changes(bench: Bench, lb: str, command: list[str], count: int) -> Changes:
+    """Give an instance `count` names with certificates, and then measure additions and orders."""
+    acme = Path(f"{command[-1]}.data/acme")  # The data directory is named after the config file.
     names = [f"shop{number}.customers.example" for number in range(count)]
     (bench.directory / "names.txt").write_text("\n".join(names))
 
@@ -292,29 +316,60 @@ def measure(
                 raise BenchError("the admin API did not add a name")
 
     with bench.running(command, "/readyz") as server:
-        store_certificates(
-            bench.directory / "data/acme", names, issuer_of(Acme(directory=bench.ca.directory))
-        )
-        sync = [*lb, "host", "sync", "customers", str(bench.directory / "names.txt")]
+        store_certificates(acme, names, issuer_of(Acme(directory=bench.ca.directory)))
+        sync = [*shlex.split(lb), "host", "sync", "customers", str(bench.directory / "names.txt")]
         admin = os.environ | {"LB_ADMIN": f"127.0.0.1:{bench.admin}"}
         subprocess.run(sync, check=True, env=admin, stdout=subprocess.DEVNULL)
         add_ms = server.cpu_ms_each(add_names, ADDITIONS)
-        first_ms, order_ms = measure_orders(bench, server)
-    start_s, mib = bench.start_and_idle(command, "/readyz")
-    print(f"An empty instance starts in {empty_start_s:.2f} s and uses {empty_mib:.0f} MiB.")
-    print(f"The first order after a pause also starts the order process, and takes {first_ms:.0f} ms.\n")
-    return [
-        ("CPU to add a name, without its order (ms)", add_ms, None, ADD_MS_TARGET),
-        ("CPU per order (ms)", order_ms, caddy_order_ms, 5 * caddy_order_ms),
-        ("CPU to start (s)", start_s, caddy_start_s, 1.3 * empty_start_s),
-        ("Idle memory (MiB)", mib, caddy_mib, 1.15 * empty_mib),
-    ]
+        return Changes(add_ms, *measure_orders(bench, server, str(acme)))
+
+
+def compare(bench: Bench, builds: dict[str, str], caddy: str, count: int) -> None:
+    """Measure Caddy and the builds, and print the table. The targets apply to the first build."""
+    peer, peer_order_ms = measure_caddy(bench, caddy)
+    commands = {}
+    for name, lb in builds.items():
+        config = bench.write_config(f"{name}.toml", spelt_for(lb, ACCORD_CONFIG), bench.ca.section)
+        commands[name] = [*shlex.split(lb), "run", "-c", config]
+    empty = bench.start_and_idle(commands, "/readyz")
+    changes = [measure_changes(bench, lb, commands[name], count) for name, lb in builds.items()]
+    full = bench.start_and_idle(commands, "/readyz").values()
+
+    print(f"| {count:,} names | {' | '.join(builds)} | Caddy | Target | Reached |")
+    print(f"|---|{'--:|' * (len(builds) + 2)}---|")
+    additions = [[each.add_ms] for each in changes]
+    print_row("CPU to add a name, without its order (ms)", additions, [], ADD_MS_TARGET)
+    print_row("CPU per order (ms)", [[each.order_ms] for each in changes], [peer_order_ms], 5 * peer_order_ms)
+    start_target_s, memory_target_mib = (
+        1.3 * median(empty["accord"].starts_s),
+        1.15 * empty["accord"].memory_mib,
+    )
+    print_row("CPU to start (s)", [each.starts_s for each in full], peer.starts_s, start_target_s)
+    print_row("Idle memory (MiB)", [[each.memory_mib] for each in full], [peer.memory_mib], memory_target_mib)
+    print_row("CPU to start without names (s)", [each.starts_s for each in empty.values()], [])
+    print_row("Idle memory without names (MiB)", [[each.memory_mib] for each in empty.values()], [])
+    first_orders = [[each.first_order_ms] for each in changes]
+    print_row("CPU for a first order, which starts the order process (ms)", first_orders, [])
+
+
+def print_row(title: str, builds: list[list[float]], caddy: list[float], target: float | None = None) -> None:
+    """Print the samples of each build and of Caddy, and whether the first build reaches the target."""
+
+    def cell(samples: list[float]) -> str:
+        if len(samples) > 1:
+            return median_and_range(samples)
+        return f"{samples[0]:.2f}" if samples else "-"
+
+    verdict = (
+        "- | -" if target is None else f"{target:.2f} | {'yes' if median(builds[0]) <= target else 'NO'}"
+    )
+    print(f"| {title} | {' | '.join(map(cell, [*builds, caddy]))} | {verdict} |")
 
 
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--lb", default=checkout_lb(), help="the command that runs Accord")
+    add_build_arguments(parser)
     parser.add_argument("--caddy", help="the path of Caddy, if it is not on the PATH")
     parser.add_argument("--names", type=int, default=10_000, help="the number of existing names")
     parser.add_argument("--orders", type=int, default=40, help="the number of certificates to order")
@@ -322,11 +377,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="hosts-") as directory, DnsServer() as dns:
         bench = Bench(Path(directory), dns, options.orders + 1)
         with bench.ca.running():
-            rows = measure(bench, shlex.split(options.lb), options.caddy or program("caddy"), options.names)
-    print(f"| {options.names:,} names | Accord | Caddy | Target | Reached |\n|---|--:|--:|--:|---|")
-    for title, accord, caddy, target in rows:
-        peer = "-" if caddy is None else f"{caddy:.2f}"
-        print(f"| {title} | {accord:.2f} | {peer} | {target:.2f} | {'yes' if accord <= target else 'NO'} |")
+            compare(bench, selected_builds(options), options.caddy or program("caddy"), options.names)
 
 
 if __name__ == "__main__":

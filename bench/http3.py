@@ -3,7 +3,7 @@ Compare the CPU time of HTTP/3 reverse proxying in Accord and Caddy.
 
 Both use one core, write an access log, and take turns in each round. nginx and libcurl use another core.
 
-    python bench/http3.py --lb out/compiled/venv/bin/lb --caddy out/caddy/bin/caddy
+    python bench/http3.py --lb out/compiled/venv/bin/lb --caddy out/caddy/bin/caddy [--also old=/other/bin/lb]
 
 `make compiled` builds Accord, and `packaging/install_packages.sh bench` installs Caddy.
 """
@@ -15,9 +15,7 @@ import contextlib
 import os
 import re
 import shutil
-import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -27,15 +25,16 @@ from edge_traffic.configs import Ports
 from edge_traffic.testbed import LOAD_CORE, PROXY_CORE, Server
 from proxy_configs import (
     BenchError,
+    add_build_arguments,
     certificate,
     free_port,
     nginx_head,
     nginx_temp_paths,
     program,
     run_script,
-    spelt_for,
+    selected_builds,
 )
-from tcp import start
+from tcp import build_configs, format_cells, start, table_header
 
 SIZES = {"1k": 1 << 10, "64k": 1 << 16, "1m": 1 << 20}
 HTTP3_ONLY = 31
@@ -62,7 +61,7 @@ http://:{plain} {{
   reverse_proxy 127.0.0.1:{backend}
 }}
 """
-ACCORD = """instance = {{ workers = 1, data_dir = "state" }}
+ACCORD = """instance = {{ workers = 1, data_dir = "{name}.state" }}
 admin.address = "127.0.0.1:{admin}"
 listener.plain = {{ address = "127.0.0.1:{plain}", upstream = "app" }}
 upstream.app.backends = "127.0.0.1:{backend}"
@@ -120,8 +119,10 @@ def caddy_version(caddy: str) -> str:
     return found[1]
 
 
-def start_all(directory: Path, caddy: str, lb: list[str], stack: contextlib.ExitStack) -> dict[int, Server]:
-    """Start the backend, and return Caddy and Accord in this order, by their ports."""
+def start_all(
+    directory: Path, caddy: str, builds: dict[str, str], stack: contextlib.ExitStack
+) -> dict[int, Server]:
+    """Start the backend, and return Caddy and the builds in this order, by their ports."""
     directory.chmod(0o755)
     for name, size in SIZES.items():
         (directory / name).write_bytes(bytes(size))
@@ -133,10 +134,12 @@ def start_all(directory: Path, caddy: str, lb: list[str], stack: contextlib.Exit
     proxies = {}
     for name, text, command in (
         ("Caddyfile", CADDY, [caddy, "run", "--config"]),
-        ("accord.toml", spelt_for(lb, ACCORD), [*lb, "run", "-c"]),
+        *build_configs(builds, ACCORD),
     ):
         config, port, plain = directory / name, free_port(), free_port()
-        config.write_text(text.format(port=port, plain=plain, admin=free_port(), backend=backend, pem=pem))
+        config.write_text(
+            text.format(name=name, port=port, plain=plain, admin=free_port(), backend=backend, pem=pem)
+        )
         proxies[port] = Server(config.stem, [*command, str(config)], config, Ports())
         start(proxies[port], PROXY_CORE, plain, stack)
     return proxies
@@ -145,14 +148,14 @@ def start_all(directory: Path, caddy: str, lb: list[str], stack: contextlib.Exit
 def main() -> int:
     """Run the workloads and print a table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").strip().partition("\n")[0])
-    parser.add_argument("--lb", type=Path, help="the `lb` program to measure; by default, this checkout")
+    add_build_arguments(parser)
     parser.add_argument("--caddy", default="caddy", help="the Caddy program to compare with")
     parser.add_argument("--connections", type=int, default=8)
     parser.add_argument("--streams", type=int, default=4, help="the concurrent requests per connection")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5, help="the duration of one proxy's turn")
     options = parser.parse_args()
-    lb = [str(options.lb.absolute())] if options.lb else [sys.executable, "-m", "lb.cli"]
+    builds = selected_builds(options)
     peer = f"Caddy {caddy_version(options.caddy)}"
     caddy_path = os.path.abspath(shutil.which(options.caddy) or options.caddy)  # It runs elsewhere.
 
@@ -162,14 +165,11 @@ def main() -> int:
         return (server.cpu_seconds() - before) / done * 1e6
 
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        proxies = start_all(Path(directory), caddy_path, lb, stack)
-        print(f"| HTTP/3 proxying, CPU time | {peer}, µs | Accord, µs | x Caddy |\n|---|--:|--:|--:|")
+        proxies = start_all(Path(directory), caddy_path, builds, stack)
+        print(table_header("HTTP/3 proxying, CPU time", [peer, *builds]))
         for name, size in SIZES.items():
             rounds = [[measure(*each, name) for each in proxies.items()] for _ in range(options.rounds)]
-            caddy, accord = (statistics.median(times) for times in zip(*rounds, strict=True))
-            ratios = [ours / theirs for theirs, ours in rounds]
-            ratio = f"{statistics.median(ratios):.2f} [{min(ratios):.2f}, {max(ratios):.2f}]"
-            print(f"| {size >> 10} KiB | {caddy:.0f} | {accord:.0f} | {ratio} |", flush=True)
+            print(f"| {size >> 10} KiB | {format_cells(rounds)} |", flush=True)
     return 0
 
 

@@ -1,7 +1,7 @@
 """
 How long a certificate renewal or a reload blocks a worker, and the idle CPU, with many sites.
 
-    python bench/many_certificates.py [--lb COMMAND] [--sites 20,2000,10000]
+    python bench/many_certificates.py [--lb COMMAND] [--also NAME=COMMAND] [--sites 20,2000,10000]
 
 Each site has a certificate and 2.5 routes. A client sends one request after another to the only
 worker while the config changes. The stall is the most CPU time that the worker spent during one
@@ -27,7 +27,7 @@ from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 
-from proxy_configs import spelt_for
+from proxy_configs import add_build_arguments, selected_builds, spelt_for
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
@@ -158,7 +158,7 @@ def idle_percent(supervisor: int) -> float:
 
 
 def measure(command: list[str], directory: Path, sites: int) -> str:
-    """Return the table row for `sites` sites."""
+    """Return the cells of the table row for `sites` sites."""
     for number in range(sites):
         issue(directory, number)
     instance, started = Instance(directory, sites, command), time.monotonic()
@@ -184,22 +184,24 @@ def measure(command: list[str], directory: Path, sites: int) -> str:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-    return f"| {sites:,} | {sites * 5 // 2:,} | {start_s:.1f} | {renewal} | {reload} | {idle:.2f} |"
+    return f"{sites:,} | {sites * 5 // 2:,} | {start_s:.1f} | {renewal} | {reload} | {idle:.2f}"
 
 
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--lb", default=f"{sys.executable} -m lb.cli", help="the command that runs Accord")
+    add_build_arguments(parser)
     parser.add_argument("--sites", default="20,2000,10000", help="numbers of sites, separated by commas")
     options = parser.parse_args()
     print(
-        "| Certificates | Routes | Start (s) | Renewal: longest stall (wait) in ms"
-        " | Reload: longest stall (wait) in ms | Idle CPU (% of a core) |\n|---:|---:|---:|---:|---:|---:|"
+        "| Build | Certificates | Routes | Start (s) | Renewal: longest stall (wait) in ms"
+        " | Reload: longest stall (wait) in ms | Idle CPU (% of a core) |\n"
+        "|---|---:|---:|---:|---:|---:|---:|"
     )
     for sites in options.sites.split(","):
-        with tempfile.TemporaryDirectory(prefix="certificates-") as directory:
-            print(measure(shlex.split(options.lb), Path(directory), int(sites)), flush=True)
+        for name, lb in selected_builds(options).items():
+            with tempfile.TemporaryDirectory(prefix="certificates-") as directory:
+                print(f"| {name} | {measure(shlex.split(lb), Path(directory), int(sites))} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -7,11 +7,13 @@ the X-Forwarded headers, and timeouts.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import os
 import shlex
 import shutil
 import socket
+import statistics
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +22,8 @@ from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
+# "accord-pure" is this checkout, for comparison with another build given by `--lb`.
+PROXY_NAMES = ("nginx", "haproxy", "caddy", "accord", "accord-pure")
 BURNERS = 4  # For each core.
 _OLD_NAMES = {
     "[instance]": "[node]",
@@ -308,6 +312,41 @@ def _has_old_names(lb: str) -> bool:
 def checkout_lb() -> str:
     """Return a command that runs this checkout's `lb` with the current interpreter."""
     return shlex.join([sys.executable, "-P", "-c", "from lb.cli import main; main()"])
+
+
+def add_build_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that select the builds of Accord."""
+    parser.add_argument("--lb", type=_absolute, default=checkout_lb(), help="the command that runs Accord")
+    parser.add_argument(
+        "--also",
+        type=_named_build,
+        action="append",
+        default=[],
+        metavar="NAME=COMMAND",
+        help="measure another Accord build too",
+    )
+
+
+def selected_builds(arguments: argparse.Namespace) -> dict[str, str]:
+    """Return the command of each build that `add_build_arguments` selects, by name. "accord" is first."""
+    return {"accord": arguments.lb, **dict(arguments.also)}
+
+
+def _named_build(text: str) -> tuple[str, str]:
+    name, _, command = text.partition("=")
+    if not name or not command or name in PROXY_NAMES:
+        raise argparse.ArgumentTypeError(f"expected NAME=COMMAND, with a name that is not in {PROXY_NAMES}")
+    return name, _absolute(command)
+
+
+def _absolute(command: str) -> str:
+    """Make a relative program path absolute, because the proxies run in a temporary directory."""
+    return shlex.quote(os.path.abspath(command)) if os.path.isfile(command) else command
+
+
+def median_and_range(values: Sequence[float]) -> str:
+    """Format the median of the values, followed by their minimum and maximum."""
+    return f"{statistics.median(values):.2f} [{min(values):.2f}, {max(values):.2f}]"
 
 
 def program(name: str) -> str:

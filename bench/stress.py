@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from compare import comma_list
-from edge import add_build_arguments, running_testbed, table_header
+from edge import running_testbed, table_header
 from edge_traffic.testbed import PEERS, Samples
-from proxy_configs import run_script
+from proxy_configs import add_build_arguments, run_script
 from stress_rows import cost
 from stress_rows.heavy_client import HEAVY_CLIENTS, measure_light_clients
 from stress_rows.overload import measure_overload

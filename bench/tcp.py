@@ -5,7 +5,7 @@ Both have one worker on the same core and write an access log, and they take tur
 wrk and nginx provide the traffic from another core; the proxies see only bytes.
 
     make compiled
-    python bench/tcp.py --lb out/compiled/venv/bin/lb
+    python bench/tcp.py --lb out/compiled/venv/bin/lb [--also old=/other/bin/lb]
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 import re
+import shlex
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
@@ -25,12 +25,15 @@ from edge_traffic.configs import Ports
 from edge_traffic.testbed import LOAD_CORE, PROXY_CORE, Server
 from proxy_configs import (
     BenchError,
+    add_build_arguments,
     certificate,
     free_port,
+    median_and_range,
     nginx_head,
     nginx_temp_paths,
     program,
     run_script,
+    selected_builds,
     spelt_for,
 )
 
@@ -91,7 +94,7 @@ frontend names
 backend tls
   server a 127.0.0.1:{tls}
 """
-ACCORD = """instance = {{ workers = 1, data_dir = "state" }}
+ACCORD = """instance = {{ workers = 1, data_dir = "{name}.state" }}
 admin.address = "127.0.0.1:{admin}"
 listener.plain = {{ address = "127.0.0.1:{plain_listener}", protocol = "tcp", upstream = "plain" }}
 listener.names = {{ address = "127.0.0.1:{sni_listener}", protocol = "tcp" }}
@@ -119,8 +122,16 @@ def start(server: Server, core: int, port: int, stack: contextlib.ExitStack) -> 
                 return
 
 
-def start_all(directory: Path, lb: list[str], stack: contextlib.ExitStack) -> list[TcpProxy]:
-    """Start the backend and the proxies, and return HAProxy and Accord in this order."""
+def build_configs(builds: dict[str, str], template: str) -> list[tuple[str, str, list[str]]]:
+    """Return each build's config file name, config template, and command without the config's path."""
+    return [
+        (f"{name}.toml", spelt_for(lb, template), [*shlex.split(lb), "run", "-c"])
+        for name, lb in builds.items()
+    ]
+
+
+def start_all(directory: Path, builds: dict[str, str], stack: contextlib.ExitStack) -> list[TcpProxy]:
+    """Start the backend and the proxies, and return HAProxy and the builds in this order."""
     backend = {"plain": free_port(), "tls": free_port()}
     (directory / "1m").write_bytes(bytes(1 << 20))
     config = directory / "backend.conf"
@@ -132,10 +143,11 @@ def start_all(directory: Path, lb: list[str], stack: contextlib.ExitStack) -> li
     proxies = []
     for name, text, command in (
         ("haproxy.cfg", HAPROXY, [program("haproxy"), "-db", "-f"]),
-        ("accord.toml", spelt_for(lb, ACCORD), [*lb, "run", "-c"]),
+        *build_configs(builds, ACCORD),
     ):
         config, plain, sni = directory / name, free_port(), free_port()
-        config.write_text(text.format(plain_listener=plain, sni_listener=sni, admin=free_port(), **backend))
+        ports = {"plain_listener": plain, "sni_listener": sni, "admin": free_port()}
+        config.write_text(text.format(name=name, **ports, **backend))
         server = Server(config.stem, [*command, str(config)], config, Ports())
         start(server, PROXY_CORE, plain, stack)
         proxies.append(TcpProxy(server, plain, sni))
@@ -165,33 +177,45 @@ def measure(proxy: TcpProxy, row: Row, seconds: int) -> float:
     return used / int(done[1]) * 1e6
 
 
-def format_row(row: Row, rounds: list[list[float]]) -> str:
-    """Format the medians of the rounds, each of which has HAProxy's and Accord's time."""
-    haproxy, accord = (statistics.median(times) for times in zip(*rounds, strict=True))
-    ratios = [ours / theirs for theirs, ours in rounds]
-    ratio = f"{statistics.median(ratios):.2f} [{min(ratios):.2f}, {max(ratios):.2f}]"
-    return f"| {row.title} | {haproxy:.1f} | {accord:.1f} | {ratio} | {row.target} |"
+def compared_pairs(count: int) -> list[tuple[int, int]]:
+    """Return the positions to divide: each build by the peer (0), and the first build by each other one."""
+    return [(build, 0) for build in range(1, count)] + [(1, other) for other in range(2, count)]
+
+
+def table_header(title: str, names: list[str], *more_columns: str) -> str:
+    """Return the first two lines of a table. `names` has the peer and then the builds."""
+    ratios = (f"{names[ours]} / {names[theirs]}" for ours, theirs in compared_pairs(len(names)))
+    columns = [*(f"{name}, µs" for name in names), *ratios, *more_columns]
+    return f"| {title} | {' | '.join(columns)} |\n|---|{'--:|' * len(columns)}"
+
+
+def format_cells(rounds: list[list[float]]) -> str:
+    """Format the median times and ratios. Each round has the peer's time and then those of the builds."""
+    cells = [f"{statistics.median(times):.1f}" for times in zip(*rounds, strict=True)]
+    for ours, theirs in compared_pairs(len(rounds[0])):
+        cells.append(median_and_range([times[ours] / times[theirs] for times in rounds]))
+    return " | ".join(cells)
 
 
 def main() -> int:
     """Run the workloads and print a table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").strip().partition("\n")[0])
-    parser.add_argument("--lb", type=Path, help="the `lb` program to measure; by default, this checkout")
+    add_build_arguments(parser)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS), help="the workloads to run")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2, help="the duration of one proxy's turn")
     arguments = parser.parse_args()
-    lb = [str(arguments.lb.absolute())] if arguments.lb else [sys.executable, "-m", "lb.cli"]
+    builds = selected_builds(arguments)
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        proxies = start_all(Path(directory), lb, stack)
-        print("| TCP proxying, CPU time | HAProxy, µs | Accord, µs | x HAProxy | Target |")
-        print("|---|--:|--:|--:|--:|")
+        proxies = start_all(Path(directory), builds, stack)
+        print(table_header("TCP proxying, CPU time", ["HAProxy", *builds], "Target"))
         for row in map(ROWS.__getitem__, arguments.rows):
             rounds = [
                 [measure(proxy, row, arguments.seconds) for proxy in proxies]
                 for _ in range(1 + arguments.rounds)
             ]
-            print(format_row(row, rounds[1:]), flush=True)  # The first round is a warm-up.
+            cells = format_cells(rounds[1:])  # The first round is a warm-up.
+            print(f"| {row.title} | {cells} | {row.target} |", flush=True)
     return 0
 
 

@@ -63,11 +63,15 @@ def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], option
 @pytest.mark.long("runs a benchmark")
 def test_tcp_table_has_a_row_for_each_workload(tmp_path: Path) -> None:
     command = [sys.executable, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "3"]
+    command += ["--also", f"other={sys.executable} -m lb.cli"]
 
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=150, check=False)
+    done = subprocess.run(
+        command, capture_output=True, text=True, cwd=tmp_path, timeout=TIMEOUT_S, check=False
+    )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert len(re.findall(r"\| [\d.]+ \[[\d.]+, [\d.]+\] \|", done.stdout)) == 4
+    assert "| accord / HAProxy | other / HAProxy | accord / other |" in done.stdout
+    assert len(re.findall(r"(?:\| [\d.]+ \[[\d.]+, [\d.]+\] ){3}\|", done.stdout)) == 4
 
 
 def test_unknown_argument_is_rejected(tmp_path: Path) -> None:
