@@ -99,7 +99,10 @@ def running_targets(directory: Path, rng: random.Random) -> Iterator[FaultTarget
         stack.callback(close)
         config = config_of(backends, UPSTREAM, 'upstream = "app"')  # type: ignore[arg-type]  # They have addresses.
         log = f'[access_log]\noutput = "{directory}/access.log"\n'
-        daemon = Daemon(directory, log + config, node='shutdown_delay = "0s"\ndrain_timeout = "5s"')
+        node = 'shutdown_delay = "0s"\ndrain_timeout = "5s"'
+        # The variable selects a new interpreter. Forks of the harness's fork server count its pages
+        # until the first upgrade, and such a baseline would hide over 100 MiB of growth.
+        daemon = Daemon(directory, log + config, node=node, environ={"PYTHONFAULTHANDLER": "1"})
         stack.callback(daemon.end)
         daemon.start()
         targets = FaultTargets(daemon, backends, rng)
