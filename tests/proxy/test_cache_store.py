@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from time import monotonic
 
 import pytest
 
 from lb.http.caching.cache_policy import Freshness
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, CacheKey
-from lb.proxy.cache.store import CacheStore
+from lb.proxy.cache.store import EMPTY_SLOT_TTL_S, CacheStore
 
 
 @pytest.fixture
@@ -66,3 +67,19 @@ def test_key_is_found_by_other_workers_after_the_memory_is_resized(store: CacheS
 
     store.slots.clear()
     assert [each.length for each in store.variants(key(b"/1"))] == [200]
+
+
+def test_key_without_a_response_expires_unless_it_is_used_again(store: CacheStore) -> None:
+    """Unique URLs, such as searches, would otherwise make the worker grow for hours."""
+    keep(store, b"/cached", 10)
+    for path in (b"/again", b"/once"):
+        store.release_slot(store.get_or_create_slot(key(path)))
+    between = monotonic()
+    store.release_slot(store.get_or_create_slot(key(b"/again")))
+
+    store.expire_empty_slots(between)
+    assert len(store.slots) == 3
+    store.expire_empty_slots(between + EMPTY_SLOT_TTL_S)
+    assert set(store.slots) == {key(b"/cached"), key(b"/again")}
+    store.expire_empty_slots(monotonic() + EMPTY_SLOT_TTL_S + 1)
+    assert set(store.slots) == {key(b"/cached")}

@@ -140,7 +140,8 @@ class WorkerCache:
         self.invalidations.close()
 
     def on_tick(self, now: float) -> None:
-        """Update the cache metrics, and drop the copies that clients have finished reading."""
+        """Update the cache metrics, and drop the keys and copies that are no longer in use."""
+        self.store.expire_empty_slots(now)
         view, ring = self.meters.view, self.store.ring
         if ring is None:
             view[self._bytes] = 0

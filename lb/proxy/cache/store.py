@@ -38,6 +38,7 @@ log = logging.getLogger(__name__)
 VARIANTS_MAX: Final = 16  # variants per cache key
 EMPTY_SLOTS_MAX: Final = 10_000  # keys that have only metadata, such as why a response was not cached
 EMPTY_SLOTS_BYTES_MAX: Final = 8 * 1024**2  # total size of those keys
+EMPTY_SLOT_TTL_S: Final = 600.0  # how long such a key is kept after its last request
 # A reader that takes no piece for this long has stalled. Not Final: tests patch it.
 STALLED_S = 1.0
 RECLAIM_SCAN_MAX: Final = 64  # pinned entries that are examined for one allocation
@@ -70,7 +71,7 @@ class CacheStore(EntryPins):
         self._copied_bytes = 0  # the size of the entries in `_order`
         self._unprotected: OrderedDict[CacheEntry, None] = OrderedDict()  # pinned beyond the share
         self._order: OrderedDict[CacheEntry, None] = OrderedDict()  # the copies in `slots`
-        self._empty: OrderedDict[CacheSlot, None] = OrderedDict()
+        self._empty: OrderedDict[CacheSlot, float] = OrderedDict()  # with the time of the last use
         self._empty_bytes = 0
 
     # The shared memory.
@@ -269,15 +270,24 @@ class CacheStore(EntryPins):
         if slot.entries or slot.fetches:
             self._remove_from_empty_slots(slot)
         elif slot in self._empty:
+            self._empty[slot] = monotonic()
             self._empty.move_to_end(slot)
         elif self.slots.get(slot.key) is slot:
-            self._empty[slot] = None
+            self._empty[slot] = monotonic()
             self._empty_bytes += slot.size
             while len(self._empty) > EMPTY_SLOTS_MAX or self._empty_bytes > EMPTY_SLOTS_BYTES_MAX:
-                oldest = next(iter(self._empty))
-                self._remove_from_empty_slots(oldest)
-                if not oldest.entries and not oldest.fetches:
-                    del self.slots[oldest.key]
+                self._drop_oldest_empty_slot()
+
+    def expire_empty_slots(self, now: float) -> None:
+        """Drop the keys without a response that were last used `EMPTY_SLOT_TTL_S` before monotonic `now`."""
+        while self._empty and next(iter(self._empty.values())) < now - EMPTY_SLOT_TTL_S:
+            self._drop_oldest_empty_slot()
+
+    def _drop_oldest_empty_slot(self) -> None:
+        oldest = next(iter(self._empty))
+        self._remove_from_empty_slots(oldest)
+        if not oldest.entries and not oldest.fetches:
+            del self.slots[oldest.key]
 
     def _remove_from_empty_slots(self, slot: CacheSlot) -> None:
         """Remove a `CacheSlot` from the list of empty ones."""
