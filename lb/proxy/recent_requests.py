@@ -48,6 +48,10 @@ class RecentRequests:
         while self._count - len(self._batches[0]) >= RECENT_MAX:
             self._count -= len(self._batches.popleft())
 
+    def oldest_end_time(self) -> float:
+        """Return the Unix time at which the oldest request of the batches ended, or 0 if there is none."""
+        return _end_time(self._batches[0][0]) if self._batches else 0.0
+
     def forget_batches(self) -> None:
         """Drop all batches. The failed requests remain."""
         self._batches.clear()

@@ -135,6 +135,11 @@ class RequestMonitor:
             if not self.tails:
                 self.due_s = SLOW_S
 
+    def forget_delayed_before(self, ended: float) -> None:
+        """Drop the delayed requests that ended before the Unix time `ended`."""
+        while self._delayed and self._delayed[0].ended < ended:
+            self._delayed.popleft()
+
     def poll_tail(self, query: RequestListQuery, now: float) -> Tail | None:
         """Start a tail or extend its lease. Return None if there are too many others."""
         key = query.token, query.follower, query.wanted

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from heapq import nlargest
+from itertools import chain
 from typing import Any, Final
 
 import orjson
@@ -22,8 +23,9 @@ ESCAPE_BYTES_MAX: Final = 6  # JSON writes a control character as `\u0001`.
 def find_requests(log: AccessLogWriter, monitor: RequestMonitor, request_id: str) -> bytes:
     """Return the retained requests with this ID, as a JSON list of `TimedRecord`."""
     wanted = request_id.encode()
-    found = _entries(log, [each for each in monitor.retained() if each.request_id == wanted][-1:])
-    # The first of two entries for the same request wins, and only the monitor's has the delays.
+    records = chain((each for each in log.recent.failed if each.delays is not None), monitor.retained())
+    found = _entries(log, [each for each in records if each.request_id == wanted][-1:])
+    # The first of two entries for the same request wins, and only a record has the delays.
     for entry in orjson.loads(log.recent_requests_json(request_id)):
         found.append(_add_timing(entry, None))
     return orjson.dumps(found)

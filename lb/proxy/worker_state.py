@@ -97,6 +97,8 @@ class WorkerState:
         self._failures.clear()  # The slot of a removed series may be reassigned.
         if self.log is not None:
             self.log.tick(now)
+            # A request's delays are needed only for as long as its log line can be looked up.
+            self.monitor.forget_delayed_before(self.log.recent.oldest_end_time())
 
     def count_failure(self, record: Record) -> None:
         """Count a failed request by upstream, backend, method, status and outcome."""

@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import mmap
+import os
+import random
+from contextlib import closing
 from typing import Any
 
 import pytest
 
 from lb.ipc.worker_messages import RequestFilter, RequestListQuery
 from lb.ipc.worker_reports import SLOW_S, SLOW_WINDOW_S, TAIL_LEASE_S, TAIL_REQUESTS_MAX, TAILS_MAX
+from lb.model import AccessLog
+from lb.proxy.access_log import AccessLogWriter
+from lb.proxy.recent_requests import RECENT_MAX
 from lb.proxy.request_monitor import SLOW_MAX, RequestMatcher, RequestMonitor
+from lb.proxy.request_reports import find_requests
+from lb.proxy.worker_state import WorkerState
+from lb.telemetry.metrics import MetricsWriter
+from lb.telemetry.request_timing import Delays
 from telemetry.records import record
 
 
@@ -102,3 +115,28 @@ def test_tokens_share_the_tails_evenly_when_there_are_too_many() -> None:
 
     assert len(running("first")) == TAILS_MAX
     assert running("second") == running("first") == running("second") == list(range(TAILS_MAX // 2))
+
+
+async def test_delayed_request_is_retained_only_while_it_can_be_looked_up() -> None:
+    """If few requests are delayed, the worker would otherwise grow for hours."""
+    meters = MetricsWriter(mmap.mmap(-1, 1 << 20))
+    worker = WorkerState(asyncio.get_running_loop(), meters, random.Random(7), 0)
+    delays = Delays()
+    delays.queue_s = 0.001
+    with closing(meters), closing(AccessLogWriter(AccessLog(output=os.devnull), "a", 0, meters)) as log:
+        worker.log = log
+        failed = record(request_id=b"failed", ended=1000.0, delays=delays, status=502)
+        log.recent.failed.append(failed)
+        for each in (failed, record(ended=1000.0, delays=delays)):
+            worker.monitor.add(each, 0.0, long_lived=False)
+            log.append(each)
+        worker.on_tick(1.0)
+        assert len(list(worker.monitor.retained())) == 2
+        timing = json.loads(find_requests(log, worker.monitor, "failed"))[0]["timing"]
+
+        for _ in range(RECENT_MAX):
+            log.append(record(ended=1001.0))
+        worker.on_tick(2.0)
+
+        assert list(worker.monitor.retained()) == []
+        assert json.loads(find_requests(log, worker.monitor, "failed"))[0]["timing"] == timing
