@@ -136,8 +136,9 @@ class LeaderTimers:
         """
         if leader_term == self.term:
             return
-        self.term, self._registry, self._renewed = leader_term, registry, {}
+        # A follower never updates its copy, which would keep an old registry's memory in use.
         seen = registry if leader_term else Registry("")
+        self.term, self._registry, self._renewed = leader_term, seen, {}
         self._leases.restart_all(_lease_timers(seen), now, extra)
         self._locks.restart_all(_lock_timers(seen), now, extra)
         self._rollouts.restart_all(_rollout_timers(seen), now, extra)

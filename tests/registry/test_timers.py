@@ -320,3 +320,12 @@ def test_timers_of_removed_leases_are_dropped_early() -> None:
         leader.follow(apply_accepted(leader.registry, remove(key)), 0.0)
 
         assert len(leader.clocks._leases.deadlines) == 1
+
+
+def test_former_leader_does_not_keep_a_registry_in_memory() -> None:
+    """Once its idempotency results have been replaced, an old registry takes several megabytes."""
+    leader = Leader(ONE)
+
+    leader.clocks.update_term(0, leader.registry, 0.5, 0.0)
+
+    assert leader.clocks._registry == Registry("")
