@@ -1,5 +1,5 @@
 """
-Run the day, and print its verdicts. The exit status is 1 if one of them has failed.
+Run the day, and print the results of its checks. The exit status is 1 if one of them has failed.
 
 The day begins on the old release, and upgrades one instance at a time. Rounds of all events follow, in a
 random order, until the time is up; the first round is always completed. Each run keeps its report, the
@@ -26,7 +26,7 @@ from pathlib import Path
 from harness.crash_watcher import WATCHER
 from harness.daemons.daemon import ROOT, child_pids, is_alive, until
 from soak.clients import pass_time
-from soak.day import events, streams, verdicts
+from soak.day import checks, events, streams
 from soak.day.hosts import measuring, unpack_release
 from soak.day.journal import SITE
 from soak.day.production import ALIAS, Production
@@ -34,7 +34,7 @@ from soak.day.services import sql
 from soak.netns import isolate_process
 
 OUTPUT = ROOT / "out/day"
-KINDS = ("home", "static", "search", *verdicts.DATABASE_KINDS, *streams.KINDS)
+KINDS = ("home", "static", "search", *checks.DATABASE_KINDS, *streams.KINDS)
 PAUSE_S = 3.0  # Between two events.
 # Certificates are renewed after half of their lifetime. That must be after the upgrades, because an
 # instance cannot start the helper for an order between the installation and `lb upgrade`.
@@ -42,7 +42,7 @@ LIFETIME_MIN_S, LIFETIME_MAX_S = 500, 900
 SECONDS_MIN = 300  # The first renewals are then part of the day.
 PROBLEMS_LISTED_MAX = 15
 
-Verdicts = dict[str, list[str] | None]  # The problems of each verdict, or None if it could not be judged.
+Results = dict[str, list[str] | None]  # The problems that each check found, or None if it was skipped.
 
 
 class Day:
@@ -60,7 +60,7 @@ class Day:
             print(line, file=report)
 
     def run(self, new: Path, seconds: float, names: Sequence[str]) -> bool:
-        """Run the events with these names for `seconds`, and return whether no verdict has failed."""
+        """Run the events with these names for `seconds`, and return whether no check has failed."""
         production = self._production
         with (
             measuring(production.hosts, production.output / "memory.csv") as samples,
@@ -73,20 +73,20 @@ class Day:
             all(self._run_event(*each) for each in self._schedule(new, seconds, names))
             ended = time.monotonic()
         self._problems += [f"{name} never happened" for name in names if not self._happened[name]]
-        self._problems += verdicts.check_releases(production.journal.read(), production.retired)
+        self._problems += checks.check_releases(production.journal.read(), production.retired)
         renewed = [SITE, *production.domains[2:3]]  # A name from the config file, and a customer's.
-        self._problems += verdicts.check_renewals(
+        self._problems += checks.check_renewals(
             production.journal.read(), renewed, production.cluster.members
         )
-        results: Verdicts = {
+        results: Results = {
             "every event had its effect": self._problems,
-            "no acknowledged write is lost": self._judge_writes(),
-            "no process exits unexpectedly": self._judge_exits(samples),
-            "every failed request is explained": self._judge_requests(ended),
-            "memory levels off": self._judge_memory(samples),
+            "no acknowledged write is lost": self._check_writes(),
+            "no process exits unexpectedly": self._check_exits(samples),
+            "every failed request is explained": self._check_requests(ended),
+            "memory levels off": self._check_memory(samples),
         }
         for name, problems in results.items():
-            result = "NOT JUDGED, because the day was too short" if problems is None else "passed"
+            result = "NOT CHECKED, because the day was too short" if problems is None else "passed"
             self.say(f"{name}: {f'FAILED ({len(problems)})' if problems else result}")
             for problem in (problems or [])[:PROBLEMS_LISTED_MAX]:
                 self.say(f"  {problem}")
@@ -110,7 +110,7 @@ class Day:
         began = time.monotonic() - self._began
         try:
             evidence = event()
-        except Exception as error:  # The other verdicts may show the cause.
+        except Exception as error:  # The other checks may show the cause.
             self.say(f"{began:5.0f} s  {name}: FAILED\n{traceback.format_exc()}")
             self._problems.append(f"{name}: {error!r}")
             self._production.network.heal()
@@ -120,10 +120,10 @@ class Day:
         pass_time(PAUSE_S)
         return True
 
-    def _judge_writes(self) -> list[str]:
+    def _check_writes(self) -> list[str]:
         production, autoscaler = self._production, self._production.autoscaler
         stored = sql(production.hosts[0].place.address, "SELECT reference FROM shop_order").split()
-        problems = verdicts.check_orders(production.journal.read(), stored) + autoscaler.problems
+        problems = checks.check_orders(production.journal.read(), stored) + autoscaler.problems
         added = set(production.domains) - {SITE, ALIAS}
         for host in production.hosts:
             try:
@@ -139,9 +139,9 @@ class Day:
         )
         return problems
 
-    def _judge_exits(self, samples: Sequence[verdicts.Sample]) -> list[str]:
+    def _check_exits(self, samples: Sequence[checks.Sample]) -> list[str]:
         """Stop the instances, which also completes their logs."""
-        problems = verdicts.check_processes(samples, self._production.upgrades)
+        problems = checks.check_processes(samples, self._production.upgrades)
         for host in self._production.hosts:
             try:
                 pids = [host.supervisor, *child_pids(host.supervisor)]
@@ -154,27 +154,27 @@ class Day:
                 problems.append(str(error))
         return problems + WATCHER.take_reports()
 
-    def _judge_requests(self, ended: float) -> list[str]:
+    def _check_requests(self, ended: float) -> list[str]:
         production = self._production
         requests = production.journal.read()
         logged = read_access_logs(production.output, {each.id for each in requests if each.error} - {""})
         backends = {name: entry["backend"] for name, entry in logged.items()}
-        explained, unexplained = verdicts.attribute(requests, production.faults, backends)
+        explained, unexplained = checks.attribute(requests, production.faults, backends)
         self.say(f"requests: {len(requests):,}; explained failures: {dict(explained)}")
         expected = [(kind, host.name) for kind in KINDS for host in production.hosts]
-        return verdicts.check_load(requests, expected, self._began, ended) + [
+        return checks.check_load(requests, expected, self._began, ended) + [
             f"at {each.began - self._began:.1f} s: {each}; logged: {logged.get(each.id)}"
             for each in unexplained
         ]
 
-    def _judge_memory(self, samples: Sequence[verdicts.Sample]) -> list[str] | None:
+    def _check_memory(self, samples: Sequence[checks.Sample]) -> list[str] | None:
         upgraded = max((ended for _, ended in self._production.upgrades.values()), default=0.0)
-        trends = verdicts.trends(each for each in samples if each.at > upgraded)
+        trends = checks.trends(each for each in samples if each.at > upgraded)
         self.say("memory in each quarter of the time after the upgrades, and the final growth:")
         for each in trends:
             sizes = " ".join(f"{mib:6.1f}" for mib in each.mib)
             self.say(f"  {each.name:13} {sizes} MiB {each.mib_per_minute:+6.2f} MiB per minute")
-        return verdicts.check_memory(trends)
+        return checks.check_memory(trends)
 
 
 def read_access_logs(output: Path, names: set[str]) -> Mapping[str, Mapping[str, str]]:
@@ -210,7 +210,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Run the day. Return 1 if a verdict has failed."""
+    """Run the day. Return 1 if a check has failed."""
     arguments = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # All processes are then stopped.
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
@@ -229,7 +229,7 @@ def main() -> int:
         day = Day(production)
         day.say(f"old: {arguments.old or 'the last recorded version'}\nnew: {arguments.new}")
         has_passed = day.run(new, arguments.seconds, arguments.only or list(events.EVENTS))
-        day.say(f"seed {arguments.seed}: {'no verdict failed' if has_passed else 'FAILED'}")
+        day.say(f"seed {arguments.seed}: {'no check failed' if has_passed else 'FAILED'}")
     return 0 if has_passed else 1
 
 

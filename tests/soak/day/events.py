@@ -18,10 +18,10 @@ from harness.daemons.tcp_servers import background
 from harness.needs import program
 from lb.errors import ExitCode
 from soak.clients import pass_time
+from soak.day.checks import BrokenRelease, DatabaseOutage, KilledBackend
 from soak.day.hosts import Host, build_of
 from soak.day.journal import SITE
 from soak.day.production import ALIAS, Production
-from soak.day.verdicts import BrokenRelease, DatabaseOutage, KilledBackend
 
 DEPLOY = ("--steps=50", "--step-time=12s")
 CUT_OFF_S = 10.0  # After the loss of the quorum. The instance then has chosen the database's primary alone.

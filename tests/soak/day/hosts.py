@@ -21,7 +21,7 @@ from harness.crash_watcher import WATCHER
 from harness.daemons.daemon import child_pids, command_line, started
 from harness.daemons.tcp_servers import run
 from soak.cluster import NamespacedInstance
-from soak.day.verdicts import Sample
+from soak.day.checks import Sample
 from versions.record import archives, program_of, respell_for
 
 SAMPLE_INTERVAL_S = 5.0

@@ -23,6 +23,7 @@ from harness.daemons.daemon import WAIT_TIMEOUT_S, until
 from harness.daemons.programs import LOCUST
 from harness.daemons.tcp_servers import background, wait_for_port
 from harness.dns_server import DnsServer
+from soak.day.checks import Fault
 from soak.day.hosts import Host
 from soak.day.journal import SITE, Journal, Request
 from soak.day.services import (
@@ -38,7 +39,6 @@ from soak.day.services import (
     sql,
 )
 from soak.day.streams import GRPC_PORT, HTTP_PORT
-from soak.day.verdicts import Fault
 from soak.netns import NETWORK, MemberNamespace, NamespaceNetwork, ip
 
 GATEWAY = f"{NETWORK}.254"

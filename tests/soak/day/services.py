@@ -1,4 +1,4 @@
-"""What runs behind the hosts: the Patroni cluster, the releases of the site, and the changing backends."""
+"""The services behind the hosts: the Patroni cluster, the releases of the site, and the changing backends."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ WARM_UP_LOCKS, LOCKS_PER_CHANGE = 12_000, 24
 
 
 def kill_all(pids: Sequence[int]) -> None:
-    """Kill processes as a power failure would, and wait until they are gone."""
+    """Kill processes as a power failure would, and wait until they have exited."""
     for number in (signal.SIGSTOP, signal.SIGKILL):  # None of them may react to the death of another.
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
-    until(lambda: all(map(is_gone, pids)), "the end of the killed processes")
+    until(lambda: all(map(has_exited, pids)), "the end of the killed processes")
 
 
-def is_gone(pid: int) -> bool:
+def has_exited(pid: int) -> bool:
     """Return whether a process has closed its sockets. A zombie has not, while another thread is exiting."""
     try:
         return not is_alive(pid) and len(os.listdir(f"/proc/{pid}/task")) <= 1
@@ -206,7 +206,7 @@ class Autoscaler:
                     with self.pause:
                         self.replace_backend(host := next(turns))
                         self._warm_up(host)
-                except Exception as error:  # The verdict reports it; the thread's death would go unnoticed.
+                except Exception as error:  # The check reports it; the thread's death would go unnoticed.
                     self.problems.append(f"a change to the registry failed: {error!r}")
 
         thread = threading.Thread(target=keep_changing)

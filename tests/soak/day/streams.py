@@ -36,7 +36,7 @@ CHANNEL_CALLS = 50  # A gRPC client then reconnects.
 
 
 class Clients:
-    """The clients of one instance. Each method makes one exchange, and raises an error if that fails."""
+    """The clients of one instance. Each method makes one request, and raises an error if that fails."""
 
     def __init__(self, address: str, root: Path) -> None:
         self._address, self._root = address, root

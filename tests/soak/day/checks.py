@@ -1,4 +1,4 @@
-"""Pure functions that judge a day from its records. Each `check_` function returns the problems."""
+"""Pure functions that evaluate a day from its records. Each `check_` function returns the problems."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class DatabaseOutage:
 
 @dataclass(frozen=True)
 class KilledBackend:
-    """The time from the signal until the backend's processes were gone."""
+    """The time from the signal until the backend's processes had exited."""
 
     began: float
     ended: float
@@ -45,7 +45,7 @@ class KilledBackend:
 
 
 # No other event explains a failure. In particular, a member that is cut off must keep serving, and an
-# overloaded one must keep serving everybody except the address that overloads it.
+# overloaded one must keep serving every client except the address that overloads it.
 Fault = BrokenRelease | DatabaseOutage | KilledBackend
 
 
@@ -153,7 +153,7 @@ def check_processes(samples: Sequence[Sample], upgrades: Mapping[str, tuple[floa
                     f"{instance} {role}: {sorted(before)} before the upgrade, {sorted(after)} after"
                 )
             elif own[-1].at < samples[-1].at:
-                problems.append(f"{instance} {role} was gone at the end")
+                problems.append(f"{instance} {role} had exited by the end")
     return problems
 
 

@@ -1,4 +1,4 @@
-"""The verdicts of the day in production accept only what their evidence shows."""
+"""The checks of the day in production accept only what their evidence shows."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from soak.day import verdicts
+from soak.day import checks
+from soak.day.checks import ROLES, BrokenRelease, DatabaseOutage, Fault, KilledBackend, Sample
 from soak.day.journal import DATABASE_ERROR, SITE, TRUNCATED, Request
-from soak.day.verdicts import ROLES, BrokenRelease, DatabaseOutage, Fault, KilledBackend, Sample
 
 ORDER = Request("order", "a", 10.0, 11.0, id="one", release="good")
 BROKEN, OUTAGE, KILLED = BrokenRelease(5, 20, "bad"), DatabaseOutage(5, 20), KilledBackend(10.5, 10.6, "x:80")
@@ -34,7 +34,7 @@ BROKEN, OUTAGE, KILLED = BrokenRelease(5, 20, "bad"), DatabaseOutage(5, 20), Kil
 def test_a_fault_explains_only_its_own_failures(
     fault: Fault, failed: Request, backend: str, is_explained: bool
 ) -> None:
-    explained, unexplained = verdicts.attribute([ORDER, failed], [fault], {"one": backend})
+    explained, unexplained = checks.attribute([ORDER, failed], [fault], {"one": backend})
 
     assert (explained.total(), unexplained) == ((1, []) if is_explained else (0, [failed]))
 
@@ -42,45 +42,41 @@ def test_a_fault_explains_only_its_own_failures(
 def test_acknowledged_orders_are_stored_once() -> None:
     requests = [ORDER, replace(ORDER, id="unknown", error="502")]
 
-    assert (
-        verdicts.check_orders(requests, ["one"]) == verdicts.check_orders(requests, ["one", "unknown"]) == []
-    )
-    assert verdicts.check_orders(requests, ["unknown"]) == ["order one was acknowledged, and is lost"]
-    assert verdicts.check_orders(requests, ["one", "one"]) == ["order one is stored 2 times"]
-    assert verdicts.check_orders([], []) == ["no order was acknowledged"]
+    assert checks.check_orders(requests, ["one"]) == checks.check_orders(requests, ["one", "unknown"]) == []
+    assert checks.check_orders(requests, ["unknown"]) == ["order one was acknowledged, and is lost"]
+    assert checks.check_orders(requests, ["one", "one"]) == ["order one is stored 2 times"]
+    assert checks.check_orders([], []) == ["no order was acknowledged"]
 
 
 def test_a_client_that_falls_silent_fails_the_day() -> None:
-    assert verdicts.check_load([ORDER], [("order", "a")], 0, 30) == []
-    assert verdicts.check_load([ORDER], [("order", "a")], 0, 300)
-    assert verdicts.check_load([ORDER], [("order", "b")], 0, 30)
+    assert checks.check_load([ORDER], [("order", "a")], 0, 30) == []
+    assert checks.check_load([ORDER], [("order", "a")], 0, 300)
+    assert checks.check_load([ORDER], [("order", "b")], 0, 30)
 
 
 def test_a_retired_release_serves_no_later_request() -> None:
-    assert verdicts.check_releases([ORDER], {"good": 10.5, "bad": 0}) == []
-    assert verdicts.check_releases([ORDER], {"good": 9})
+    assert checks.check_releases([ORDER], {"good": 10.5, "bad": 0}) == []
+    assert checks.check_releases([ORDER], {"good": 9})
 
 
 def test_every_instance_must_present_a_renewed_certificate() -> None:
     requests = [replace(ORDER, instance=each[0], certificate=each[1]) for each in ("a1", "a2", "b1", "b1")]
 
-    assert verdicts.check_renewals(requests, [SITE], "ab") == [
-        f"b presented no renewed certificate for {SITE}"
-    ]
+    assert checks.check_renewals(requests, [SITE], "ab") == [f"b presented no renewed certificate for {SITE}"]
 
 
 def test_only_an_upgrade_replaces_a_process() -> None:
     samples = [Sample(at, "a", role, 1 + (at > 1), 0, 0, 0) for at in range(4) for role in ROLES]
     upgrades = {"a": (1.2, 1.8)}
 
-    assert verdicts.check_processes(samples, upgrades) == []
-    assert verdicts.check_processes([*samples[:-1], replace(samples[-1], pid=3)], upgrades)
-    assert verdicts.check_processes(samples[:-1], upgrades) == ["a worker was gone at the end"]
+    assert checks.check_processes(samples, upgrades) == []
+    assert checks.check_processes([*samples[:-1], replace(samples[-1], pid=3)], upgrades)
+    assert checks.check_processes(samples[:-1], upgrades) == ["a worker had exited by the end"]
 
 
 def memory_problems(kib_by_minute: list[int]) -> list[str] | None:
     samples = [Sample(60 * minute, "a", "worker", 1, kib, kib, 9) for minute, kib in enumerate(kib_by_minute)]
-    return verdicts.check_memory(verdicts.trends(samples))
+    return checks.check_memory(checks.trends(samples))
 
 
 def test_memory_may_warm_up_and_peak_but_not_keep_growing() -> None:
