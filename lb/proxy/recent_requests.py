@@ -120,7 +120,8 @@ def _end_time(entry: bytes | Record) -> float:
     """Return the Unix time at which a request ended."""
     if not isinstance(entry, bytes):
         return entry.ended
-    return datetime.fromisoformat(orjson.loads(entry)["ts"]).timestamp()
+    text = entry.partition(b'"ts":"')[2].partition(b'"')[0]
+    return datetime.fromisoformat(text.decode()).timestamp()
 
 
 def _client_network(client: str) -> str:
