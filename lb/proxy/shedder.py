@@ -162,10 +162,9 @@ class RequestGate:
 
     def hurry(self, ticket: Ticket) -> None:
         """Give a connection its turn now, because there is no memory for it to wait."""
+        # A heavy client could otherwise use up the memory in order to overtake the light ones.
         if self.state.is_shedding and self.usage.is_heavy(ticket.client):
-            self.reject(
-                ticket
-            )  # It could otherwise use up the memory in order to overtake the light clients.
+            self.reject(ticket)
         else:
             self._queue.remove(ticket)
             self.usage.add(ticket.client, self._run_turn(ticket))
