@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from aiohttp import web
+from aiohttp import StreamReader, web
+from aiohttp.base_protocol import BaseProtocol
+from aiohttp.test_utils import make_mocked_request
 
 from admin.conftest import TOKENS, admin_with_tokens, bearer
 from harness.admin_api import WAIT_TIMEOUT_S
@@ -192,30 +194,17 @@ def test_the_input_limit_spares_bodies_and_later_requests(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(("size", "is_large"), [(10, False), (middleware.LARGE_BODY_BYTES, True)])
-async def test_memory_is_returned_to_the_kernel_after_a_large_body(
+async def test_only_a_large_body_makes_malloc_return_large_blocks(
     size: int, is_large: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    steps: list[str] = []
-    monkeypatch.setattr(middleware, "malloc_trim", lambda: steps.append("trimmed"))
-
-    async def handle(request: web.Request) -> web.Response:
-        await middleware.read_json_body(request)
-        steps.append("handled")
-        request.task.add_done_callback(lambda _: steps.append("closed"))
-        return web.Response()
-
-    server = web.Server(cast("Any", handle))
-    listener, listening = AdminListener(server), socket.create_server(("127.0.0.1", 0))
-    await listener.open(listening)
-    _, writer = await asyncio.open_connection(*listening.getsockname())
-    body = b'{"a": "%b"}' % (b"x" * size)
-    writer.write(GET + b"Connection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
-    await async_until(lambda: "closed" in steps)
-    writer.close()
-    listener.close()
-    await server.shutdown(WAIT_TIMEOUT_S)
-
-    assert steps == (["handled", "trimmed", "closed"] if is_large else ["handled", "closed"])
+    thresholds: list[int] = []
+    monkeypatch.setattr(middleware, "set_trim_threshold", thresholds.append)
+    loop = asyncio.get_running_loop()
+    payload = StreamReader(BaseProtocol(loop), 1 << 20, loop=loop)
+    payload.feed_data(b'{"a": "%b"}' % (b"x" * size))
+    payload.feed_eof()
+    await middleware.read_json_body(make_mocked_request("PUT", "/", payload=payload))
+    assert thresholds == [middleware.LARGE_BODY_BYTES] * is_large
 
 
 async def test_an_incompatible_aiohttp_is_refused_before_any_connection(

@@ -35,7 +35,7 @@ from lb.registry.pending_restore import FIRST_BATCH_KEY
 from lb.support.error_text import truncate_for_error
 from lb.support.fair_limiter import LimitReachedError
 from lb.support.host_port import split_host_port
-from lb.support.linux import malloc_trim
+from lb.support.linux import set_trim_threshold
 
 BODY_BYTES_MAX = 1024 * 1024
 BODY_TIMEOUT_S = 10.0
@@ -276,8 +276,9 @@ async def read_json_body(
     except ConnectionError:
         raise BadRequest("the connection closed before the request body was complete") from None
     if len(body) > LARGE_BODY_BYTES:
-        # A large body leaves gaps in the heap. It is freed when its connection ends, after the response.
-        request.task.add_done_callback(lambda _: malloc_trim())
+        # Large bodies leave gaps in the heap that take a third of the memory, so large blocks now go back to
+        # the kernel when freed. That makes large scrapes slower, so it is not done from the start.
+        set_trim_threshold(LARGE_BODY_BYTES)
     if not body:
         return {}
     try:
