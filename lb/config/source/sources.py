@@ -536,14 +536,16 @@ def _toml_problem(source: SourceFile, text: str) -> Problem:
 
 
 def _toml_hint(message: str, line: str, at: int) -> str:
-    """Return a hint for unquoted strings, and for Python or JSON syntax left by templates."""
+    """Return a hint for unquoted or unclosed strings, and for Python or JSON syntax left by templates."""
     for word in ("True", "False"):
         if line.startswith(word, at):
-            return f'write "{word.lower()}"'
+            return f"write {word.lower()}, in lower case"
     if message.startswith("Expected '='") and line.startswith(":", at):
         return 'use "=" between a key and its value'
     if message.startswith(("Expected newline", "Invalid value")) and _UNQUOTED_STRING.search(line):
         return "put strings in quotes"
+    if message.endswith(r"character '\n'"):
+        return "add the closing quote"
     if message.startswith("Unescaped"):
         return r"put a regular expression in single quotes, as in '~\.php$', or double each backslash"
     return ""

@@ -66,8 +66,12 @@ _PLUGIN_HINTS: Final = {
     word: f'use a plugin: plugins = [{{ use = "{name}", ... }}]' for word, name in _PLUGINS.items()
 }
 
+# Hints for invalid values that have no hint of their own, by key.
+VALUE_HINTS: Final[Mapping[str, str]] = {"access_log": "to log to a file, set output in [access_log]"}
+
 # Example tables for when a scalar was written instead, keyed by `Section.noun`.
 TABLE_EXAMPLES: Final[Mapping[str, str]] = {
+    "[access_log]": '{ output = "access.log" }',
     "a certificate": '{ cert = "example.pem", key = "example.key" }',
     "a health check": '{ path = "/healthz" }',
     "a route's cache": '{ default_ttl = "60s" }',
@@ -119,6 +123,7 @@ _ROUTE_HINTS: Final[Mapping[str, str]] = {
     "proxy_cache_key": "the cache key is fixed: host, path, query and the headers listed in Vary",
     "proxy_read_timeout": 'write response_timeout = "60s"',
     "abort": "write respond = { status = 444 }",
+    "workers": "set it in [instance]",
     "websocket": "remove it: WebSockets are proxied by default",
     **_PLUGIN_HINTS,
 }
@@ -202,6 +207,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "http": "write [listener.NAME], [route.NAME] and [upstream.NAME] at the top level",
         "location": "write [route.NAME] with path",
         "global": "write [instance]",
+        "workers": "set it in [instance]",
         "defaults": "put settings shared by all upstreams in [upstream_defaults]",
         "clusters": "write [upstream.NAME]",
         "services": "write [upstream.NAME]",
@@ -229,6 +235,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "ssl_ciphers": "write tls_ciphers",
         "cipherSuites": "write tls_ciphers, with OpenSSL's names",
         "crt": 'write tls = { cert = "example.pem", key = "example.key" }',
+        "backends": 'set backends in a site; for TCP, set them in [upstream.NAME] and add upstream = "NAME"',
         "default_backend": "write upstream",
         "proxy_pass": "write upstream",
         "ssl": 'write tls = { cert = "example.pem", key = "example.key" }',

@@ -26,7 +26,7 @@ from lb.config.source.diagnostics import PROBLEMS_MAX, ConfigErrors, Problem
 from lb.config.source.sites_origins import without_nesting
 from lb.config.source.sources import ConfigFiles, SortKey
 from lb.config.source.toml_positions import Path
-from lb.config.validation.migration_hints import KEY_HINTS, TABLE_EXAMPLES
+from lb.config.validation.migration_hints import KEY_HINTS, TABLE_EXAMPLES, VALUE_HINTS
 from lb.config.validation.table_cache import TableCache
 from lb.config.values.secrets import Secret
 from lb.config.values.section import Section, config_keys, find_section_type
@@ -277,7 +277,8 @@ def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigErrorAtKe
     match kind:
         case "accord":
             on_key = location[-1] == "[key]"
-            return ConfigErrorAtKey(path, context["message"], context["hint"], at_key=on_key)
+            hint = context["hint"] or VALUE_HINTS.get(str(location[-1]), "")
+            return ConfigErrorAtKey(path, context["message"], hint, at_key=on_key)
         case "extra_forbidden":
             return _unknown_key_finding(path, section, value)
         case "missing":
