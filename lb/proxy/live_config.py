@@ -72,6 +72,12 @@ class ResolvedRoute:
         self.ready_path = (listener.ready_path or "").encode()
 
 
+def _client_auth_of(listener: Listener) -> tuple[str, str]:
+    """Return the listener's `client_auth` and the digest of its `client_ca`."""
+    tls = listener.tls
+    return ("none", "") if tls is None else (tls.client_auth, tls.client_ca)
+
+
 class LiveConfig:
     """A worker's active config, and the runtime state that survives config changes."""
 
@@ -368,8 +374,11 @@ class LiveConfig:
         self.cache.urls = CachedUrls(config.routes)
         self._series_marked_at = NEVER  # Free the metric series of removed objects at the next tick.
         for client in self._clients:
-            client.set_listener(self.listener_of(client.address) or client.listener)
-            if client.listener.protocol == TCP:  # Its remaining HTTP clients have no routes.
+            listener = self.listener_of(client.address) or client.listener
+            if _client_auth_of(listener) != _client_auth_of(client.listener):
+                client.draining = True  # Only a new handshake applies the new settings.
+            client.set_listener(listener)
+            if listener.protocol == TCP:  # Its remaining HTTP clients have no routes.
                 client.drain()
         if previous is not None and previous.control_addresses != config.control_addresses:
             for client in tuple(self._clients):

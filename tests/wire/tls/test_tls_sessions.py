@@ -17,6 +17,8 @@ import pytest
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from h2.connection import H2Connection
+from h2.events import ConnectionTerminated
 
 from harness.wire.proxy import LISTENER, Proxy, until
 from harness.wire.tls import (
@@ -115,6 +117,36 @@ def test_ticket_is_ignored_after_the_client_ca_changes(client: ssl.SSLContext) -
         install_tls(proxy, replace(REQUIRE, client_ca="other"))
         with pytest.raises(ssl.SSLError, match="UNKNOWN_CA"):
             visit(proxy, FIRST, client, session)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(REQUIRE, replace(REQUIRE, client_ca="other")), (TLS, REQUIRE)],
+    ids=["client_ca", "client_auth"],
+)
+def test_open_connection_ends_after_client_authentication_changes(
+    before: ListenerTls, after: ListenerTls
+) -> None:
+    with serving(before) as (proxy, _), connected(proxy, context=trusting_context(CLIENT)) as sock:
+        install_tls(proxy, replace(before, certificates=before.certificates[:1]))
+        assert b"connection: close" not in ask(sock)[0].lower(), "other changes keep the connection"
+
+        install_tls(proxy, after)
+        assert b"connection: close" in ask(sock)[0].lower()
+        assert not sock.recv(1)
+
+
+def test_idle_http2_connection_ends_after_the_client_ca_changes() -> None:
+    context, peer = trusting_context(CLIENT), H2Connection()
+    context.set_alpn_protocols(["h2"])
+    peer.initiate_connection()
+    with serving(REQUIRE) as (proxy, _), connected(proxy, context=context) as sock:
+        sock.sendall(peer.data_to_send())
+        events = peer.receive_data(sock.recv(4096))
+        install_tls(proxy, replace(REQUIRE, client_ca="other"))
+        while data := sock.recv(4096):
+            events += peer.receive_data(data)
+    assert {each.error_code for each in events if isinstance(each, ConnectionTerminated)} == {0}
 
 
 def test_ticket_is_ignored_by_another_listener_with_the_same_settings(client: ssl.SSLContext) -> None:
