@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 from lb import __version__
+from lb.admin.api_types import import_peer_types
 from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
@@ -178,6 +179,8 @@ async def _open_storage(deps: AssemblyDeps, *, disk_failed: bool, serving: bool)
     # Only a start can rename the instance. An upgrade or a new controller continues its work.
     name = settings.name if deps.saved is None and settings.is_renamed_from(stored) else stored
     reset_key = await asyncio.to_thread(load_reset_key, directory)
+    if deps.current.get().cluster is not None:  # Adding this section requires a restart.
+        import_peer_types()
     member = ClusterMember(directory, name, lambda: deps.current.get().cluster, wall_time)
     member.on_progress = deps.supervisor.report_progress
     operations = ClusterOperations(member)

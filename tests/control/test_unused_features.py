@@ -53,6 +53,28 @@ async def start():
 
 asyncio.run(start())
 """
+CLUSTER = """
+[cluster]
+address = "127.0.0.1:7900"
+members = { a = "127.0.0.1:7900" }
+secret = "9f2c7d41b8e6035a9f2c7d41b8e6035a"
+"""
+RUN_MEMBER = f"""
+import asyncio, pathlib, pydantic
+sys.path.append({str(TESTS)!r})
+from harness.controller import assembled_controller
+from lb.cluster.transport.rpc import Call
+
+async def start():
+    async with assembled_controller(pathlib.Path.cwd(), {PLAIN + CLUSTER!r}):
+        loaded = set(sys.modules)
+        for call in Call.__subclasses__():
+            pydantic.TypeAdapter(tuple[call, call.reply_type])
+        late = [name for name in sys.modules.keys() - loaded if name.startswith("lb.")]
+        assert not late, late
+
+asyncio.run(start())
+"""
 # No process imports these modules, or their submodules, for a plain config.
 NEVER = """
     acme argon2 bcrypt cryptography dns isal jwt kazoo prometheus_client re2 redis rich zstandard
@@ -92,6 +114,14 @@ def test_a_plain_config_imports_no_unused_feature(process: str, tmp_path: Path) 
 
     # Importing a submodule imports its package too.
     assert not set(output.splitlines()[-1].split()) & {*NEVER.split(), *forbidden.split()}
+
+
+@pytest.mark.slow
+def test_a_member_needs_no_file_of_the_package_to_decode_a_peer_call(tmp_path: Path) -> None:
+    """In a rolling upgrade, a member keeps working after the next version has been installed."""
+    script = f"import os, sys, lb\nos.chdir({str(tmp_path)!r})\n{RUN_MEMBER}"
+
+    subprocess.run([sys.executable, "-c", script], cwd=TESTS.parent, check=True)
 
 
 def running_tasks() -> set[str]:

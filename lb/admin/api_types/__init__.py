@@ -15,6 +15,15 @@ Python 3.12, pydantic can validate only the `TypedDict` of `typing_extensions`.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+_PEER_MODULES = ("dashboard", "registry", "routing")
+
+
+def import_peer_types() -> None:
+    """Import the classes that peer calls name. By the first call, another version may be installed."""
+    for name in _PEER_MODULES:
+        import_module(f"{__name__}.{name}")
+
+
 if TYPE_CHECKING:
     from lb.admin.api_types.cluster import *
     from lb.admin.api_types.dashboard import *
@@ -25,7 +34,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name):
-        if name in ("dashboard", "registry", "routing"):
+        if name in _PEER_MODULES:
             return import_module(f"{__name__}.{name}")
         if not name[0].isupper():  # The import system then loads the submodule of that name.
             raise AttributeError(name)
