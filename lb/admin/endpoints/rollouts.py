@@ -27,7 +27,8 @@ from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.views import CHANGES_MAX, confirmation_dict
 from lb.admin.writes import RESTORE_BODY_TIMEOUT_S, request_actor
 from lb.config.source.rollout import describe_toml_error, strip_local_sections
-from lb.config.source.toml_positions import ScanError
+from lb.config.source.sources import may_have_long_key
+from lb.config.source.toml_positions import ScanError, scan_positions
 from lb.registry.rollouts import ProposeRollout
 from lb.registry.serialize import to_full_dict
 from lb.registry.values import Rollout, RolloutState
@@ -200,6 +201,8 @@ def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]
         raise BadRequest('"config" must be a string with the contents of a config file')
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
+        if may_have_long_key(text):
+            scan_positions(text)
         tomli.loads(text)  # Stripping could turn an invalid file into a valid one.
         return strip_local_sections(text)
     except (ValueError, ScanError, RecursionError) as error:

@@ -475,11 +475,14 @@ def _drop_implicit_list_indexes(path: Path, positions: Positions) -> Path:
     return written
 
 
+def may_have_long_key(text: str) -> bool:
+    """Whether to scan a text before parsing it: tomli takes quadratic time in the parts of a key."""
+    return bool(_MANY_DOTS.search(text) and _LONG_KEY.search(text))
+
+
 def _parse_source(source: SourceFile, problems: list[Problem]) -> bool:
     """Parse `source` into its tree. On failure, append to `problems` and return False."""
-    # Check first: tomli takes quadratic time in the number of parts of a key.
-    may_have_long_key = _MANY_DOTS.search(source.text) and _LONG_KEY.search(source.text)
-    problem = _nesting_depth_error(source) if may_have_long_key else None
+    problem = _nesting_depth_error(source) if may_have_long_key(source.text) else None
     try:
         if problem is None:
             source.tree = tomli.loads(source.text)
