@@ -40,6 +40,7 @@ class Shell:
         self.jobs: list[subprocess.Popen[bytes]] = []
         path = [Path(sys.executable).parent, *Path("/usr/lib/postgresql").glob("*/bin"), os.environ["PATH"]]
         self._environ = {"PATH": ":".join(map(str, path)), "PYTHONPATH": str(IMPORT_PATH)}
+        self._environ["PYTHONSAFEPATH"] = ""  # As in a user's shell, the example's modules can be imported.
         unprivileged = directory.name == "postgresql" and os.geteuid() == 0
         self._shell = [*(AS_NOBODY if unprivileged else ()), "sh", "-c"]
         self.last_output = ""
