@@ -195,8 +195,10 @@ class _Clients:
         self._counts = counts
         self._by_request = by_request
         # Scanners cause 4xx responses on any site, so a small sample must not make them suspicious.
-        # Failures are suspicious even without a sample.
-        is_small = old.requests < FEW_CLIENTS_REQUESTS_MIN
+        # Failures are suspicious even without a sample. Workers that were replaced have lost the results
+        # of each group, so scanners cannot be told from real clients, and any sample must do.
+        has_lost_results = old.requests > 0 and not any(counts.earlier_requests)
+        is_small = old.requests < FEW_CLIENTS_REQUESTS_MIN and not has_lost_results
         self._typical = Tally(old.requests or 1, old.failures, 0) if is_small else old
 
     def succeeds(self, group: int) -> bool:

@@ -111,7 +111,10 @@ def test_few_clients(clients: dict[int, tuple[Tally, Tally]], new_groups: int, e
     assert next(rollbacks, None) == expected
 
 
-@pytest.mark.parametrize(("old", "expected"), [(GOOD, Analysis.BROKEN), (REJECTED, Analysis.UNVERIFIED)])
+@pytest.mark.parametrize(
+    ("old", "expected"),
+    [(GOOD, Analysis.BROKEN), (Tally(4, 0, 4), Analysis.BROKEN), (REJECTED, Analysis.UNVERIFIED)],
+)
 def test_the_old_versions_totals_replace_the_results_that_an_upgrade_lost(
     old: Tally, expected: Analysis
 ) -> None:
@@ -119,6 +122,16 @@ def test_the_old_versions_totals_replace_the_results_that_an_upgrade_lost(
     counts.requests[1] = counts.rejected[1] = 20
 
     assert analyze(counts, GROUPS, is_step_over=True, old=old) is expected
+
+
+def test_a_small_sample_of_other_clients_does_not_make_a_scanner_suspicious() -> None:
+    counts = StepCounts()
+    counts.earlier_requests[2] = counts.earlier_successes[2] = 4
+    counts.requests[1] = counts.rejected[1] = 20
+
+    analysis = analyze(counts, GROUPS, is_step_over=True, is_final=True, old=Tally(4, 0, 4))
+
+    assert analysis is Analysis.UNVERIFIED
 
 
 def test_the_volume_of_a_bad_client_does_not_matter() -> None:
