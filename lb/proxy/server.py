@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable, Mapping
 from functools import partial
-from time import monotonic
+from time import monotonic, thread_time
 from typing import Final
 
 from lb.errors import ClientError
@@ -57,9 +57,12 @@ from lb.telemetry.metrics import MetricsWriter
 
 # Above this fraction of a listener's connection limit, blocked clients cannot connect.
 BLOCKED_FRACTION: Final = 0.5
-# Freed memory is returned to the kernel once this many clients, and at least half of the peak
-# number, have disconnected. Not Final: tests patch it.
+# Freed memory is returned to the kernel at this interval, and as soon as this many clients, and at
+# least half of the peak number, have disconnected. Not Final: tests patch them.
+TRIM_INTERVAL_S = 15.0
 TRIM_AFTER_CLIENTS = 500
+# The interval is at least this multiple of the time that trimming takes, because that blocks the worker.
+TRIM_SPACING: Final = 5_000
 _NO_CLIENT_CERT: Final = Reply(403, DENIED, "a client certificate is required")
 _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
@@ -85,6 +88,7 @@ class ProxyServer(AdmissionServer):
         self.worker.buffers = BufferBudget(loop, workers)
         self.ready = True
         self._peak_clients = 0  # peak since memory was last returned to the kernel
+        self._trim_at = monotonic() + TRIM_INTERVAL_S
         self.shutting_down = False  # Shutdown is imminent, so new connections start out draining.
         self.ready_probed = False  # Set by a readiness probe; the worker clears it at each heartbeat.
         self.clients: set[AnyClient] = set()
@@ -134,7 +138,7 @@ class ProxyServer(AdmissionServer):
 
     def _on_tick(self, now: float) -> None:
         """Update descriptor accounting and connection metrics."""
-        self._malloc_trim_after_disconnects()
+        self._trim_heap_if_due(now)
         upstreams = self.config.upstreams.values()
         self.fd_budget.update(now, len(self.clients) + sum(each.connection_count for each in upstreams))
         self._configure_shares()
@@ -154,11 +158,20 @@ class ProxyServer(AdmissionServer):
         fixed = WORKER_FDS + (SERVERS_PER_QUEUE + 1) * len(addresses)
         self.shares.configure(budget.limit - budget.reserved - fixed, len(set(addresses.values())))
 
-    def _malloc_trim_after_disconnects(self) -> None:
-        """Return freed memory to the kernel once half the clients have left (20 us per client)."""
+    def _trim_heap_if_due(self, now: float) -> None:
+        """
+        Return freed memory to the kernel, which takes about 20 us per client that has left.
+
+        Once is not enough after an overload, because ordinary requests spread over the gaps in the enlarged
+        heap, and make them resident again.
+        """
         count = len(self.clients)
         peak = self._peak_clients = max(self._peak_clients, count)
-        if peak - count >= max(TRIM_AFTER_CLIENTS, peak // 2):
+        if now >= self._trim_at:
+            started = thread_time()
+            malloc_trim()
+            self._trim_at = now + max(TRIM_INTERVAL_S, (thread_time() - started) * TRIM_SPACING)
+        elif peak - count >= max(TRIM_AFTER_CLIENTS, peak // 2):
             self._peak_clients = count
             malloc_trim()
 

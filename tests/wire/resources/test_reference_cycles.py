@@ -442,6 +442,7 @@ def test_memory_is_returned_to_the_os_after_many_disconnects(monkeypatch: pytest
     """Regression: heap fragmentation kept the memory of 800 closed connections in the worker."""
     given: list[int] = []
     monkeypatch.setattr(server, "TRIM_AFTER_CLIENTS", 6)
+    monkeypatch.setattr(server, "TRIM_INTERVAL_S", 3600.0)
     with served() as proxy:
 
         def note() -> None:
@@ -462,3 +463,13 @@ def test_memory_is_returned_to_the_os_after_many_disconnects(monkeypatch: pytest
         until(lambda: given, "the rest gone")
         proxy.await_ticks(2)
         assert len(given) == 1
+
+
+def test_memory_is_returned_to_the_os_regularly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a worker kept 10 to 30 MiB of free memory after it had been overloaded."""
+    given: list[None] = []
+    monkeypatch.setattr(server, "TRIM_INTERVAL_S", 0.01)
+    monkeypatch.setattr(server, "malloc_trim", lambda: given.append(None))
+    monkeypatch.setattr(server, "thread_time", lambda: 0.0)
+    with served():
+        until(lambda: len(given) >= 2, "two trims without any client")
