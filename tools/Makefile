@@ -78,7 +78,7 @@ soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the
 	PYTHONPATH=tests $(BIN)/python -m quic.fuzzer --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 
 # NEW and OLD are each a bundle's archive or an installed `lb`. By default, NEW is the bundle of the last
-# `make release`, and OLD is the last version in tests/versions.
+# `make release`, and OLD is the previous version in tests/versions.
 day: $(VENV)/.installed-dev day-packages $(TOOLS)/.installed $(DJANGO)/.installed ## Run a day in production in an hour (needs root; options: SECONDS=3600, SEED=7, NEW=FILE, OLD=FILE)
 	PYTHONPATH=tests $(BIN)/python -m soak.day --seconds $(or $(SECONDS),3600) --seed $(or $(SEED),7) \
 	  --new $(or $(NEW),out/release/accord-lb-*-linux-$$(uname -m).tar.gz) $(if $(OLD),--old $(OLD)) \

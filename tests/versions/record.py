@@ -75,6 +75,11 @@ def archives() -> list[Path]:
     return sorted(HERE.glob("*.tar.xz"), key=lambda path: [*map(int, re.findall(r"\d+", path.name))])
 
 
+def previous_archive() -> Path:
+    """Return the archive of the last version before this one, even if this one has been recorded."""
+    return [path for path in archives() if path.name != f"{__version__}.tar.xz"][-1]
+
+
 def versions() -> list[ParameterSet]:
     """
     Return a test parameter for each version that this one must be compatible with.
