@@ -351,6 +351,7 @@ class World:
         if self.now >= self._release_at + 4 * STEP_S and "other" in self.registry.upstreams:
             for member in self.members:  # The operator ends the wait of a drain.
                 member.config = parse_config(CONFIG)
+                member.publish()
 
     def _send_requests(self) -> None:
         scenario = self.scenario
