@@ -3,10 +3,13 @@ Count the requests that keep-alive clients lose during restarts.
 
 Each client occasionally sends a POST on a keep-alive connection. It first checks whether the
 connection is readable, which means closed, and reconnects if so. A POST without a response is lost,
-because it cannot be retried. Meanwhile two instances are restarted alternately behind a simulated
-balancer that polls `/readyz`, or one instance is repeatedly upgraded in place. The exit status is 1
-if any request is lost. `--how reload` instead reloads the config and a plugin under load, and also checks
-that no memory or file descriptor leaks.
+because it cannot be retried. The exception is a connection that closes between that check and the
+request, which no server can prevent (RFC 9112, section 9.5). Such a request has "crossed" the close, and
+is counted separately if TCP shows that it never reached the instance.
+
+Meanwhile two instances are restarted alternately behind a simulated balancer that polls `/readyz`, or
+one instance is repeatedly upgraded in place. The exit status is 1 if any request is lost. `--how reload`
+instead reloads the config and a plugin under load, and also checks that no memory or file descriptor leaks.
 
     PYTHONPATH=tests python -m soak.restarts [--how stop upgrade reload] [--clients 10000] [--times 30]
 """
@@ -16,12 +19,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import fcntl
 import resource
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
+import termios
 import threading
 import time
 import traceback
@@ -60,7 +65,7 @@ class Clients(threading.Thread):
     def __init__(self, count: int, interval: float, ports: list[int]) -> None:
         super().__init__(name="clients")
         self.ports = ports
-        self.succeeded = self.opened = self.open_connections = 0
+        self.succeeded = self.crossed = self.opened = self.open_connections = 0
         self.lost: Counter[str] = Counter()
         self._count, self._pace = count, interval
         self._stopped = False
@@ -126,11 +131,16 @@ class Clients(threading.Thread):
     async def _post(self, sock: socket.socket) -> socket.socket | None:
         """Send one POST and return the connection if it can be reused."""
         loop = asyncio.get_running_loop()
+        sock.sendall(POST)  # It directly follows the check of the connection, and fits into any buffer.
         async with asyncio.timeout(WAIT_TIMEOUT_S):
-            await loop.sock_sendall(sock, POST)
             response = b""
             while not response.endswith((b"\r\n\r\na\n", b"\r\n\r\nb\n")):
                 piece = await loop.sock_recv(sock, 4096)
+                if not piece and unacknowledged_bytes(sock) == len(POST):
+                    # A FIN acknowledges all data that has arrived, so this one preceded the request.
+                    self.crossed += 1
+                    self._close(sock)
+                    return None
                 if not piece:
                     status_line = response.partition(b"\r\n")[0].decode() or "nothing"
                     raise ConnectionError(f"the connection closed after {status_line}")
@@ -140,6 +150,11 @@ class Clients(threading.Thread):
             return sock
         self._close(sock)
         return None
+
+
+def unacknowledged_bytes(sock: socket.socket) -> int:
+    """Return the number of bytes sent that the peer's kernel has not acknowledged (SIOCOUTQ in tcp(7))."""
+    return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
 def _is_closed(sock: socket.socket) -> bool:
@@ -210,7 +225,7 @@ def report(what: str, clients: Clients) -> None:
     errors = dict(clients.lost.most_common(ERROR_KINDS_MAX))
     print(
         f"{what}; {clients.open_connections} connections, {clients.opened} opened,"
-        f" {clients.succeeded} succeeded, {clients.lost.total()} lost {errors}",
+        f" {clients.succeeded} succeeded, {clients.crossed} crossed, {clients.lost.total()} lost {errors}",
         flush=True,
     )
 
