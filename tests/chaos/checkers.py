@@ -41,10 +41,15 @@ class WatcherLog:
 
 
 def find_violations(
-    history: History, watched: Sequence[WatcherLog], newest: int, steps_max: int = STEPS_MAX
+    history: History, watched: Sequence[WatcherLog], newest: int, steps_max: int = STEPS_MAX, later: int = 0
 ) -> list[str]:
-    """Return all violations. `newest` is the cluster's final revision."""
-    wrong = [text for each in watched for text in _check_watched(each, newest)]
+    """
+    Return all violations.
+
+    `newest` is the cluster's revision after the last call. `later` is the number of revisions that the
+    cluster added by itself until the watchers had stopped, for example because a lease expired.
+    """
+    wrong = [text for each in watched for text in _check_watched(each, newest, later)]
     reported: dict[int, ReportedRevision] = {}
     for each in watched:
         wrong += [
@@ -85,7 +90,7 @@ def step_unseen(value: Value, call: Call) -> tuple[bool, Value]:
     return step_key(value, call)
 
 
-def _check_watched(watched: WatcherLog, newest: int) -> Iterator[str]:
+def _check_watched(watched: WatcherLog, newest: int, later: int) -> Iterator[str]:
     """Check that a watcher saw every revision exactly once and in order, up to the newest."""
     due = watched.start
     for reported in watched.told:
@@ -94,7 +99,7 @@ def _check_watched(watched: WatcherLog, newest: int) -> Iterator[str]:
         if reported.revision != due:
             yield f"{watched.name} received revision {reported.revision} instead of {due}"
         due = reported.revision + 1
-    if due != newest + 1:
+    if not newest <= due - 1 <= newest + later:
         yield f"{watched.name} received events up to {due - 1}; the newest revision is {newest}"
 
 

@@ -124,7 +124,9 @@ class ClientPool:
             watcher.finish()
         for watcher in self._watchers:
             watcher.join(CALM_SECONDS)
-        wrong += find_violations(self.notes.history, [each.watched for each in self._watchers], newest)
+        watched = [each.watched for each in self._watchers]
+        later = self._group.leader().status()["revision"] - newest
+        wrong += find_violations(self.notes.history, watched, newest, later=later)
         for watcher in self._watchers:
             wrong += watcher.surprises
             self.notes.counts.update({f"watch {how}": n for how, n in watcher.resumed.items()})

@@ -162,6 +162,13 @@ def test_missing_repeated_and_conflicting_events_are_reported(group: ModelCluste
     assert "told in two ways" in "\n".join(find_violations(group.history, [good, bad], group.revision))
 
 
+def test_a_watcher_may_lead_only_by_the_revisions_that_were_added_later(group: ModelCluster) -> None:
+    history, watched, earlier = group.history, group.watched(), group.revision - 2
+
+    assert find_violations(history, watched, earlier, later=2) == []
+    assert "received events up to" in "\n".join(find_violations(history, watched, earlier, later=1))
+
+
 def test_search_that_exceeds_its_limit_is_not_a_pass(group: ModelCluster) -> None:
     wrong = find_violations(group.history, group.watched(), group.revision, steps_max=3)
     assert "too many steps" in "\n".join(wrong)
