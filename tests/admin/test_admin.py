@@ -458,16 +458,18 @@ def test_fragmented_request_headers_are_accepted(admin_api: AdminHarness) -> Non
 def test_header_timeout_does_not_apply_to_the_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The header timeout ends once the headers are complete, however they were fragmented."""
     monkeypatch.setattr(connections, "HEADER_TIMEOUT_S", 3.0)
+    monkeypatch.setattr("lb.admin.framework.middleware.BODY_TIMEOUT_S", WAIT_TIMEOUT_S)
     with (
         admin_harness_in(tmp_path) as admin_api,
         closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client,
     ):
         client.sendall(PATCH_HEAD[:-1])
+        with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as other:
+            other.sendall(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert other.recv(1024)  # The server has now read the first fragment on its own.
         client.sendall(PATCH_HEAD[-1:])
-        client.settimeout(3.2)
-        with pytest.raises(TimeoutError):
-            client.recv(1024)
-        client.settimeout(WAIT_TIMEOUT_S)
+        with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as later:
+            later.recv(1024)  # Once this silent connection times out, the first one's time is over too.
         client.sendall(b'{"weight":2}')
         assert client.recv(1024).startswith(b"HTTP/1.1 200 ")
 

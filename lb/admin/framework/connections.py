@@ -349,7 +349,7 @@ class AdminConnection(web.RequestHandler):
 
     def _scan_for_headers_end(self, data: bytes) -> None:
         seen = self._tail + data
-        if not self._tail.strip():
+        if not self._tail:
             seen = seen.lstrip()  # Leading empty lines must not count as the end of the headers.
         if HEAD_END in seen:
             self._cancel_header_timer()
