@@ -174,11 +174,10 @@ def test_tls_close_is_handled_after_the_deferred_input(record_bytes: int, is_com
 def test_long_handshake_takes_several_turns() -> None:
     hello = in_records(hello_message(extension(21, bytes(HANDSHAKE_BYTES_MAX // 2))), 1)
     with serving() as (proxy, _), proxy.connect() as sock:
-        until(
-            lambda: proxy.clients and proxy.http_clients[0]._transport.get_extra_info("socket"), "the client"
-        )
-        waiting, transport = Backlog(proxy), proxy.http_clients[0]._transport
+        transport = until(lambda: proxy.clients and proxy.http_clients[0]._transport, "the client")
         assert isinstance(transport, TlsTransport)
+        until(lambda: transport.get_extra_info("socket"), "its socket")
+        waiting = Backlog(proxy)
         proxy.call(lambda: transport.data_received(hello))
         waiting.release()
         assert read_all(sock).startswith(b"\x15")  # Only the complete ClientHello causes this alert.
