@@ -469,7 +469,7 @@ def test_header_timeout_does_not_apply_to_the_body(tmp_path: Path, monkeypatch: 
             assert other.recv(1024)  # The server has now read the first fragment on its own.
         client.sendall(PATCH_HEAD[-1:])
         with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as later:
-            later.recv(1024)  # Once this silent connection times out, the first one's time is over too.
+            later.recv(1024)  # When this idle connection times out, the earlier deadline has passed too.
         client.sendall(b'{"weight":2}')
         assert client.recv(1024).startswith(b"HTTP/1.1 200 ")
 

@@ -47,7 +47,7 @@ def find_violations(
     Return all violations.
 
     `newest` is the cluster's revision after the last call. `later` is the number of revisions that the
-    cluster added by itself until the watchers had stopped, for example because a lease expired.
+    cluster added automatically until the watchers had stopped, for example because a lease expired.
     """
     wrong = [text for each in watched for text in _check_watched(each, newest, later)]
     reported: dict[int, ReportedRevision] = {}
