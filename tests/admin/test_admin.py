@@ -31,6 +31,7 @@ from lb.admin.server import openapi_document
 from lb.admin.stats.recent_stats import WINDOW_SAMPLES, RecentStats
 from lb.admin.views import upstream_entry
 from lb.config.sections.schema import Admin
+from lb.http2.sender import PREFACE
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.model import Health
 from lb.registry.commands import PutBackend
@@ -427,7 +428,9 @@ def test_invalid_http_gets_a_response_and_is_not_logged(
     assert admin_api.get("/livez").status == 200
 
 
-@pytest.mark.parametrize("raw_bytes", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"])
+@pytest.mark.parametrize(
+    "raw_bytes", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n", PREFACE[:-6]]
+)
 def test_missing_request_headers_time_out(
     tmp_path: Path, raw_bytes: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,7 +40,6 @@ INPUT_BYTES_MAX: Final = 32 * 1024  # For all of a request's headers, and any re
 SLICE_BYTES: Final = 64 * 1024  # A larger response is sent in parts of this size.
 SEND_TIMEOUT_S = 10.0  # For the client to accept each part.
 KEPT_BODY_BYTES_MAX: Final = 16 * 1024  # After a larger request body, the connection is closed.
-HEAD_END = b"\r\n\r\n"
 HEADERS_TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n"
 # Per event loop iteration, because the loop also runs leases and health checks.
 ACCEPT_BATCH: Final = 16
@@ -189,7 +188,6 @@ class AdminConnection(web.RequestHandler):
         "_lost",
         "_received",
         "_sock",
-        "_tail",
         "local_user",
         "network",
     )
@@ -212,7 +210,6 @@ class AdminConnection(web.RequestHandler):
         self._body: StreamReader | None = None  # That of the first request in those bytes.
         self._deadline: asyncio.TimerHandle | None = None
         self._lost: asyncio.Future[None] | None = None
-        self._tail = b""
         self._listener = listener
         self._sock = sock
         self.network = network
@@ -264,12 +261,11 @@ class AdminConnection(web.RequestHandler):
         self._deadline = loop.call_later(HEADER_TIMEOUT_S, self._on_header_timeout)
 
     def data_received(self, data: bytes) -> None:
-        if self._deadline is not None:
-            self._scan_for_headers_end(data)
         was_idle = self._body is None
         super().data_received(data)
         self._received += len(data)
         if was_idle and self._messages:
+            self._cancel_header_timer()
             self._body = self._messages[0][1]
         if self._body and self._body.is_eof() and self._body.total_bytes > KEPT_BODY_BYTES_MAX:
             self.close()  # This request is the last one, so further input is not parsed.
@@ -346,14 +342,6 @@ class AdminConnection(web.RequestHandler):
         response.headers.update(SECURITY_HEADERS)
         response.force_close()
         return response
-
-    def _scan_for_headers_end(self, data: bytes) -> None:
-        seen = self._tail + data
-        if not self._tail:
-            seen = seen.lstrip()  # Leading empty lines must not count as the end of the headers.
-        if HEAD_END in seen:
-            self._cancel_header_timer()
-        self._tail = seen[-len(HEAD_END) + 1 :]
 
     def _cancel_header_timer(self) -> None:
         if self._deadline is not None:
