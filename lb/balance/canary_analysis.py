@@ -195,11 +195,12 @@ class _Clients:
         self._counts = counts
         self._by_request = by_request
         # Scanners cause 4xx responses on any site, so a small sample must not make them suspicious.
-        # Failures are suspicious even without a sample. Workers that were replaced have lost the results
-        # of each group, so scanners cannot be told from real clients, and any sample must do.
-        has_lost_results = old.requests > 0 and not any(counts.earlier_requests)
-        is_small = old.requests < FEW_CLIENTS_REQUESTS_MIN and not has_lost_results
-        self._typical = Tally(old.requests or 1, old.failures, 0) if is_small else old
+        # That exception needs a way to tell them from real clients, which there is not if groups are drawn
+        # for each request, or if new workers have lost the groups' results.
+        knows_real_clients = not by_request and any(counts.earlier_successes)
+        excuses_4xx = knows_real_clients and old.requests < FEW_CLIENTS_REQUESTS_MIN
+        # Failures are suspicious even without a sample.
+        self._typical = Tally(old.requests or 1, old.failures, 0 if excuses_4xx else old.successes)
 
     def succeeds(self, group: int) -> bool:
         """Whether a group has successful requests in this step, and nothing suggests a fault."""

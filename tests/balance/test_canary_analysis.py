@@ -124,6 +124,24 @@ def test_the_old_versions_totals_replace_the_results_that_an_upgrade_lost(
     assert analyze(counts, GROUPS, is_step_over=True, old=old) is expected
 
 
+def test_a_scanners_earlier_request_does_not_hide_that_results_were_lost() -> None:
+    counts = StepCounts()
+    counts.earlier_requests[2] = 1
+    counts.requests[1] = counts.rejected[1] = 20
+
+    assert analyze(counts, GROUPS, is_step_over=True, old=Tally(5, 0, 4)) is Analysis.BROKEN
+
+
+def test_a_small_sample_decides_if_groups_are_drawn_for_each_request() -> None:
+    counts = StepCounts()
+    counts.earlier_requests[:4] = counts.earlier_successes[:4] = [1] * 4
+    counts.requests[10:30] = counts.rejected[10:30] = [1] * 20
+
+    analysis = analyze(counts, GROUPS, is_step_over=True, by_request=True, old=Tally(4, 0, 4))
+
+    assert analysis is Analysis.BROKEN
+
+
 def test_a_small_sample_of_other_clients_does_not_make_a_scanner_suspicious() -> None:
     counts = StepCounts()
     counts.earlier_requests[2] = counts.earlier_successes[2] = 4
