@@ -87,7 +87,7 @@ class ProxyServer(AdmissionServer):
             self.worker.counts = counts
         self.worker.buffers = BufferBudget(loop, workers)
         self.ready = True
-        self._peak_clients = 0  # peak since memory was last returned to the kernel
+        self._peak_clients = 0  # The peak since disconnects last caused the heap to be trimmed.
         self._trim_at = monotonic() + TRIM_INTERVAL_S
         self.shutting_down = False  # Shutdown is imminent, so new connections start out draining.
         self.ready_probed = False  # Set by a readiness probe; the worker clears it at each heartbeat.
