@@ -27,6 +27,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster_fixtures import cpu_of, family
+from compare import tail
 from proxy_configs import BenchError, checkout_lb, free_port, run_script, spelt_for
 from raw_client import Connection, request
 
@@ -77,11 +78,9 @@ upstream = "u0"
 @contextlib.contextmanager
 def running(config: Path, lb: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run an instance for the duration of the block."""
-    root = str(Path(__file__).resolve().parent.parent)
     with open(config.with_suffix(".log"), "wb") as log:
         process = subprocess.Popen(
             [*shlex.split(lb), "run", "-c", str(config)],
-            env={**os.environ, "PYTHONPATH": root},
             stdout=log,
             stderr=log,
             start_new_session=True,
@@ -94,12 +93,12 @@ def running(config: Path, lb: str) -> Iterator[subprocess.Popen[bytes]]:
         process.wait()
 
 
-async def until_ready(process: subprocess.Popen[bytes], admin: int) -> None:
+async def until_ready(process: subprocess.Popen[bytes], admin: int, log: Path) -> None:
     """Wait until the instance is ready, which includes its first health checks."""
     deadline = time.monotonic() + START_SECONDS_MAX
     while time.monotonic() < deadline:
         if process.poll() is not None:
-            raise BenchError("Accord exited; its log is in the same directory as its config")
+            raise BenchError(f"Accord exited during startup:\n{tail(log)}")
         with contextlib.suppress(OSError, TimeoutError):
             connection = await Connection.open(admin)
             status, _ = await connection.ask(request("GET", "/readyz"))
@@ -150,7 +149,7 @@ async def measure(kind: str, count: int, directory: Path, lb: str, workers: int)
         path.write_text(text)
         began = time.monotonic()
         with running(path, lb) as process:
-            await until_ready(process, admin)
+            await until_ready(process, admin, path.with_suffix(".log"))
             start = time.monotonic() - began
             cpu = sum(map(cpu_of, family(process.pid)))
             path.write_text(text + '[route.more]\npath = "/more"\nrespond = { status = 204 }\n')
