@@ -444,6 +444,19 @@ def test_missing_request_headers_time_out(
         assert client.recv(1024) == b""
 
 
+def test_connection_is_closed_if_its_request_cannot_be_built(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject_target(*_arguments: object, **_options: object) -> None:
+        raise ValueError("the target is not a URL")
+
+    monkeypatch.setattr("aiohttp.web.BaseRequest.__init__", reject_target)
+    with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
+        client.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert client.recv(1024).startswith(b"HTTP/1.1 400 ")
+        assert client.recv(1024) == b""
+
+
 PATCH_HEAD = (
     f"PATCH {FIRST} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     "Content-Length: 12\r\n\r\n"

@@ -40,6 +40,7 @@ INPUT_BYTES_MAX: Final = 32 * 1024  # For all of a request's headers, and any re
 SLICE_BYTES: Final = 64 * 1024  # A larger response is sent in parts of this size.
 SEND_TIMEOUT_S = 10.0  # For the client to accept each part.
 KEPT_BODY_BYTES_MAX: Final = 16 * 1024  # After a larger request body, the connection is closed.
+INVALID_TARGET: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n"
 HEADERS_TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n"
 # Per event loop iteration, because the loop also runs leases and health checks.
 ACCEPT_BATCH: Final = 16
@@ -282,7 +283,12 @@ class AdminConnection(web.RequestHandler):
         """Serve requests, and then free the input, because closing waits until the client reads."""
         try:
             await super().start()
+        except ValueError:  # aiohttp builds the request's URL before it begins to handle errors.
+            if self.transport is not None:
+                self.transport.write(INVALID_TARGET)
         finally:
+            if self.transport is not None and not self.transport.is_closing():
+                self.transport.close()  # After an exception, no timeout would close it.
             self.close()
             self._messages.clear()
             self._body = self._parser = None
