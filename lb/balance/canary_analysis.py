@@ -170,7 +170,7 @@ def analyze(
         for group in range(0 if by_request else GROUPS)
         if counts.requests[group] and 2 * counts.earlier_failures[group] < counts.earlier_requests[group]
     ]
-    clients = _Clients(counts, old, by_request=by_request)
+    clients = _Clients(counts, old, by_request=by_request, is_final=is_final)
     if _is_broken(counts, proven, new_groups) or (new_groups == GROUPS and clients.have_mostly_got_worse()):
         return Analysis.BROKEN
     sampled = proven
@@ -191,14 +191,14 @@ def analyze(
 class _Clients:
     """Compares each group with its own results on the old version. See `analyze` for the arguments."""
 
-    def __init__(self, counts: StepCounts, old: Tally, *, by_request: bool) -> None:
+    def __init__(self, counts: StepCounts, old: Tally, *, by_request: bool, is_final: bool) -> None:
         self._counts = counts
         self._by_request = by_request
         # Scanners cause 4xx responses on any site, so a small sample must not make them suspicious.
-        # That exception needs a way to tell them from real clients, which there is not if groups are drawn
-        # for each request, or if new workers have lost the groups' results.
+        # They cannot be told from real clients if groups are drawn for each request, or if new workers have
+        # lost the groups' results. The sample then decides, once no more requests can be awaited.
         knows_real_clients = not by_request and any(counts.earlier_successes)
-        excuses_4xx = knows_real_clients and old.requests < FEW_CLIENTS_REQUESTS_MIN
+        excuses_4xx = old.requests < FEW_CLIENTS_REQUESTS_MIN and (knows_real_clients or not is_final)
         # Failures are suspicious even without a sample.
         self._typical = Tally(old.requests or 1, old.failures, 0 if excuses_4xx else old.successes)
 

@@ -121,7 +121,7 @@ def test_the_old_versions_totals_replace_the_results_that_an_upgrade_lost(
     counts = StepCounts()
     counts.requests[1] = counts.rejected[1] = 20
 
-    assert analyze(counts, GROUPS, is_step_over=True, old=old) is expected
+    assert analyze(counts, GROUPS, is_step_over=True, is_final=True, old=old) is expected
 
 
 def test_a_scanners_earlier_request_does_not_hide_that_results_were_lost() -> None:
@@ -129,17 +129,22 @@ def test_a_scanners_earlier_request_does_not_hide_that_results_were_lost() -> No
     counts.earlier_requests[2] = 1
     counts.requests[1] = counts.rejected[1] = 20
 
-    assert analyze(counts, GROUPS, is_step_over=True, old=Tally(5, 0, 4)) is Analysis.BROKEN
+    assert analyze(counts, GROUPS, is_step_over=True, is_final=True, old=Tally(5, 0, 4)) is Analysis.BROKEN
 
 
-def test_a_small_sample_decides_if_groups_are_drawn_for_each_request() -> None:
+@pytest.mark.parametrize(("is_final", "expected"), [(False, Analysis.UNVERIFIED), (True, Analysis.BROKEN)])
+def test_a_small_sample_decides_at_the_end_if_groups_are_drawn_for_each_request(
+    is_final: bool, expected: Analysis
+) -> None:
     counts = StepCounts()
     counts.earlier_requests[:4] = counts.earlier_successes[:4] = [1] * 4
     counts.requests[10:30] = counts.rejected[10:30] = [1] * 20
 
-    analysis = analyze(counts, GROUPS, is_step_over=True, by_request=True, old=Tally(4, 0, 4))
+    analysis = analyze(
+        counts, GROUPS, is_step_over=True, is_final=is_final, by_request=True, old=Tally(4, 0, 4)
+    )
 
-    assert analysis is Analysis.BROKEN
+    assert analysis is expected
 
 
 def test_a_small_sample_of_other_clients_does_not_make_a_scanner_suspicious() -> None:
