@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+from functools import cache
 from hashlib import sha256
 from importlib import resources
 
@@ -25,8 +26,14 @@ class StaticAsset:
     etag: str
 
 
+@cache
 def load_assets() -> dict[str, StaticAsset]:
-    """Load the dashboard's files from `web/`, keyed by file name."""
+    """
+    Load the dashboard's files from `web/`, keyed by file name.
+
+    A process reads them only once, because its files have been replaced or removed by the time that its
+    controller resumes after a failed upgrade.
+    """
     assets = {}
     for file in resources.files("lb.admin").joinpath("web").iterdir():
         if content_type := CONTENT_TYPES.get(file.name.rpartition(".")[2]):

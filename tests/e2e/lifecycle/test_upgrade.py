@@ -433,11 +433,14 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
     untouched(one, before)
 
 
-def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Path) -> None:
-    one = daemon(plain, environ=of(package)).start()
-    workers = one.workers()
+def test_a_controller_that_is_never_ready(daemon: Make, plain: str, tmp_path: Path) -> None:
+    """The old controller resumes even if its files are gone, as they are after a change of Python version."""
+    old, new = copy_of_package(tmp_path / "old"), tmp_path / "new"
+    one = daemon(plain, environ={"PYTHONPATH": f"{new}:{old}"}).start()
+    workers, controller, page = one.workers(), one.controller(), one.admin("/").body
+    old.rename(new)
     change(
-        package,
+        new,
         "control/supervisor_client.py",
         old="self._channel.send(msg.ControllerReady(log_halted))",
         new="return",
@@ -450,6 +453,8 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
     assert load.failures == []
     assert one.workers() == workers
     assert "the new controller was not ready" in json.dumps(status(one)["upgrade"])
+    assert (one.controller(), one.admin("/").body) == (controller, page)
+    assert lb(one, "backend", "add", "app", "127.0.0.1:9").status == 0
 
 
 # --- A package replaced on disk -------------------------------------------------------------------
