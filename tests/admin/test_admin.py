@@ -428,6 +428,7 @@ def test_invalid_http_gets_a_response_and_is_not_logged(
     assert admin_api.get("/livez").status == 200
 
 
+# The first part of the HTTP/2 preface ends with an empty line, but is not a request.
 @pytest.mark.parametrize(
     "raw_bytes", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n", PREFACE[:-6]]
 )

@@ -78,13 +78,13 @@ FEW_CLIENTS = {
     "it fails in an early step": ({1: (GOOD, FAILED)}, 26, "after the step time"),
     "another succeeds once": ({1: (GOOD, FAILED), 2: (NONE, Tally(1, 0, 1))}, GROUPS, None),
     "another only gets 4xx": ({1: (GOOD, FAILED), 2: (NONE, REJECTED)}, GROUPS, "during the step"),
-    "another is silent": ({1: (GOOD, FAILED), 2: (GOOD, NONE)}, GROUPS, "after the step time"),
+    "another is idle": ({1: (GOOD, FAILED), 2: (GOOD, NONE)}, GROUPS, "after the step time"),
     "another has yet to move": ({1: (GOOD, FAILED), 99: (GOOD, GOOD)}, 26, None),
     "two get 4xx": ({1: (GOOD, REJECTED), 2: (GOOD, REJECTED), 99: (GOOD, GOOD)}, 26, "during the step"),
     "both versions fail": ({1: (GOOD, FAILED), 99: (GOOD, FAILED)}, 26, None),
     "a new client fails": ({1: (NONE, FAILED)}, GROUPS, "after the step time"),
     "a new client fails in an early step": ({1: (NONE, FAILED)}, 26, None),
-    "a new client fails, and a known one is silent": (
+    "a new client fails, and a known one is idle": (
         {1: (NONE, FAILED), 2: (GOOD, NONE)},
         GROUPS,
         "after the extension",

@@ -172,7 +172,7 @@ class Goal:
     completed: int
     leader_changes: int
     seconds_max: float
-    poll_seconds: float = POLL_SECONDS  # The interval at which the instances are asked who leads.
+    poll_seconds: float = POLL_SECONDS  # The interval at which the instances are queried for the leader.
 
 
 def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Outcome:

@@ -434,7 +434,7 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
 
 
 def test_a_controller_that_is_never_ready(daemon: Make, plain: str, tmp_path: Path) -> None:
-    """The old controller resumes even if its files are gone, as they are after a change of Python version."""
+    """The old controller resumes even if a change of Python version has removed its files."""
     old, new = copy_of_package(tmp_path / "old"), tmp_path / "new"
     one = daemon(plain, environ={"PYTHONPATH": f"{new}:{old}"}).start()
     workers, controller, page = one.workers(), one.controller(), one.admin("/").body
