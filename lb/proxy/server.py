@@ -657,7 +657,7 @@ def _reject_for_client_limit(client: NewClient) -> None:
 
 
 def _to_origin_form(head: RequestHead) -> tuple[RequestHead, bytes]:
-    """Return the head to forward and the path to route by, for a target that is a URL or `*`."""
+    """Return the request to forward and the path to route by, for a target that is a URL or `*`."""
     if head.target == b"*":  # RFC 9112 3.2.4
         if head.method != b"OPTIONS":
             raise ClientError(400, "malformed request target")

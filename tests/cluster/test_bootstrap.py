@@ -14,7 +14,7 @@ import pytest
 from cluster.test_member import BY, alone, backends, file, put
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.registry_store import RefusedError
-from lb.cluster.member import ClusterMember
+from lb.cluster.member import NO_VOTE, ClusterMember
 from lb.cluster.membership.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap
 from lb.cluster.membership.calls import GetIdentity, IdentityReport
 from lb.cluster.membership.member_state import HaltReason
@@ -54,6 +54,23 @@ async def test_bootstrap_is_rejected_if_a_leaderless_cluster_exists(tmp_path: Pa
         await formation._attempt_join_or_bootstrap()
         assert member.replica is None
         assert formation.waiting.awaited == ("the cluster leader",)
+
+
+async def test_instance_that_has_found_a_cluster_stays_unready_if_its_queries_fail(tmp_path: Path) -> None:
+    replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", replies) as (member, formation):
+        await formation._attempt_join_or_bootstrap()
+        assert member.awaiting_promotion_reason() == NO_VOTE
+        replies.clear()
+        await formation._attempt_join_or_bootstrap()
+        assert member.awaiting_promotion_reason() == NO_VOTE
+
+
+async def test_instance_is_ready_while_no_other_instance_has_responded(tmp_path: Path) -> None:
+    async with forming(tmp_path / "d", {}) as (member, formation):
+        assert member.awaiting_promotion_reason() == NO_VOTE
+        await formation._attempt_join_or_bootstrap()
+        assert not member.awaiting_promotion_reason()
 
 
 def test_bootstrap_request_outlasts_a_discovery_round() -> None:

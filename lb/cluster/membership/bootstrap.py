@@ -162,7 +162,7 @@ class Bootstrap:
 
     def __init__(self, cluster: BootstrapHost) -> None:
         self.waiting = WaitForPeers()
-        self.cluster_exists = True  # A cluster already exists. Assumed until the first queries finish.
+        self.cluster_exists = True  # A member has responded. Assumed until the first queries finish.
         self.any_responded = False  # At least one instance has responded.
         self._forced = False  # An operator asked to bootstrap without the missing members.
         self._invited_by = ""  # The leader address received in an invitation.
@@ -259,14 +259,17 @@ class Bootstrap:
         cluster, config = self._cluster, self._cluster.config()
         assert config is not None, "internal error: joining a cluster without [cluster]"
         replies = await self._query_all_instances(config)
+        member_responded = any(reply.cluster for reply in replies.values())
+        # Members that miss a later query may only be slow, and still need this instance's vote.
+        member_responded_earlier = self.any_responded and self.cluster_exists
+        self.cluster_exists = member_responded or member_responded_earlier
         self.any_responded = self.any_responded or bool(replies)
-        self.cluster_exists = any(reply.cluster for reply in replies.values())
         self._require_not_superseded()
         revision = cluster.registry.revision
         decision = decide_join_or_bootstrap(
             cluster.name, config.members, tuple(config.join), replies, revision
         )
-        if self._forced and not self.cluster_exists:
+        if self._forced and not member_responded:
             decision = CreateCluster()  # Never done if a cluster exists, even a leaderless one.
         match decision:
             case CreateCluster():
