@@ -91,7 +91,8 @@ def test_no_process_exits_while_backends_are_killed_under_load(start: list[Comma
     assert len(before) >= len(accord)
     assert processes(*accord) == before
     assert totals["demo"]["requests"] > LOCUST_USERS
-    assert totals["demo"]["failures"] == 0
+    # Accord must not retry a POST that a killed backend may have received. Each user has one at a time.
+    assert totals["demo"]["failures"] == totals["demo"]["POST failures"] <= LOCUST_USERS
 
 
 def test_suggested_commands_work_in_the_starting_directory(start: list[Command], tmp_path: Path) -> None:

@@ -233,7 +233,11 @@ def pressed(
 
 @contextlib.contextmanager
 def under_locust(ports: Mapping[str, int], directory: Path) -> Iterator[dict[str, Counter[str]]]:
-    """Run locust during the block. Afterwards, the result has the "requests" and "failures" for each name."""
+    """
+    Run locust during the block.
+
+    Afterwards, the result has the "requests", the "failures" and the "POST failures" for each name.
+    """
     names = {f"http://127.0.0.1:{port}": name for name, port in ports.items()}
     totals: dict[str, Counter[str]] = {name: Counter() for name in names.values()}
     command = [str(LOCUST), "-f", str(Path(__file__).with_name("deploy_locustfile.py")), "--headless"]
@@ -246,6 +250,8 @@ def under_locust(ports: Mapping[str, int], directory: Path) -> Iterator[dict[str
             locust.terminate()
     for entry in json.loads((directory / "locust.json").read_text()):
         totals[names[entry["name"]]].update(requests=entry["num_requests"], failures=entry["num_failures"])
+        if entry["method"] == "POST":
+            totals[names[entry["name"]]]["POST failures"] += entry["num_failures"]
 
 
 @dataclass(frozen=True)
