@@ -458,6 +458,16 @@ def test_connection_is_closed_if_its_request_cannot_be_built(
         assert client.recv(1024) == b""
 
 
+@pytest.mark.parametrize("target", ["http://[]@/", "http://[::1/", "http://xn--/", "http://a:b/"])
+def test_invalid_url_as_the_target_is_rejected_without_logging_an_error(
+    admin_api: AdminHarness, caplog: pytest.LogCaptureFixture, target: str
+) -> None:
+    with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
+        client.sendall(f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        assert client.makefile("rb").read().split()[1:2] == [b"400"]
+    assert not [each for each in caplog.records if each.levelname == "ERROR"]
+
+
 PATCH_HEAD = (
     f"PATCH {FIRST} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     "Content-Length: 12\r\n\r\n"

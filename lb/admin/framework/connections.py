@@ -263,18 +263,25 @@ class AdminConnection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         was_idle = self._body is None
-        super().data_received(data)
+        try:
+            super().data_received(data)
+        except Exception:  # aiohttp's parser passes on whatever its URL library raises for an invalid target.
+            self._refuse(INVALID_TARGET, was_idle=was_idle)
+            return
         self._received += len(data)
         if was_idle and self._messages:
             self._cancel_header_timer()
             self._body = self._messages[0][1]
         if self._body and self._body.is_eof() and self._body.total_bytes > KEPT_BODY_BYTES_MAX:
             self.close()  # This request is the last one, so further input is not parsed.
-        if not self._has_too_much_input():
-            return
+        if self._has_too_much_input():
+            self._refuse(HEADERS_TOO_LARGE, was_idle=was_idle)
+
+    def _refuse(self, response: bytes, *, was_idle: bool) -> None:
+        """Close the connection. Send `response` first, unless an earlier request is still being served."""
         if was_idle and self.transport is not None and self._task_handler is not None:
             self._task_handler.cancel()  # A refused request must have no effect.
-            self.transport.write(HEADERS_TOO_LARGE)
+            self.transport.write(response)
             self.force_close()
         else:
             self.evict()
