@@ -15,7 +15,13 @@ from cluster.test_member import BY, alone, backends, file, put
 from lb.cluster.embedded.raft_replica import RaftReplica
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.member import NO_VOTE, ClusterMember
-from lb.cluster.membership.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap
+from lb.cluster.membership.bootstrap import (
+    DEFAULT_ELECTION,
+    QUERY_INTERVAL_S,
+    QUERY_TIMEOUT_S,
+    Bootstrap,
+    WaitForPeers,
+)
 from lb.cluster.membership.calls import GetIdentity, IdentityReport
 from lb.cluster.membership.member_state import HaltReason
 from lb.cluster.operations.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
@@ -64,6 +70,18 @@ async def test_instance_that_has_found_a_cluster_stays_unready_if_its_queries_fa
         replies.clear()
         await formation._attempt_join_or_bootstrap()
         assert member.awaiting_promotion_reason() == NO_VOTE
+
+
+@pytest.mark.parametrize("has_found_cluster", [False, True])
+async def test_bootstrap_is_suggested_only_if_no_cluster_has_been_found(
+    tmp_path: Path, has_found_cluster: bool
+) -> None:
+    replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")} if has_found_cluster else {}
+    async with forming(tmp_path / "d", replies) as (_, formation):
+        await formation._attempt_join_or_bootstrap()
+        formation._query_errors["127.0.0.1:2"] = "b did not respond"
+        advice = formation._add_query_errors(WaitForPeers(("b",)), CONFIG).reason
+        assert ("lb cluster bootstrap" in advice) is not has_found_cluster
 
 
 async def test_instance_is_ready_while_no_other_instance_has_responded(tmp_path: Path) -> None:

@@ -287,7 +287,7 @@ class Bootstrap:
             return decision
         if decision.reason:
             reason = f"{decision.reason} ({reason})"
-        elif set(decision.awaited) <= set(config.members):
+        elif set(decision.awaited) <= set(config.members) and not self.cluster_exists:
             reason += (
                 "; start them or fix the connection to them; if one will never start, run `lb "
                 "cluster bootstrap` to continue without it (first start only)"
