@@ -119,19 +119,23 @@ def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Cluster) -> Non
     assert three.leader().status()["term"] == term, "no election for it"
 
 
+def fill(instance: Instance) -> None:
+    """Take all the free space on a member's disk."""
+    with open(instance.data_dir / "filler", "ab", buffering=0) as file, contextlib.suppress(OSError):
+        while True:
+            file.write(b"x" * (1 << 16))
+
+
 @contextlib.contextmanager
 def filled(*instances: Instance) -> Iterator[None]:
     """Fill these members' disks, and free them afterwards, so that a failure spares the next test."""
-    paths = [each.data_dir / "filler" for each in instances]
     try:
-        for path in paths:
-            with open(path, "wb", buffering=0) as file, contextlib.suppress(OSError):
-                while True:
-                    file.write(b"x" * (1 << 16))
+        for each in instances:
+            fill(each)
         yield
     finally:
-        for path in paths:
-            path.unlink(missing_ok=True)
+        for each in instances:
+            (each.data_dir / "filler").unlink(missing_ok=True)
 
 
 def write_much(instance: Instance) -> int:
@@ -154,6 +158,9 @@ def write_until_full(cluster: Cluster, *members: Instance) -> None:
     names = {each.name for each in members}
 
     def write_and_check() -> bool:
+        for each in members:
+            if each.name not in reported_full(each):
+                fill(each)  # Compaction frees space, which may be enough for the next segment.
         # While a leader with a full disk transfers leadership, writes fail or have an unknown outcome.
         assert write_much(cluster.leader()) in (200, 503, 504)
         return all(reported_full(each) == names for each in cluster)
