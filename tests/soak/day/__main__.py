@@ -1,9 +1,10 @@
 """
 Run the day, and print the results of its checks. The exit status is 1 if one of them has failed.
 
-The day begins on the old release, and upgrades one instance at a time. Rounds of all events follow, in a
-random order, until the time is up; the first round is always completed. Each run keeps its report, the
-logs, every request and the memory of every process in a new directory under out/day/.
+The day begins on the old release, upgrades one instance at a time, and floods one of them repeatedly.
+Rounds of all events follow, in a random order, until the time is up; the first round is always completed.
+Each run keeps its report, the logs, every request and the memory of every process in a new directory under
+out/day/.
 """
 
 from __future__ import annotations
@@ -40,6 +41,10 @@ PAUSE_S = 3.0  # Between two events.
 # instance cannot start the helper for an order between the installation and `lb upgrade`.
 LIFETIME_MIN_S, LIFETIME_MAX_S = 500, 900
 SECONDS_MIN = 300  # The first renewals are then part of the day.
+# Python returns an arena to the system only when it is empty, so a worker keeps memory in proportion to its
+# strongest flood so far. Floods differ in strength, and a round has only one. Without these additional
+# floods, the strongest would often come after the warm-up, and look like a leak.
+WARM_UP_FLOODS = 20
 PROBLEMS_LISTED_MAX = 15
 
 Results = dict[str, list[str] | None]  # The problems that each check found, or None if it was skipped.
@@ -100,8 +105,13 @@ class Day:
         leader = production.cluster.leader()
         for host in sorted(production.hosts, key=lambda each: each is leader):
             yield "upgrade", partial(events.upgrade, production, host, new)
+        deadline = self._began + seconds
+        if "overload" in names and seconds > checks.MEMORY_SPAN_MIN_S:
+            floods_began = time.monotonic()
+            yield from [("warm-up flood", partial(events.overload, production))] * WARM_UP_FLOODS
+            deadline += time.monotonic() - floods_began  # The other events keep all of their time.
         waiting = production.rng.sample(names, len(names))
-        while time.monotonic() < self._began + seconds or not all(self._happened[each] for each in names):
+        while time.monotonic() < deadline or not all(self._happened[each] for each in names):
             waiting = waiting or production.rng.sample(names, len(names))
             name = waiting.pop()
             yield name, partial(events.EVENTS[name], production)
