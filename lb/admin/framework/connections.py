@@ -158,6 +158,12 @@ class AdminListener:
         """Mark a connection as idle after its response."""
         self._admission.mark_idle(connection)
 
+    def log_parser_error(self, error: Exception, network: str) -> None:
+        """Log the type of an error from aiohttp's parser. Its message may quote a secret in the request."""
+        if self._refusal_throttle.allow(self._loop.time(), "parser"):
+            kind = type(error).__name__
+            log.warning("admin: refused a request from %s, because parsing it raised %s", network, kind)
+
     def _resume_accepting(self) -> None:
         if self._sock is not None:
             self._loop.add_reader(self._sock, self._accept)
@@ -265,7 +271,8 @@ class AdminConnection(web.RequestHandler):
         was_idle = self._body is None
         try:
             super().data_received(data)
-        except Exception:  # aiohttp's parser passes on whatever its URL library raises for an invalid target.
+        except Exception as error:  # aiohttp passes on whatever its URL library raises for an invalid target.
+            self._listener.log_parser_error(error, self.network)
             self._refuse(INVALID_TARGET, was_idle=was_idle)
             return
         self._received += len(data)
