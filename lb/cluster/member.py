@@ -595,7 +595,7 @@ class ClusterMember:
             waiting = ", ".join(self.bootstrap.waiting.awaited)
             raise NoQuorum(
                 f"the cluster is still forming{f'; waiting for {waiting}' if waiting else ''}",
-                "start the other members, or run `lb cluster bootstrap`",
+                "run `lb cluster status` on this instance to see why",
             )
         return self.replica
 

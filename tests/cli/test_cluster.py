@@ -108,7 +108,6 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
             group("forming", id="", leader="", waiting_for=["b", "c"], members=[]),
             "no cluster yet: waiting for b, c; until then, this instance uses the backends",
         ),
-        (group("forming", members=[]), "run `lb cluster bootstrap` to continue without"),
         (
             group("no-quorum", leader="", age_s=75.0),
             "still routed with the last known backends, last confirmed 1m 15s ago (revision 17)",
@@ -145,8 +144,9 @@ def test_cluster_in_an_external_store_has_its_own_descriptions(state: str, messa
     assert "vote" not in text
 
 
-def test_bootstrap_is_not_suggested_when_a_cluster_is_known() -> None:
-    output = "\n".join(describe_cluster(group("forming", detail="the name b is taken")))
+@pytest.mark.parametrize("detail", ["", "the name b is taken"])
+def test_bootstrap_is_not_suggested_unless_the_controller_does_so(detail: str) -> None:
+    output = "\n".join(describe_cluster(group("forming", detail=detail)))
 
     assert "lb cluster bootstrap" not in output
 

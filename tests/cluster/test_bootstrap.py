@@ -13,7 +13,7 @@ import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
 from lb.cluster.embedded.raft_replica import RaftReplica
-from lb.cluster.log.registry_store import RefusedError
+from lb.cluster.log.registry_store import NoQuorum, RefusedError
 from lb.cluster.member import NO_VOTE, ClusterMember
 from lb.cluster.membership.bootstrap import (
     DEFAULT_ELECTION,
@@ -82,6 +82,16 @@ async def test_bootstrap_is_suggested_only_if_no_cluster_has_been_found(
         formation._query_errors["127.0.0.1:2"] = "b did not respond"
         advice = formation._add_query_errors(WaitForPeers(("b",)), CONFIG).reason
         assert ("lb cluster bootstrap" in advice) is not has_found_cluster
+
+
+async def test_write_before_the_join_is_refused_without_suggesting_a_bootstrap(tmp_path: Path) -> None:
+    replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", replies) as (member, formation):
+        await formation._attempt_join_or_bootstrap()
+        with pytest.raises(NoQuorum) as raised:
+            member.require_replica()
+        assert "lb cluster status" in raised.value.hint
+        assert "bootstrap" not in raised.value.hint
 
 
 async def test_instance_is_ready_while_no_other_instance_has_responded(tmp_path: Path) -> None:

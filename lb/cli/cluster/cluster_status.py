@@ -150,13 +150,8 @@ def _describe_forming(status: api.ClusterDetails) -> Iterator[str]:
         f"no cluster yet: waiting for {waiting}; until then, this instance uses the backends in"
         " its config file"
     )
-    if status["detail"]:
-        yield status["detail"]
-        return
-    yield (
-        "start the missing members; if one will never start, run `lb cluster bootstrap` to"
-        " continue without it (on the first start only)"
-    )
+    # Only the controller knows whether a cluster exists, and so whether it is safe to suggest a bootstrap.
+    yield from filter(None, [status["detail"]])
 
 
 def _describe_no_quorum(status: api.ClusterDetails) -> Iterator[str]:
