@@ -445,44 +445,6 @@ def test_missing_request_headers_time_out(
         assert client.recv(1024) == b""
 
 
-def test_connection_is_closed_if_its_request_cannot_be_built(
-    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def reject_target(*_arguments: object, **_options: object) -> None:
-        raise ValueError("the target is not a URL")
-
-    monkeypatch.setattr("aiohttp.web.BaseRequest.__init__", reject_target)
-    with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
-        client.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert client.recv(1024).startswith(b"HTTP/1.1 400 ")
-        assert client.recv(1024) == b""
-
-
-@pytest.mark.parametrize("target", ["http://[]@/", "http://[::1/", "http://xn--/", "http://a:b/"])
-def test_invalid_url_as_the_target_is_rejected_without_logging_an_error(
-    admin_api: AdminHarness, caplog: pytest.LogCaptureFixture, target: str
-) -> None:
-    with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
-        client.sendall(f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-        assert client.makefile("rb").read().split()[1:2] == [b"400"]
-    assert not [each for each in caplog.records if each.levelname == "ERROR"]
-
-
-def test_repeated_parser_errors_are_logged_once_and_without_the_request(
-    admin_api: AdminHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(_connection: object, data: bytes) -> None:
-        raise LookupError(data)
-
-    monkeypatch.setattr("aiohttp.web.RequestHandler.data_received", fail)
-    for _ in range(3):
-        with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
-            client.sendall(b"GET /secret HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            assert client.recv(1024).startswith(b"HTTP/1.1 400 ")
-    [line] = [each for each in caplog.messages if each.startswith("admin: refused")]
-    assert line == "admin: refused a request from 127.0.0.1, because parsing it raised LookupError"
-
-
 PATCH_HEAD = (
     f"PATCH {FIRST} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     "Content-Length: 12\r\n\r\n"

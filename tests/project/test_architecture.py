@@ -108,7 +108,6 @@ BROAD_EXCEPTS: dict[str, str] = {
     (
         "lb/cluster/transport/peers.py PeerTransport._maintain_connection"
     ): "logged; given up, a member would seem to be away",
-    "lb/admin/framework/connections.py AdminConnection.data_received": "logged, and the client gets a 400",
     "lb/admin/framework/middleware.py error_middleware": "a bug becomes a logged 500, never a dead admin",
 }
 

@@ -14,10 +14,12 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Any, Final, cast
 
 import aiohttp
 from aiohttp import StreamReader, web
+from aiohttp.http import HttpRequestParser
+from aiohttp.http_exceptions import BadHttpMessage, HttpProcessingError
 
 from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.framework.local_peers import PeerRefusedError, admit_local_peer
@@ -46,7 +48,7 @@ HEADERS_TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nCon
 ACCEPT_BATCH: Final = 16
 TLS_SHUTDOWN_S = 1.0  # For a clean TLS shutdown.
 ACCEPT_PAUSE_S = 1.0  # Seconds to pause accepting after running out of file descriptors.
-REFUSAL_LOG_INTERVAL_S: Final = 60.0
+LOG_INTERVAL_S: Final = 60.0  # Between two records of one kind that clients can cause.
 
 TLS_TIMEOUTS: Final = {"ssl_handshake_timeout": HEADER_TIMEOUT_S, "ssl_shutdown_timeout": TLS_SHUTDOWN_S}
 
@@ -58,6 +60,7 @@ AIOHTTP_INTERNALS: Final = (
     "_task_handler",
     "finish_response",
     "handle_error",
+    "log_exception",
     "start",
 )
 
@@ -87,7 +90,7 @@ class AdminListener:
         )
         self._trusted: RecentlyAuthenticated[str] = RecentlyAuthenticated(TRUSTED_MAX, TRUSTED_TTL_S)
         self._resume_timer: asyncio.TimerHandle | None = None
-        self._refusal_throttle = LogThrottle(REFUSAL_LOG_INTERVAL_S)
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
 
     async def open(self, sock: socket.socket) -> None:
         """Start accepting on a TCP or Unix socket. Raise OperatorError if aiohttp is incompatible."""
@@ -128,7 +131,7 @@ class AdminListener:
                 local_user = admit_local_peer(sock, peer) if self._is_local_admin else ""
             except (PeerRefusedError, OSError) as error:
                 sock.close()
-                if self._refusal_throttle.allow(self._loop.time()):
+                if self.may_log("refused peer"):
                     log.warning("admin: the local admin socket refused a connection: %s", error)
                 continue
             sock.setblocking(False)
@@ -158,11 +161,9 @@ class AdminListener:
         """Mark a connection as idle after its response."""
         self._admission.mark_idle(connection)
 
-    def log_parser_error(self, error: Exception, network: str) -> None:
-        """Log the type of an error from aiohttp's parser. Its message may quote a secret in the request."""
-        if self._refusal_throttle.allow(self._loop.time(), "parser"):
-            kind = type(error).__name__
-            log.warning("admin: refused a request from %s, because parsing it raised %s", network, kind)
+    def may_log(self, kind: str) -> bool:
+        """Return whether to log a problem of this kind now. Any client could otherwise flood the log."""
+        return self._log_throttle.allow(self._loop.time(), kind)
 
     def _resume_accepting(self) -> None:
         if self._sock is not None:
@@ -179,6 +180,35 @@ class AdminListener:
             return
         if self._sock is None:
             connection.close()  # The listener closed meanwhile; serve at most one request.
+
+
+class GuardedParser:
+    """
+    Wraps aiohttp's request parser, so that it raises only the errors to which aiohttp responds with 400.
+
+    The parser passes on whatever its URL library raises for an invalid target.
+    """
+
+    __slots__ = ("_parser",)
+
+    def __init__(self, parser: object) -> None:
+        self._parser = cast(HttpRequestParser, parser)
+
+    def feed_data(self, data: bytes) -> object:
+        """Parse `data`, and return the parser's result. Raise HttpProcessingError if it is invalid."""
+        try:
+            return self._parser.feed_data(data)
+        except HttpProcessingError:
+            raise
+        except Exception as error:
+            raise UnexpectedParserError(type(error).__name__) from None
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._parser, name)
+
+
+class UnexpectedParserError(BadHttpMessage):
+    """The parser has failed with an error of another library. `message` is the name of its type."""
 
 
 class AdminConnection(web.RequestHandler):
@@ -213,6 +243,7 @@ class AdminConnection(web.RequestHandler):
             max_field_size=HEAD_BYTES_MAX,
             auto_decompress=False,  # A few bytes on the wire would otherwise occupy a lot of memory.
         )
+        self._parser = cast(HttpRequestParser, GuardedParser(self._parser))
         self._received = 0  # Bytes, since the connection last had no unanswered request.
         self._body: StreamReader | None = None  # That of the first request in those bytes.
         self._deadline: asyncio.TimerHandle | None = None
@@ -269,26 +300,18 @@ class AdminConnection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         was_idle = self._body is None
-        try:
-            super().data_received(data)
-        except Exception as error:  # aiohttp passes on whatever its URL library raises for an invalid target.
-            self._listener.log_parser_error(error, self.network)
-            self._refuse(INVALID_TARGET, was_idle=was_idle)
-            return
+        super().data_received(data)
         self._received += len(data)
         if was_idle and self._messages:
             self._cancel_header_timer()
             self._body = self._messages[0][1]
         if self._body and self._body.is_eof() and self._body.total_bytes > KEPT_BODY_BYTES_MAX:
             self.close()  # This request is the last one, so further input is not parsed.
-        if self._has_too_much_input():
-            self._refuse(HEADERS_TOO_LARGE, was_idle=was_idle)
-
-    def _refuse(self, response: bytes, *, was_idle: bool) -> None:
-        """Close the connection. Send `response` first, unless an earlier request is still being served."""
+        if not self._has_too_much_input():
+            return
         if was_idle and self.transport is not None and self._task_handler is not None:
             self._task_handler.cancel()  # A refused request must have no effect.
-            self.transport.write(response)
+            self.transport.write(HEADERS_TOO_LARGE)
             self.force_close()
         else:
             self.evict()
@@ -353,15 +376,28 @@ class AdminConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Respond to invalid HTTP with the usual problem details, without logging it as a bug."""
-        if status >= 500:
-            return super().handle_error(request, status, exc, message)
-        if request.writer.output_size > 0:
-            raise ConnectionError("cannot send an error: the admin API response has already started")
+        """
+        Respond to invalid HTTP with the usual problem details, without logging it as a bug.
+
+        The middleware handles the errors of handlers. These come from aiohttp's parser, from its router,
+        or from its response to an `Expect` header.
+        """
+        if request.writer.output_size > 0 or isinstance(exc, ConnectionError):
+            raise ConnectionError("cannot send an error: the response has started, or the client has left")
+        if status >= 500 or isinstance(exc, UnexpectedParserError):
+            # Only the type is logged, because the error's text may quote a secret in the request.
+            kind = message or type(exc).__name__
+            if self._listener.may_log(kind):
+                log.warning("admin: refused a request from %s that raised %s", self.network, kind)
         response = problem_response(BadRequest("the request is not valid HTTP"))
         response.headers.update(SECURITY_HEADERS)
         response.force_close()
         return response
+
+    def log_exception(self, *arguments: Any, **options: Any) -> None:
+        """Log an error that nothing has handled, unless one of the same type was logged recently."""
+        if self._listener.may_log(f"unhandled {type(options.get('exc_info')).__name__}"):
+            super().log_exception(*arguments, **options)
 
     def _cancel_header_timer(self) -> None:
         if self._deadline is not None:
