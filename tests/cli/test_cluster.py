@@ -106,7 +106,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
         (group(members=[member("a"), member("b", config_hash="ffffffff")]), "the members' configs differ"),
         (
             group("forming", id="", leader="", waiting_for=["b", "c"], members=[]),
-            "no cluster yet: waiting for b, c; until then, this instance uses the backends",
+            "not in a cluster yet: waiting for b, c; until then, this instance uses the backends",
         ),
         (
             group("no-quorum", leader="", age_s=75.0),
@@ -182,7 +182,7 @@ def test_a_status_names_leader_term_and_revision() -> None:
     [
         (group(), ""),
         (group(detail="c: no contact, and no other"), "c: no contact"),
-        (group("forming", revision=0), "no cluster yet: routing with the backends in the config file"),
+        (group("forming", revision=0), "not in a cluster yet: routing with the backends in the config file"),
         (group("forming"), "not joined to the cluster: routing with the LAST KNOWN backends"),
         (group("no-quorum", age_s=75.0), "NO QUORUM: routing with the LAST KNOWN backends"),
         (group(quorum=False), "NO QUORUM"),

@@ -20,7 +20,6 @@ from lb.cluster.membership.bootstrap import (
     QUERY_INTERVAL_S,
     QUERY_TIMEOUT_S,
     Bootstrap,
-    WaitForPeers,
 )
 from lb.cluster.membership.calls import GetIdentity, IdentityReport
 from lb.cluster.membership.member_state import HaltReason
@@ -39,11 +38,13 @@ async def forming(
     workdir: Path, replies: dict[str, IdentityReport]
 ) -> AsyncIterator[tuple[ClusterMember, Bootstrap]]:
     """An instance that has not joined a cluster yet, and its peers' responses."""
-    workdir.mkdir()  # noqa: ASYNC240  # Blocking is harmless in a test.
+    workdir.mkdir(exist_ok=True)  # noqa: ASYNC240  # Blocking is harmless in a test.
     member = ClusterMember(workdir, "a", lambda: CONFIG, lambda: 1_000.0)
     await member.open()
 
     async def query(address: str) -> IdentityReport | None:
+        if address not in replies:
+            member.bootstrap._query_errors[address] = "connection refused"
         return replies.get(address)
 
     cast(Any, member.bootstrap).query_instance = query
@@ -79,9 +80,50 @@ async def test_bootstrap_is_suggested_only_if_no_cluster_has_been_found(
     replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")} if has_found_cluster else {}
     async with forming(tmp_path / "d", replies) as (_, formation):
         await formation._attempt_join_or_bootstrap()
-        formation._query_errors["127.0.0.1:2"] = "b did not respond"
-        advice = formation._add_query_errors(WaitForPeers(("b",)), CONFIG).reason
-        assert ("lb cluster bootstrap" in advice) is not has_found_cluster
+        replies.clear()
+        await formation._attempt_join_or_bootstrap()
+        assert "connection refused" in formation.waiting.reason
+        assert ("lb cluster bootstrap" in formation.waiting.reason) is not has_found_cluster
+
+
+async def test_bootstrap_is_rejected_after_the_members_of_a_cluster_stop_responding(tmp_path: Path) -> None:
+    replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", replies) as (member, formation):
+        await formation._attempt_join_or_bootstrap()
+        replies.clear()
+        formation._forced = True
+        await formation._attempt_join_or_bootstrap()
+        assert member.replica is None
+        assert "has found an existing cluster" in formation.waiting.reason
+
+
+async def test_bootstrap_is_accepted_once_every_address_reports_that_the_cluster_is_gone(
+    tmp_path: Path,
+) -> None:
+    replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", replies) as (member, formation):
+        await formation._attempt_join_or_bootstrap()
+        # Under other names, these instances would not form a cluster without the operator.
+        replies.update({address: IdentityReport("renamed") for address in CONFIG.members.values()})
+        formation._forced = True
+        await formation._attempt_join_or_bootstrap()
+        assert member.replica is not None
+
+
+async def test_instance_remembers_an_unfinished_join_after_a_restart(tmp_path: Path) -> None:
+    async with forming(tmp_path / "d", {}) as (_, formation):
+        formation._load_or_create_join_identity()
+    async with forming(tmp_path / "d", {}) as (member, formation):
+        formation._forced = True
+        await formation._attempt_join_or_bootstrap()
+        assert member.replica is None
+        assert member.awaiting_promotion_reason() == NO_VOTE
+        assert "remove member.json" in formation.waiting.reason
+    (tmp_path / "d/member.json").unlink()
+    async with forming(tmp_path / "d", {}) as (member, formation):
+        formation._forced = True
+        await formation._attempt_join_or_bootstrap()
+        assert member.replica is not None
 
 
 async def test_write_before_the_join_is_refused_without_suggesting_a_bootstrap(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ def cluster_warnings(cluster: api.ClusterSummary) -> Iterator[str]:
         return
     if state == "forming":
         yield (
-            "no cluster yet: routing with the backends in the config file; run `lb cluster"
+            "not in a cluster yet: routing with the backends in the config file; run `lb cluster"
             " status` to see which members are missing"
         )
         return
@@ -147,7 +147,7 @@ def _describe_forming(status: api.ClusterDetails) -> Iterator[str]:
         return
     waiting = ", ".join(status["waiting_for"]) or "the other members"
     yield (
-        f"no cluster yet: waiting for {waiting}; until then, this instance uses the backends in"
+        f"not in a cluster yet: waiting for {waiting}; until then, this instance uses the backends in"
         " its config file"
     )
     # Only the controller knows whether a cluster exists, and so whether it is safe to suggest a bootstrap.

@@ -262,14 +262,16 @@ class Bootstrap:
         member_responded = any(reply.cluster for reply in replies.values())
         # Members that miss a later query may only be slow, and still need this instance's vote.
         member_responded_earlier = self.any_responded and self.cluster_exists
-        self.cluster_exists = member_responded or member_responded_earlier
+        was_joining = cluster.identity is not None and cluster.identity.stage is MemberStage.JOINING
+        self.cluster_exists = member_responded or member_responded_earlier or was_joining
         self.any_responded = self.any_responded or bool(replies)
         self._require_not_superseded()
         revision = cluster.registry.revision
         decision = decide_join_or_bootstrap(
             cluster.name, config.members, tuple(config.join), replies, revision
         )
-        if self._forced and not member_responded:
+        members_are_unreachable = self.cluster_exists and not member_responded and bool(self._query_errors)
+        if self._forced and not member_responded and not members_are_unreachable:
             decision = CreateCluster()  # Never done if a cluster exists, even a leaderless one.
         match decision:
             case CreateCluster():
@@ -278,16 +280,23 @@ class Bootstrap:
             case JoinCluster():
                 await self._join(decision)
             case WaitForPeers():
-                self._record_wait_reason(self._add_query_errors(decision, config))
+                self._record_wait_reason(self._add_query_errors(decision, config, members_are_unreachable))
 
-    def _add_query_errors(self, decision: WaitForPeers, config: ClusterConfig) -> WaitForPeers:
+    def _add_query_errors(
+        self, decision: WaitForPeers, config: ClusterConfig, members_are_unreachable: bool
+    ) -> WaitForPeers:
         """Add the connection errors to a `WaitForPeers`: an instance may be running but unreachable."""
         reason = "; ".join(sorted(set(self._query_errors.values())))
         if not reason or not decision.awaited:
             return decision
-        if decision.reason:
+        if members_are_unreachable:
+            reason += (
+                "; this instance has found an existing cluster, so fix the connection to its members; if "
+                "all of them are permanently lost, remove member.json from its data_dir and restart it"
+            )
+        elif decision.reason:
             reason = f"{decision.reason} ({reason})"
-        elif set(decision.awaited) <= set(config.members) and not self.cluster_exists:
+        elif set(decision.awaited) <= set(config.members):
             reason += (
                 "; start them or fix the connection to them; if one will never start, run `lb "
                 "cluster bootstrap` to continue without it (first start only)"
