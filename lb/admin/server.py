@@ -43,6 +43,8 @@ from lb.admin.endpoints.splits import SplitHandlers
 from lb.admin.framework.connections import AdminListener, TlsProvider, no_tls
 from lb.admin.framework.middleware import (
     BODY_BYTES_MAX,
+    BUG_LOG_THROTTLE,
+    LOG_INTERVAL_S,
     JsonResponse,
     cross_site_guard_middleware,
     error_middleware,
@@ -56,6 +58,7 @@ from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.stats.traffic_rates import TrafficHistory
 from lb.admin.writes import RegistryWriter
 from lb.ipc.build_id import check_late_import
+from lb.support.log_throttle import LogThrottle
 from lb.support.tasks import RestartingTasks
 
 METHODS: Final = ("GET", "PUT", "PATCH", "POST", "DELETE", PURGE)  # In documentation order.
@@ -66,6 +69,7 @@ class Server:
     """Serves an aiohttp application on sockets that are already bound."""
 
     def __init__(self, app: web.Application, tls: TlsProvider) -> None:
+        app[BUG_LOG_THROTTLE] = LogThrottle(LOG_INTERVAL_S)
         self._app = app
         self._tls = tls
         self._runner: web.AppRunner | None = None

@@ -1,4 +1,4 @@
-"""Requests that fail in aiohttp, before a handler runs. No client may flood the log with them."""
+"""Requests that raise errors, with which no client may flood the log."""
 
 from __future__ import annotations
 
@@ -87,3 +87,15 @@ def test_repeated_error_outside_the_handlers_is_logged_once(
     for _ in range(3):
         assert statuses_of(admin_api, get_head()) == []
     assert len(logged_errors(caplog)) == 1
+
+
+def test_repeated_bug_in_a_handler_is_logged_once(
+    admin_api: AdminHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_arguments: object) -> None:
+        raise LookupError
+
+    monkeypatch.setattr("aiohttp.web.BaseRequest.read", fail)
+    for _ in range(3):
+        assert admin_api.ask("POST", "/v1/session", {}).status == 500
+    assert logged_errors(caplog) == ["admin: POST /v1/session failed; this is a bug"]

@@ -94,6 +94,23 @@ def test_admin_serves_tls_and_the_cookie_is_secure(tmp_path: Path) -> None:
             admin_api.securely(client(OTHERS), "GET", "/")
 
 
+def test_tls_error_during_a_request_body_is_not_logged_as_a_bug(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    head = "POST /v1/session HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+    with (
+        TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api,
+        socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as sock,
+        client().wrap_socket(sock.dup(), server_hostname="127.0.0.1") as secure,
+    ):
+        secure.sendall(f"{head}Content-Length: 9\r\nExpect: 100-continue\r\n\r\n".encode())
+        assert secure.recv(1024).startswith(b"HTTP/1.1 100 ")
+        sock.sendall(b"This is not a TLS record.")
+        read_all(sock)
+        assert admin_api.securely(client(), "GET", "/").status == 200
+    assert not [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
+
+
 def test_plain_http_on_the_tls_port_is_closed_silently(tmp_path: Path) -> None:
     with (
         TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api,

@@ -23,7 +23,7 @@ from aiohttp.http_exceptions import BadHttpMessage, HttpProcessingError
 
 from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.framework.local_peers import PeerRefusedError, admit_local_peer
-from lb.admin.framework.middleware import SECURITY_HEADERS, problem_response
+from lb.admin.framework.middleware import LOG_INTERVAL_S, SECURITY_HEADERS, problem_response
 from lb.errors import OperatorError
 from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
 from lb.net.ip import client_network
@@ -48,7 +48,6 @@ HEADERS_TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nCon
 ACCEPT_BATCH: Final = 16
 TLS_SHUTDOWN_S = 1.0  # For a clean TLS shutdown.
 ACCEPT_PAUSE_S = 1.0  # Seconds to pause accepting after running out of file descriptors.
-LOG_INTERVAL_S: Final = 60.0  # Between two records of one kind that clients can cause.
 
 TLS_TIMEOUTS: Final = {"ssl_handshake_timeout": HEADER_TIMEOUT_S, "ssl_shutdown_timeout": TLS_SHUTDOWN_S}
 

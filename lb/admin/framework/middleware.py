@@ -36,11 +36,14 @@ from lb.support.error_text import truncate_for_error
 from lb.support.fair_limiter import LimitReachedError
 from lb.support.host_port import split_host_port
 from lb.support.linux import set_trim_threshold
+from lb.support.log_throttle import LogThrottle
 
 BODY_BYTES_MAX = 1024 * 1024
 BODY_TIMEOUT_S = 10.0
 LARGE_BODY_BYTES = 256 * 1024
 LIMIT_MAX = 100_000  # The highest `?limit` of any operation.
+LOG_INTERVAL_S = 60.0  # Between two records of one kind that clients can cause.
+BUG_LOG_THROTTLE = web.AppKey("bug log throttle", LogThrottle)
 
 SECURITY_HEADERS = {
     "Server": "accord-lb",
@@ -146,8 +149,10 @@ async def error_middleware(request: web.Request, handler: Handler) -> web.Stream
     except AccordError as error:
         response = problem_response(error_to_api_problem(error))
     # Catch everything else here, so that a bug still produces a response.
-    except Exception:
-        log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
+    except Exception as error:
+        bug = (request.match_info.route.resource, type(error).__name__)
+        if request.app[BUG_LOG_THROTTLE].allow(asyncio.get_running_loop().time(), bug):
+            log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
         response = problem_response(
             ApiProblem(
                 "internal-error",
@@ -273,7 +278,7 @@ async def read_json_body(
         raise ApiProblem(
             "request-timeout", f"the request body was not received within {seconds:.0f} s"
         ) from None
-    except ConnectionError:
+    except OSError:  # TLS errors are not of the type ConnectionError.
         raise BadRequest("the connection closed before the request body was complete") from None
     if len(body) > LARGE_BODY_BYTES:
         # Large bodies leave gaps in the heap that take a third of the memory, so large blocks now go back to
