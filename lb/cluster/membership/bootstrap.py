@@ -292,7 +292,8 @@ class Bootstrap:
         if members_are_unreachable:
             reason += (
                 "; this instance has found an existing cluster, so fix the connection to its members; if "
-                "all of them are permanently lost, remove member.json from its data_dir and restart it"
+                "all of them are permanently lost, remove member.json from its data_dir if it exists, "
+                "restart it, and bootstrap a new cluster"
             )
         elif decision.reason:
             reason = f"{decision.reason} ({reason})"
