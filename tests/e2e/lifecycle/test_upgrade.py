@@ -513,8 +513,9 @@ def test_stop_during_an_upgrade(daemon: Make, plain: str, moment: str) -> None:
     one.send(signal.SIGUSR2)
     until(lambda: moment in one.log(), moment)
     one.send(signal.SIGTERM)
+    was_done = "upgrade: done" in one.log()  # On a busy machine, the signal can come after the moment.
     assert one.wait() == 0
-    if moment == "upgrade: done":  # It may have exited before it could forward the signal.
+    if was_done:  # It may have exited before it could forward the signal.
         for pid in supervisors(one):
             os.kill(pid, signal.SIGTERM)
     until(lambda: not supervisors(one), "both have ended")
