@@ -97,7 +97,7 @@ async def test_bootstrap_is_rejected_after_the_members_of_a_cluster_stop_respond
         assert "has found an existing cluster" in formation.waiting.reason
 
 
-async def test_bootstrap_is_accepted_once_every_address_reports_that_the_cluster_is_gone(
+async def test_bootstrap_is_accepted_once_every_address_reports_that_it_has_no_cluster(
     tmp_path: Path,
 ) -> None:
     replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}

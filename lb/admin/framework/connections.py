@@ -378,8 +378,8 @@ class AdminConnection(web.RequestHandler):
         """
         Respond to invalid HTTP with the usual problem details, without logging it as a bug.
 
-        The middleware handles the errors of handlers. These come from aiohttp's parser, from its router,
-        or from its response to an `Expect` header.
+        The error comes from aiohttp's parser, its router or its response to an `Expect` header, because
+        the middleware catches all errors of handlers.
         """
         if request.writer.output_size > 0 or isinstance(exc, ConnectionError):
             raise ConnectionError("cannot send an error: the response has started, or the client has left")

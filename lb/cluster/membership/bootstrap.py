@@ -162,7 +162,8 @@ class Bootstrap:
 
     def __init__(self, cluster: BootstrapHost) -> None:
         self.waiting = WaitForPeers()
-        self.cluster_exists = True  # A member has responded. Assumed until the first queries finish.
+        # A member has responded, or a join began before a restart. Assumed until the first queries finish.
+        self.cluster_exists = True
         self.any_responded = False  # At least one instance has responded.
         self._forced = False  # An operator asked to bootstrap without the missing members.
         self._invited_by = ""  # The leader address received in an invitation.
