@@ -32,6 +32,7 @@ address = ":80"
 respond = {{ status = 200, body = "{name}" }}
 """
 MACHINES = "abc"  # The last is the client.
+CURL_RECEIVE_ERROR = 56
 
 
 @contextlib.contextmanager
@@ -77,7 +78,8 @@ def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: 
         def answer() -> str:
             words = ("curl", "--silent", "--max-time", "2", f"http://{address}/")
             asked = partial(subprocess.run, words, capture_output=True, text=True, check=False)
-            return str(places["c"].within(asked).stdout)
+            result = places["c"].within(asked)
+            return "reset" if result.returncode == CURL_RECEIVE_ERROR else str(result.stdout)
 
         instances = {name: serve(name) for name in "ab"}
         for name, priority in (("a", 100), ("b", 90)):
@@ -89,14 +91,15 @@ def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: 
         until(lambda: answer() == "a", "the first has the address")
 
         instances["a"].send_signal(signal.SIGTERM)
-        responders = {answer()}
+        responders = [answer()]
 
         def moved() -> bool:
-            responders.add(answer())
+            responders.append(answer())
             return "b" in responders
 
         until(moved, "the second has it")
         assert "" not in responders  # No request was refused during the move.
+        assert responders.count("reset") <= 1  # The second machine resets a connection that was open then.
         instances["a"].wait(WAIT_TIMEOUT_S)
 
         instances["a"] = serve("a")
