@@ -33,8 +33,8 @@ def kernel_unacked_bytes(fd: int) -> int:
     """Return the number of unacknowledged bytes in the kernel's buffer for a socket."""
     try:
         kernel_queue = ioctl(fd, termios.TIOCOUTQ, bytes(4))
-    except OSError:
-        return 0  # The socket is closed.
+    except (OSError, ValueError):
+        return 0  # The socket is closed, and its descriptor may be -1.
     return int.from_bytes(kernel_queue, sys.byteorder)
 
 
@@ -47,7 +47,7 @@ def send_quickack(transport: asyncio.Transport) -> None:
     keep-alive connection took 40 ms.
     """
     sock = transport.get_extra_info("socket")
-    if sock is not None and sock.family != socket.AF_UNIX:
+    if sock is not None and sock.family != socket.AF_UNIX and sock.fileno() >= 0:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
         except OSError:
