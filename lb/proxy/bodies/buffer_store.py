@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 # Limits per instance, divided equally among its workers.
 MEMORY_BYTES_MAX: Final = 256 * 1024**2
-DISK_BYTES_MAX: Final = 4 * 1024**3
+INSTANCE_DISK_BYTES: Final = 4 * 1024**3
 # However many workers there are, each may use twice FastCGI's default `buffer.disk`.
 WORKER_DISK_BYTES_MIN: Final = 2 * 1024**3
 # Maximum files per worker. One client gets half, which is enough for every stream of an HTTP/2 connection.
@@ -130,7 +130,7 @@ class BufferBudget:
     """One worker's buffering budget, and the thread that does its disk I/O."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, workers: int) -> None:
-        self._default_disk = max(DISK_BYTES_MAX // workers, WORKER_DISK_BYTES_MIN)
+        self._default_disk = max(INSTANCE_DISK_BYTES // workers, WORKER_DISK_BYTES_MIN)
         self.limits = ByteCounts(MEMORY_BYTES_MAX // workers, self._default_disk)
         self.used = ByteCounts(0, 0)
         self.files = 0
