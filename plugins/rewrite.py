@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
+from lb.http.rewriting import PathRewriteRule, is_below
 from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
 from lb.plugin.external import normalise_setting_path, reject_dollar_variables
 from lb.support.portable_regex import compile_portable
 
-_SLASHES: Final = re.compile(r"^/[/\\]+")  # Some servers read //x and /\x as a host.
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
 _REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next
 _COOKIE_PATH: Final = re.compile(r"(;[ \t]*+path[ \t]*+=[ \t]*+)(/[^; \t]*)", re.IGNORECASE)
@@ -21,11 +21,6 @@ _INVALID_PATH: Final = "400 Bad Request: the rewritten path is invalid\n"
 
 def _count_parent_segments(target: str) -> int:
     return len(_PARENT_SEGMENT.findall(target.partition("?")[0]))
-
-
-def _is_below(path: str, prefix: str) -> bool:
-    """Whether `path` is `prefix` or lies below it. Every absolute path is below the empty prefix."""
-    return path == prefix or path.startswith(prefix + "/")
 
 
 def _without_default_port(authority: str) -> str:
@@ -53,9 +48,9 @@ class _ReverseMapping:
 
     def path(self, path: str) -> str:
         """Return the client's path for an absolute path of the backend."""
-        if not _is_below(path, self.internal):
+        if not is_below(path, self.internal):
             return path
-        if self.public and not self.internal and not self.nested and _is_below(path, self.public):
+        if self.public and not self.internal and not self.nested and is_below(path, self.public):
             return path  # The application knows its public prefix, and has added it.
         # Browsers read a path that starts with two slashes, or with a slash and a backslash, as a host.
         return "/" + (self.public + path[len(self.internal) :]).lstrip("/\\\t")
@@ -79,7 +74,7 @@ class _ReverseMapping:
         return cookie if cookie[:7].lower() == "__host-" else _COOKIE_PATH.sub(self._cookie_path, cookie)
 
     def _cookie_path(self, attribute: re.Match[str]) -> str:
-        covers_all = _is_below(self.internal, attribute[2].rstrip("/"))
+        covers_all = is_below(self.internal, attribute[2].rstrip("/"))
         # Without a trailing slash, the cookie is also sent to the prefix itself (RFC 6265 5.1.4).
         return attribute[1] + ((self.public or "/") if covers_all else self.path(attribute[2]))
 
@@ -140,7 +135,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
             if self.to is not None:
                 _check_replacement(self.to)
             if self.strip_prefix is not None:
-                self.strip_prefix = normalise_setting_path("strip_prefix", self.strip_prefix)
+                normalise_setting_path("strip_prefix", self.strip_prefix)
             if self.add_prefix is not None:
                 normalise_setting_path("add_prefix", self.add_prefix)
 
@@ -153,10 +148,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
     def start(self) -> None:
         """Compile the pattern and normalise the prefixes."""
         config = self.config
-        self._pattern = re.compile(config.match) if config.match is not None else None
-        self._to = config.to or ""
-        self._strip = (config.strip_prefix or "").rstrip("/")
-        self._add = (config.add_prefix or "").rstrip("/")
+        self._rule = PathRewriteRule(config.strip_prefix, config.add_prefix, config.match, config.to)
         self._state_key = f"rewrite:{self.ctx.config_path}"
 
     def on_request(self, req: Request) -> Reply | None:
@@ -169,43 +161,27 @@ class Rewrite(Plugin["Rewrite.Config"]):
             req.set_host(self.config.host)
         if not req.target.startswith("/"):
             return None  # OPTIONS *
-        new = self._rewrite_target((req.path_with_params, req.path), req.query)
+        rule, query = self._rule, req.query
+        # Rules match the normalised path, as routing does, so /%61pi or /x/../api cannot bypass them.
+        new = rule.rewrite_target(req.path_with_params, f"?{query}" if query else "")
         if new is None:
             return None
         # A group can turn the client's text into `..`, which would leave the directory that `to` names.
-        if _count_parent_segments(new) > _count_parent_segments(self._to or self._add):
+        if _count_parent_segments(new) > _count_parent_segments(rule.to or rule.add):
             return reply(400, body=_INVALID_PATH)
         try:
-            req.rewrite(_SLASHES.sub("/", new))
+            req.rewrite(new)
         except ValueError:
             return reply(400, body=_INVALID_PATH)
         return None
 
-    def _rewrite_target(self, paths: tuple[str, str], query: str) -> str | None:
-        """
-        Return the rewritten target, or None if no rule applies.
-
-        Rules match the normalised path, as routing does, so /%61pi or /x/../api cannot bypass them.
-        `paths` holds that path with and without parameters. The second form catches /api;x, and
-        parameters are dropped only if the first form does not match.
-        """
-        tail = f"?{query}" if query else ""
-        prefix = self._strip
-        for path in paths:
-            if self._pattern is not None:
-                found = self._pattern.search(path + tail)
-                if found is not None:
-                    return found.expand(self._to)
-            elif prefix and _is_below(path, prefix):
-                return (self._add + path[len(prefix) :] or "/") + tail
-        return self._add + paths[0] + tail if self._add else None
-
     def _reverse_mapping(self, req: Request) -> _ReverseMapping:
         """Record how a request is about to be rewritten."""
-        stripped = _is_below(req.path_with_params, self._strip) or _is_below(req.path, self._strip)
-        public = self._strip if stripped else ""
-        nested = _is_below(req.path[len(public) :], public)
-        return _ReverseMapping(_without_default_port(req.public_host), public, self._add, nested, req.path)
+        rule = self._rule
+        stripped = is_below(req.path_with_params, rule.strip) or is_below(req.path, rule.strip)
+        public = rule.strip if stripped else ""
+        nested = is_below(req.path[len(public) :], public)
+        return _ReverseMapping(_without_default_port(req.public_host), public, rule.add, nested, req.path)
 
     def _rewrite_response(self, req: Request, res: Response) -> None:
         """The `on_response` hook, if `redirects` or `cookie_path` is set."""

@@ -6,8 +6,8 @@ import pytest
 
 from config.harness import ConfigDir
 from harness.worker_config import build_worker_config
-from lb.http.files.static_mounts import path_rewrite_rules
 from lb.http.paths import normalise_path
+from lb.http.rewriting import path_rewrite_rules, rewritten_target
 from lb.http.routes.ambiguity import route_request
 from lb.http.routes.rewrite_guards import create_rewrite_guard
 from lb.http.routes.routing import Router
@@ -38,21 +38,20 @@ PAGE = regex(r"^/view\?page=(.*)", r"/\1")
 VERSION = regex("^/admin/assets/v[0-9]+/(.*)", r"/\1")
 
 
-def is_refused(workdir: ConfigDir, settings: str, target: str, rewritten: str = "") -> bool:
-    """Return whether the guard refuses a routed request. `rewritten` is its target if the query changes."""
+def is_refused(workdir: ConfigDir, settings: str, target: str) -> bool:
+    """Return whether the guard refuses a routed request."""
     config = build_worker_config(workdir.load(SHOP + settings).config, "a", "lb")
     [listener], router = config.listeners, Router(config.routes, config.listeners, ())
-    received, mark, query = target.partition("?")
+    received = target.partition("?")[0]
     path, values = normalise_path(received), HeaderCookieQueryLookup(b"\r\n", target.encode())
     match = route_request(router, listener.name, "shop.test", path, "GET", values)
     assert match.route is not None
     assert match.upstream
-    for rule in path_rewrite_rules(match.route.plugins):
-        path = rule.apply(path, mark + query)
+    rewritten = rewritten_target(path_rewrite_rules(match.route.plugins), target)
     guard = create_rewrite_guard(router, listener, match.route, match.upstream, ())
     assert guard is not None
-    values = HeaderCookieQueryLookup(b"\r\n", (rewritten or target).encode())
-    return guard.find_forbidding_route("shop.test", "GET", target, path, values) is not None
+    values = HeaderCookieQueryLookup(b"\r\n", rewritten.encode())
+    return guard.find_forbidding_route("shop.test", "GET", target, rewritten, values) is not None
 
 
 @pytest.mark.parametrize("rule", [DENY, ADMIN, 'route.a = { path = "/admin/", respond.status = 404 }\n'])
@@ -151,6 +150,14 @@ def test_a_public_route_is_no_exception_if_the_rewrite_discards_its_path(
     assert is_refused(workdir, f"plugins = [{OFFICE}, {regex(match, to)}]\n{route}", target) == expected
 
 
+@pytest.mark.parametrize("target", ["/assets/v1/secret", "/assets/v1;a/secret", "/assets/v1%2Fsecret"])
+def test_a_later_rewrite_does_not_hide_one_that_discards_the_path(workdir: ConfigDir, target: str) -> None:
+    version = regex("/v1/(.*)", r"/\1")
+    route = 'route.public = { path = "/assets/", skip = "ip_filter" }'
+
+    assert is_refused(workdir, f"plugins = [{OFFICE}, {version}, {ADD}]\n{route}", target)
+
+
 @pytest.mark.parametrize(("page", "expected"), [("admin/a", True), ("ADMIN/a", True), ("about", False)])
 def test_an_exception_to_deny_keeps_the_other_rules(workdir: ConfigDir, page: str, expected: bool) -> None:
     settings = f"{ADMIN}deny = '~[.]html$'\nplugins = " + regex("^/en/(.*)", r"/\1.html")
@@ -184,7 +191,7 @@ def test_a_rewrite_into_a_path_keeps_the_rules_for_some_of_its_requests(
 def test_a_rewrite_keeps_the_rule_for_a_parameter_on_any_path(workdir: ConfigDir) -> None:
     settings = f'route.delete = {{ query.do = "delete", plugins = {OFFICE} }}\nplugins = '
 
-    assert is_refused(workdir, settings + regex("^/do/(.*)", r"/a?do=\1"), "/do/delete", "/a?do=delete")
+    assert is_refused(workdir, settings + regex("^/do/(.*)", r"/a?do=\1"), "/do/delete")
 
 
 def test_a_public_route_avoids_the_site_login_of_a_route_with_a_condition(workdir: ConfigDir) -> None:

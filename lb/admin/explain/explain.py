@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem, BadRequest
@@ -75,14 +75,24 @@ class ExplainRequest:
     listener: str = ""
     client: str = ""
 
-    def values(self) -> HeaderCookieQueryLookup:
-        """Return the lookup for headers, cookies and query parameters that a worker would use."""
-        headers = list(self.headers)
-        url = urlsplit(self.url if "://" in self.url or self.url[:1] == "/" else f"//{self.url}")
+    def query(self) -> str:
+        """Return the query as a client would send it, with its question mark, or "" if there is none."""
+        query = self._url_parts().query
+        return encode_non_ascii(f"/?{query}".encode(errors="replace"))[1:].decode() if query else ""
+
+    def values(self, rewritten: str = "") -> HeaderCookieQueryLookup:
+        """
+        Return the lookup for headers, cookies and query parameters that a worker would use.
+
+        If the request target `rewritten` is given, its query replaces the URL's.
+        """
+        headers, url = list(self.headers), self._url_parts()
         if url.netloc and not any(name.lower() == "host" for name, _ in headers):
             headers.append(("Host", url.netloc.rpartition("@")[2]))
-        query = encode_non_ascii(f"/?{url.query}".encode(errors="replace"))
-        return HeaderCookieQueryLookup(_header_block(headers), query)
+        return HeaderCookieQueryLookup(_header_block(headers), (rewritten or "/" + self.query()).encode())
+
+    def _url_parts(self) -> SplitResult:
+        return urlsplit(self.url if "://" in self.url or self.url[:1] == "/" else f"//{self.url}")
 
     def client_on(self, listener: Listener) -> ClientInfo:
         """Return the client that a worker would determine. It differs if the sender is a trusted proxy."""

@@ -7,7 +7,7 @@ from typing import Any
 from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, router_of
 from lb.admin.explain.explain_script import NO_UPSTREAM
 from lb.errors import ClientError
-from lb.http.files.static_mounts import path_rewrite_rules
+from lb.http.rewriting import path_rewrite_rules, rewritten_target
 from lb.http.routes.rewrite_guards import create_file_rewrite_guard, create_rewrite_guard
 
 
@@ -25,13 +25,12 @@ def add_rewrite_explanation(
     guard = guard or create_file_rewrite_guard(router, listener, route, config.plugins)
     if guard is None:
         return result
-    rewritten = result["path"]
-    for rule in path_rewrite_rules((*config.plugins, *listener.plugins, *(route.plugins if route else ()))):
-        rewritten = rule.apply(rewritten)
+    rules = path_rewrite_rules((*config.plugins, *listener.plugins, *(route.plugins if route else ())))
     refusal = result | NO_UPSTREAM | {"action": "refuse"}
-    method, values = request.method.upper(), request.values()
+    host, method, received = result["host"], request.method.upper(), result["path"] + request.query()
     try:
-        other = guard.find_forbidding_route(result["host"], method, result["path"], rewritten, values)
+        rewritten = rewritten_target(rules, received)
+        other = guard.find_forbidding_route(host, method, received, rewritten, request.values(rewritten))
     except ClientError as error:
         return refusal | {"status": error.status, "reason": error.message}
     if other is None:

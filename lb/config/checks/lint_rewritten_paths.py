@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -12,10 +11,10 @@ from typing import Final
 from lb.config.checks.route_overlap import access_control, as_model, common_start, is_below
 from lb.config.sections.routes import Route
 from lb.config.sections.upstreams import Upstream
-from lb.http.files.static_mounts import PathRewriteRule
+from lb.errors import ClientError
+from lb.http.rewriting import PathRewriteRule
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import normalise_path_pattern, path_matches
-from lb.model import PluginUse
 
 # A replacement in which a capture group begins the path, or the page after a script's name.
 _OPEN_REPLACEMENT: Final = re.compile(r"(?:/[^/?\\]*\.php)?/?\\(?:[1-9]|g<)")
@@ -208,9 +207,11 @@ def _prefixes(route: Route) -> list[str]:
 def _rewritten(route: Route, path: str, query: str = "") -> str:
     """Return the path that a route's backend gets. `query` is empty or starts with a question mark."""
     for settings in _path_changes(route):
-        texts = json.dumps({key: each for key, each in settings.items() if isinstance(each, str)})
-        with suppress(re.error, IndexError, OverflowError):  # The plugin reports invalid settings later.
-            path = PathRewriteRule(PluginUse("rewrite", "", "closed", texts)).apply(path, query)
+        text = {key: each for key, each in settings.items() if isinstance(each, str)}.get
+        # The plugin reports invalid settings later.
+        with suppress(re.error, IndexError, OverflowError, ClientError):
+            rule = PathRewriteRule(text("strip_prefix"), text("add_prefix"), text("match"), text("to"))
+            path = rule.rewrite_path(path, query)
     return path
 
 

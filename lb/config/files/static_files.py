@@ -13,8 +13,8 @@ from lb.config.files.permission_hints import permission_hint
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import quote_value
 from lb.http.files.php_sources import is_php_source
-from lb.http.files.static_mounts import ANY_NAME
 from lb.http.files.static_paths import is_hidden, is_hidden_site_asset, mount_prefix
+from lb.http.rewriting import ANY_NAME
 from lb.http.routes.route_patterns import path_matches
 from lb.model import PHP_INDEX
 from lb.support.safe_open import OUTPUTS, describe_read_error, read_regular_file

@@ -19,7 +19,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.http.files.file_guards import refuses_or_checks
-from lb.http.files.static_mounts import ANY_NAME, PathRewriteRule, path_rewrite_rules
 from lb.http.files.static_paths import mount_prefix
 from lb.http.paths import (
     decode_punctuation,
@@ -28,6 +27,7 @@ from lb.http.paths import (
     normalise_path,
     unmerged_readings,
 )
+from lb.http.rewriting import ANY_NAME, PathRewriteRule, path_rewrite_rules, rewrite_steps
 from lb.http.routes.file_readings import find_avoided_file_routes
 from lb.http.routes.loose_paths import find_avoided_routes
 from lb.http.routes.match import Match, MatchKind
@@ -149,21 +149,19 @@ class RewriteGuard:
 
     def _leads_into(self, guard: Route, request: _Request) -> bool:
         """Whether the result is in the guard's path even without the text that the client has chosen."""
-        path, mark, query = request.received.partition("?")
-        path = normalise_path(path)
+        path = normalise_path(request.received.partition("?")[0])
         own = self._find(request, path).route
         pattern = None if own is None else own.path
         is_exact = pattern is not None and pattern[0] == "="
         fixed, is_rewritten = path if is_exact else mount_prefix(pattern) + ANY_NAME, False
-        for rule in self._rules:
-            changed = rule.apply(path, mark + query)
-            if changed != path:
-                if rule.discards_start(path, mark + query):
-                    return False  # Any public URL could be extended with the text that the rule matches.
-                # A rule may act on only some of the route's paths, so that `fixed` is not among them.
-                moved = rule.apply(fixed)
-                fixed, is_rewritten = moved if moved != fixed else rule.any_result(), True
-            path = changed
+        for step in rewrite_steps(self._rules, request.received):
+            if step.target.partition("?")[0] == step.path:
+                continue
+            if step.rule.discards_start(step.path, step.query):
+                return False  # Any public URL could be extended with the text that the rule matches.
+            # A rule may act on only some of the route's paths, so that `fixed` is not among them.
+            moved = step.rule.rewrite_path(fixed)
+            fixed, is_rewritten = moved if moved != fixed else step.rule.any_result(), True
         return is_rewritten and any(
             path_matches(guard.path, each) and not self._is_chosen_by_client(guard, request, each)
             for each in self._urls_of(fixed)
@@ -186,17 +184,8 @@ class FileRewriteGuard(RewriteGuard):
     __slots__ = ()
 
     def _needs_check(self, received: str) -> bool:
-        path, mark, query = received.partition("?")
-        path = normalise_path(path)
-        for rule in self._rules:
-            if rule.pattern is not None and rule.pattern.search(path + mark + query) is None:
-                # The plugin then tries the path without its parameters and encoded slashes.
-                plain = normalise_aggressively(path)
-                path = plain if rule.pattern.search(plain + mark + query) else path
-            if rule.discards_start(path, mark + query):
-                return True
-            path = rule.apply(path, mark + query)
-        return False
+        steps = rewrite_steps(self._rules, received)
+        return any(step.rule.discards_start(step.path, step.query) for step in steps)
 
     def _urls_of(self, path: str) -> list[str]:
         """Return the URL of a rewritten path, which may omit the prefix of the route's directory."""

@@ -34,6 +34,7 @@ tls = false
 upstream = "app"
 cache = true
 deny = "/admin/"
+route.view = { path = "=/view", plugins = { use = "rewrite", match = '^/view[?]page=(.*)', to = '/\\1' } }
 route.v2 = { path = "/v2/", upstream = { app = "50%", next = "50%" }, plugins = [
     { use = "rewrite", strip_prefix = "/v2" } ] }
 route.v1 = { path = "/v1/", files = "assets", upstream = "app", plugins = [
@@ -65,6 +66,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
         ("shop.test", "/en/admin/list", 403),
         ("shop.test", "/v1/admin/list", 403),
         ("shop.test", "/v2/admin/list", 403),
+        ("shop.test", "/v2;a/admin/list", 403),
+        ("shop.test", "/view?page=admin/list", 403),
+        ("shop.test", "/view?page=news", 200),
         ("shop.test", "/v1/staff/list", 200),
         ("shop.test", "/v1/admin/base.css", 200),  # The rule is about the backend, and not about this file.
         ("a.example.com", "/en/admin/list", 403),
