@@ -71,6 +71,10 @@ class PathRewriteRule:
         names_query = "\\?" in found.re.pattern or "[?" in found.re.pattern
         return not names_query or self.any_result().startswith(ANY_NAME)
 
+    def has_fixed_result(self) -> bool:
+        """Whether the replacement has none of the client's text."""
+        return self.pattern is not None and _GROUP_REFERENCE.search(self.to) is None
+
     def any_result(self) -> str:
         """Return a rewritten path in which a name that no rule mentions replaces the client's text."""
         if self.pattern is None:

@@ -135,6 +135,14 @@ def test_a_rule_that_the_route_passes_or_replaces_does_not_apply(
         ("=/health", "^/.*/v1/(.*)", r"/app/\1", "/health?/v1/secret", True),
         ("=/health", r"^/.*/v1/([^?]*)(\?.*)?", r"/app/\1\2", "/health?/v1/secret", True),
         ("/assets/", "/v1/(.*)", r"/\1", "/assets/v1/secret", True),
+        ("/js/", "^/[a-z]{2}/(.*)", r"/\1", "/js/secret", True),
+        ("/js/", "^/[a-z]{2}/(.*)", r"/app/\1", "/js" + "/a" * 40, True),
+        ("/blog/css/", "^/blog/[^/]+/(.*)", r"/blog/\1", "/blog/css/secret", True),
+        ("/assets/", "^(/[^/]+)?(/.*[.]php)", r"\2", "/assets/secret.php", True),
+        ("~[.]css$", "^(/.*[.]html)", r"\1", "/secret.html/a.css", True),
+        ("/en/docs/", "^/[a-z]{2}/(.*)", r"/\1", "/en/docs/a", False),
+        ("/docs/", "^/(.*)", r"/index.php?page=\1", "/docs/a", False),
+        ("/docs/", "^/.*", "/index.html", "/docs/a", False),
         ("/docs/", "^/docs/(.*?)/?$", r"/app/docs/\1", "/docs/a/?page=2", False),
         ("=/", r"^/\?page=(.*)", r"/\1", "/?page=secret", True),
         ("=/v1/health", "/v1/(.*)", r"/\1", "/v1/health?a=b", False),
@@ -148,6 +156,13 @@ def test_a_public_route_is_no_exception_if_the_rewrite_discards_its_path(
     route = f'route.public = {{ path = "{public}", skip = "ip_filter" }}'
 
     assert is_refused(workdir, f"plugins = [{OFFICE}, {regex(match, to)}]\n{route}", target) == expected
+
+
+def test_a_wildcard_in_the_own_rewrite_of_a_public_route_is_deliberate(workdir: ConfigDir) -> None:
+    rewrite = regex("^/[a-z]+/(.*)", r"/static/\1")
+    route = f'route.public = {{ path = ["/js/", "/css/"], skip = "ip_filter", plugins = {rewrite} }}'
+
+    assert not is_refused(workdir, f"plugins = {OFFICE}\n{route}", "/css/a")
 
 
 @pytest.mark.parametrize("target", ["/assets/v1/secret", "/assets/v1;a/secret", "/assets/v1%2Fsecret"])

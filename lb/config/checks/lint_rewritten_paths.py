@@ -37,7 +37,8 @@ def find_rewrites_out_of_exceptions(routes: Mapping[str, Route]) -> Iterator[str
         skipped = _checks(site) - _checks(route)
         if not skipped or set(site.upstream_names()).isdisjoint(route.upstream_names()):
             continue
-        path = next((each for each in route.path if _leads_anywhere(route, each)), None)
+        paths = (each for each in route.path if _leads_anywhere(route, each) or _mirrors(site, route, each))
+        path = next(paths, None)
         if path is not None:
             yield (
                 f'{route.key_path(name)} skips {min(skipped)}, and its rewrite can turn "{path}" into any'
@@ -286,6 +287,15 @@ def _leads_anywhere(route: Route, pattern: str) -> bool:
         if any(path_matches(pattern, url) and _rewritten(route, url) == "/x/y" for url in urls):
             return True
     return is_open and bool(prefix) and (removed + "/").startswith(prefix + "/")
+
+
+def _mirrors(site: Route, route: Route, pattern: str) -> bool:
+    """Whether all rewrites together put the site's pages below a pattern, perhaps without their suffix."""
+    url = _example_path(pattern).rstrip("/") + "/x/y"
+    if url == "/x/y" or not _path_changes(route) or not path_matches(pattern, url):
+        return False
+    page = _rewritten(site, "/x/y")
+    return "/x/y" in page and _rewritten(route, url).startswith(page)
 
 
 def _checks(route: Route) -> set[str]:

@@ -16,6 +16,7 @@ to the site's rules, so `FileRewriteGuard` first checks the rewrites that discar
 from __future__ import annotations
 
 from collections.abc import Sequence
+from string import ascii_letters, digits
 from typing import Final
 
 from lb.http.files.file_guards import refuses_or_checks
@@ -27,7 +28,7 @@ from lb.http.paths import (
     normalise_path,
     unmerged_readings,
 )
-from lb.http.rewriting import ANY_NAME, PathRewriteRule, path_rewrite_rules, rewrite_steps
+from lb.http.rewriting import ANY_NAME, PathRewriteRule, path_rewrite_rules, rewrite_steps, rewritten_target
 from lb.http.routes.file_readings import find_avoided_file_routes
 from lb.http.routes.loose_paths import find_avoided_routes
 from lb.http.routes.match import Match, MatchKind
@@ -41,18 +42,26 @@ from lb.model import Listener, PluginUse, Route
 DIRECTORIES_MAX: Final = 16
 # Pairs of a reading of the path and another reading of the values. Each costs up to dozens of lookups.
 COMBINATIONS_MAX: Final = 40
+# How many of a path's last segments are searched for the one that selected the route.
+SEGMENTS_MAX: Final = 32
+# Changes a segment into one that the same character classes, such as [a-f] and [0-9], usually match.
+_ALPHANUMERIC: Final = ascii_letters + digits
+_SIMILAR_TEXT: Final = str.maketrans(
+    _ALPHANUMERIC + "%", "".join([_ALPHANUMERIC[index ^ 1] for index in range(len(_ALPHANUMERIC))]) + "x"
+)
 
 
 class _Request:
     """One reading of what selects a request's route besides its path. `received` is the client's target."""
 
-    __slots__ = ("headers", "host", "method", "received")
+    __slots__ = ("discards_route_path", "headers", "host", "method", "received")
 
     def __init__(self, host: str, method: str, received: str, headers: ValueLookup) -> None:
         self.host = host
         self.method = method
         self.received = received
         self.headers = headers
+        self.discards_route_path: bool | None = None  # This is computed when it is first needed.
 
 
 class RewriteGuard:
@@ -88,10 +97,11 @@ class RewriteGuard:
         """
         if received == rewritten or rewritten[:1] != "/" or not self._router.has_protection:
             return None
-        if not self._needs_check(received):
-            return None
         host, path = routed_host(self._route.hosts, host), normalise_path(rewritten.partition("?")[0])
-        guard = self._find_guard(_Request(host, method, received, values.get), path)
+        request = _Request(host, method, received, values.get)
+        if not self._needs_check(request):
+            return None
+        guard = self._find_guard(request, path)
         if guard is not None or not values.was_queried:
             return guard
         paths, combinations = len(_readings(path)), 0
@@ -104,7 +114,7 @@ class RewriteGuard:
                 return guard
         return None
 
-    def _needs_check(self, received: str) -> bool:
+    def _needs_check(self, request: _Request) -> bool:
         return True
 
     def _find_guard(self, request: _Request, path: str) -> Route | None:
@@ -149,6 +159,8 @@ class RewriteGuard:
 
     def _leads_into(self, guard: Route, request: _Request) -> bool:
         """Whether the result is in the guard's path even without the text that the client has chosen."""
+        if self._discards_route_path(request):
+            return False  # Any public URL could be extended with the text that the rule matches.
         path = normalise_path(request.received.partition("?")[0])
         own = self._find(request, path).route
         pattern = None if own is None else own.path
@@ -157,8 +169,6 @@ class RewriteGuard:
         for step in rewrite_steps(self._rules, request.received):
             if step.target.partition("?")[0] == step.path:
                 continue
-            if step.rule.discards_start(step.path, step.query):
-                return False  # Any public URL could be extended with the text that the rule matches.
             # A rule may act on only some of the route's paths, so that `fixed` is not among them.
             moved = step.rule.rewrite_path(fixed)
             fixed, is_rewritten = moved if moved != fixed else step.rule.any_result(), True
@@ -166,6 +176,43 @@ class RewriteGuard:
             path_matches(guard.path, each) and not self._is_chosen_by_client(guard, request, each)
             for each in self._urls_of(fixed)
         )
+
+    def _discards_route_path(self, request: _Request) -> bool:
+        """Whether the rewrites drop the text that selected the route, without being meant for that text."""
+        if request.discards_route_path is None:
+            steps = rewrite_steps(self._rules, request.received)
+            request.discards_route_path = any(
+                step.rule.discards_start(step.path, step.query) for step in steps
+            ) or (
+                any(step.rule.pattern is not None for step in steps)
+                and not any(step.rule.has_fixed_result() for step in steps)
+                and self._has_similar_protected_url(request, steps[-1].target)
+            )
+        return request.discards_route_path
+
+    def _has_similar_protected_url(self, request: _Request, rewritten: str) -> bool:
+        """
+        Whether a stricter route gives `rewritten` too, if the last segment that selected this route differs.
+
+        A wildcard has then dropped that segment, as a site's `^/[a-z]{2}/(.*)` does with a public `/js/`.
+        """
+        path, mark, query = request.received.partition("?")
+        path = normalise_path(path)
+        own = self._find(request, path).route
+        if own is None or own.path is None or own.path[0] == "=":
+            return False
+        segments, similar = path.split("/"), path.translate(_SIMILAR_TEXT).split("/")
+        for index in range(len(segments) - 1, 0, -1):
+            if len(segments) - index > SEGMENTS_MAX:
+                return True
+            if path_matches(own.path, "/".join(segments[:index] + similar[index:])):
+                continue
+            outer = self._find(request, "/".join(segments[:index]) + ANY_NAME).route
+            if outer is None or not refuses_or_checks(outer, own) or _has_own_rewrite(own, outer):
+                return False
+            segments[index] = similar[index]
+            return rewritten_target(self._rules, "/".join(segments) + mark + query) == rewritten
+        return False
 
     def _is_chosen_by_client(self, guard: Route, request: _Request, path: str) -> bool:
         """Whether `path` is protected only for a method or value that the serving route does not require."""
@@ -179,13 +226,12 @@ class RewriteGuard:
 
 
 class FileRewriteGuard(RewriteGuard):
-    """Checks the requests for a route's files and scripts whose rewrite discards the start of the path."""
+    """Checks the requests for a route's files and scripts whose rewrite discards the route's path."""
 
     __slots__ = ()
 
-    def _needs_check(self, received: str) -> bool:
-        steps = rewrite_steps(self._rules, received)
-        return any(step.rule.discards_start(step.path, step.query) for step in steps)
+    def _needs_check(self, request: _Request) -> bool:
+        return self._discards_route_path(request)
 
     def _urls_of(self, path: str) -> list[str]:
         """Return the URL of a rewritten path, which may omit the prefix of the route's directory."""
@@ -240,6 +286,11 @@ def _matches_behind_deny(tables: list[PathTable], request: _Request, path: str) 
     rules = tables[0].loose_rules(path)  # Any further tables belong to other sites.
     matches = [each.match for each in rules if each.matches(request.method, request.headers)]
     return [each for each in matches if each.is_denied] + [each for each in matches if not each.is_denied][:1]
+
+
+def _has_own_rewrite(route: Route, outer: Route) -> bool:
+    """Whether `route` has a rewrite that it does not share with `outer`, and so is meant for its path."""
+    return any(use.plugin == "rewrite" and use not in outer.plugins for use in route.plugins)
 
 
 def _has_extra_condition(guard: Route, route: Route) -> bool:

@@ -18,7 +18,11 @@ address = "127.0.0.1:{port}"
 host = "a.test"
 tls = false
 DESTINATION
-plugins = [{ use = "ip_filter", allow = "192.0.2.1" }, { use = "rewrite", match = '/en/(.*)', to = '/\1' }]
+plugins = [
+    { use = "ip_filter", allow = "192.0.2.1" },
+    { use = "rewrite", match = '/en/(.*)', to = '/\1' },
+    { use = "rewrite", match = '^/[^/]+(/admin.*)', to = '\1' },
+]
 route.public = { path = ["/public/", "=/health"], skip = "ip_filter" }
 route.assets = { path = "/assets/", files = "ROOT/public", skip = "ip_filter" }
 """
@@ -32,6 +36,7 @@ STATUSES = {
     "/public/a.txt": 200,
     "/public/en/public/a.txt": 200,
     "/assets/en/a.txt": 200,  # The route looks the result up in its own directory.
+    "/public/admin/page": 403,
     "/public/en/page": 403,
     "/public/en;x/page": 403,
     "/public/en;x/staff.php": 403,
