@@ -151,3 +151,29 @@ def test_check_warns_if_files_is_the_parent_of_the_web_root(tmp_path: Path) -> N
     assert "the fallback /index.php does not exist" in warning
     assert "set files to its subdirectory public" in warning
     assert not load_text(tmp_path, PHP).warnings
+
+
+@pytest.mark.parametrize(
+    ("script", "route", "warns"),
+    [
+        ("index.php", 'path = "/assets/"', True),
+        ("index.php", 'path = "=/assets/site.css"', True),
+        ("index.php", 'path = "/webhooks/"', False),
+        ("wp-load.php", 'path = "/webhooks/"', True),
+        ("wp-load.php", "path = '~[.]css$'", True),
+        ("wp-load.php", 'path = "=/wp-load.php"', False),
+        ("wp-load.php", 'path = "/assets/", files = "assets"', False),
+        ("wp-load.php", 'path = "/assets/", fallback = "/index.php"', False),
+    ],
+)
+def test_check_warns_if_a_public_route_runs_the_fallback_by_accident(
+    tmp_path: Path, script: str, route: str, warns: bool
+) -> None:
+    (tmp_path / "assets").mkdir()
+    (tmp_path / "assets/site.css").touch()
+    (tmp_path / script).touch()
+    site = PHP + 'plugins = { use = "ip_filter", allow = "10.0.0.0/8" }\n'
+
+    warnings = load_text(tmp_path, site + f'route.public = {{ {route}, skip = "ip_filter" }}').warnings
+
+    assert any("runs /index.php without ip_filter" in each for each in warnings) == warns

@@ -15,6 +15,7 @@ from lb.config.values.value_types import quote_value
 from lb.http.files.php_sources import is_php_source
 from lb.http.files.static_paths import is_hidden, is_hidden_site_asset, mount_prefix
 from lb.http.rewriting import ANY_NAME
+from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.route_patterns import path_matches
 from lb.model import PHP_INDEX
 from lb.support.safe_open import OUTPUTS, describe_read_error, read_regular_file
@@ -120,7 +121,8 @@ def php_source_warnings(config: Config) -> Iterator[str]:
 
 
 def script_directory_warnings(config: Config) -> Iterator[str]:
-    """Warn about each FastCGI route that denies or lacks its fallback, or exposes what `.htaccess` denies."""
+    """Warn about FastCGI routes that deny, lack or expose their fallback, or ignore an `.htaccess` rule."""
+    yield from _public_fallback_warnings(config)
     for name, route in config.route.items():
         if route.inherits_destination or not config.uses_fastcgi(route):
             continue
@@ -144,6 +146,40 @@ def script_directory_warnings(config: Config) -> Iterator[str]:
                 f"{route.key_path(name)}.files: Accord does not read .htaccess files, so clients can reach"
                 f" the directories that these deny; add to the site's deny: [{paths}]"
             )
+
+
+def _public_fallback_warnings(config: Config) -> Iterator[str]:
+    """Warn about each public route that runs a protected site's fallback, probably by accident."""
+    for name, route in config.route.items():
+        site, fallback = config.route.get(route.site), route.fallback or f"/{PHP_INDEX}"
+        if site is None or route.files is None or not route.inherits_destination:
+            continue
+        is_deliberate = bool(route.fallback) and "fallback" not in route.inherited
+        if is_deliberate or not fallback.endswith(".php") or not config.uses_fastcgi(route):
+            continue
+        required, passed = _access_plugins(site), _access_plugins(route)
+        if passed < required and _exposes_fallback(route.files, route.path):
+            yield (
+                f"{route.key_path(name)} runs {fallback} without {', '.join(sorted(required - passed))} for"
+                " a missing file or a POST request, so clients can read any page that the query selects, as"
+                " in WordPress; to serve only static files, give the route its own files, or, if the script"
+                f" may be public, set fallback = {quote_value(fallback)} on the route"
+            )
+
+
+def _access_plugins(route: Route) -> set[str]:
+    return {each.use for each in route.plugins if each.use not in NON_AUTH_PLUGINS}
+
+
+def _exposes_fallback(directory: str, patterns: Iterable[str]) -> bool:
+    """Whether public paths are evidently for files, or lead to WordPress, whose query overrides any path."""
+    is_wordpress = os.path.isfile(f"{directory}/wp-load.php")
+    for pattern in patterns:
+        path = directory + pattern.removeprefix("=")
+        is_script = path.endswith(".php") and os.path.isfile(path)
+        if not is_script and (is_wordpress or os.path.exists(path)):
+            return True
+    return False
 
 
 def _web_root_below(directory: str, script: str) -> str | None:
