@@ -162,6 +162,7 @@ def test_check_warns_if_files_is_the_parent_of_the_web_root(tmp_path: Path) -> N
         ("wp-load.php", 'path = "/webhooks/"', True),
         ("wp-load.php", "path = '~[.]css$'", True),
         ("wp-load.php", 'path = "=/wp-load.php"', False),
+        ("hook.php", 'path = "=/hook.php", fastcgi.scripts = "=/index.php"', True),
         ("wp-load.php", 'path = "/assets/", files = "assets"', False),
         ("wp-load.php", 'path = "/assets/", fallback = "/index.php"', False),
     ],
@@ -177,3 +178,32 @@ def test_check_warns_if_a_public_route_runs_the_fallback_by_accident(
     warnings = load_text(tmp_path, site + f'route.public = {{ {route}, skip = "ip_filter" }}').warnings
 
     assert any("runs /index.php without ip_filter" in each for each in warnings) == warns
+
+
+@pytest.mark.parametrize(
+    ("directory", "path", "advice"),
+    [
+        ("files", "/assets/", 'files = "ROOT/assets"'),
+        ("files", "=/assets/site.css", 'files = "ROOT"'),
+        ("files", "=/en/hook.php", None),
+        ("fastcgi.root", "/webhooks/", "a script that handles nothing else"),
+        ("fastcgi.root", "=/unlisted.php", "fastcgi.scripts lists it"),
+        ("fastcgi.root", "=/en/hook.php", None),
+    ],
+)
+def test_the_advice_about_a_public_fallback_suits_the_path(
+    tmp_path: Path, directory: str, path: str, advice: str | None
+) -> None:
+    (tmp_path / "wp-load.php").touch()
+    (tmp_path / "hook.php").touch()
+    settings = rf"""
+protocol = "fastcgi"
+{directory} = "{tmp_path}"
+fastcgi.scripts = "=/hook.php"
+plugins = [{{ use = "ip_filter", allow = "::1" }}, {{ use = "rewrite", match = '^/en/(.*)', to = '/\1' }}]
+route.public = {{ path = "{path}", skip = "ip_filter" }}
+"""
+
+    warnings = "".join(load_text(tmp_path, SITE + settings).warnings).replace(str(tmp_path), "ROOT")
+
+    assert advice in warnings if advice else not warnings

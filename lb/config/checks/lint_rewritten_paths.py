@@ -137,7 +137,7 @@ def find_second_urls(routes: Mapping[str, Route]) -> Iterator[str]:
             if second := site.find_second_url(own[name], url, owner, route):
                 yield (
                     f'{own[name].key_path(name)} protects "{url}", but clients can reach the same page as'
-                    f' "{second}", because the backend gets "{_rewritten(owner, url)}" for both; give'
+                    f' "{second}", because the backend gets "{backend_path(owner, url)}" for both; give'
                     f' "{second}" a route of its own with the protection that it needs, or deny it'
                 )
                 break
@@ -167,7 +167,7 @@ class _SiteUrls:
         )
         for name, guard, url in islice(guards, PAIRS_MAX):
             owner = guard if guard.upstream_names() else self._route_of(url)
-            if url and owner is not None and _rewritten(owner, url) != url:
+            if url and owner is not None and backend_path(owner, url) != url:
                 yield name, url, owner
 
     def find_second_url(self, guard: Route, url: str, owner: Route, route: Route) -> str:
@@ -179,13 +179,13 @@ class _SiteUrls:
             or _virtual_hosts(route) != _virtual_hosts(owner)
         ):
             return ""
-        page = _rewritten(owner, url)
+        page = backend_path(owner, url)
         # A route for the page itself is deliberate, so at least one segment must follow the prefix.
         ends = [page[at:] for at, char in enumerate(page[:-1]) if char == "/"]
         for second in (start + end for start in _prefixes(route) for end in ends):
             if (
                 second != url
-                and _rewritten(route, second) == page
+                and backend_path(route, second) == page
                 and self._route_of(second) is route
                 and second.rstrip("/") not in [_example_path(each).rstrip("/") for each in route.path]
                 and not any(_is_covered(each, guard, self._routes) for each in (second, page))
@@ -205,7 +205,7 @@ def _prefixes(route: Route) -> list[str]:
     return list(dict.fromkeys(start + word for start in starts for word in ("", *words)))
 
 
-def _rewritten(route: Route, path: str, query: str = "") -> str:
+def backend_path(route: Route, path: str, query: str = "") -> str:
     """Return the path that a route's backend gets. `query` is empty or starts with a question mark."""
     for settings in _path_changes(route):
         text = {key: each for key, each in settings.items() if isinstance(each, str)}.get
@@ -278,13 +278,13 @@ def _leads_anywhere(route: Route, pattern: str) -> bool:
     is_open = _OPEN_REPLACEMENT.match(to) is not None and (".*" in match or ".+" in match)
     if pattern[0] == "=":  # The client still chooses the query.
         path = _example_path(pattern)
-        drops_path = all(_rewritten(route, path, "?" + each) == each for each in ("/a", "/b"))
+        drops_path = all(backend_path(route, path, "?" + each) == each for each in ("/a", "/b"))
         return drops_path or (is_open and match.removeprefix("^").startswith(path + "\\?"))
     # A wildcard can remove the prefix too, as in `^/[^/]+/(.*)`.
     starts = [prefix, *[f"{prefix}/{word.rstrip('/')}" for word in _WORDS.findall(match)]]
     if is_open and prefix and match[0] == "^":
         urls = [each + "/x/y" for each in starts]
-        if any(path_matches(pattern, url) and _rewritten(route, url) == "/x/y" for url in urls):
+        if any(path_matches(pattern, url) and backend_path(route, url) == "/x/y" for url in urls):
             return True
     return is_open and bool(prefix) and (removed + "/").startswith(prefix + "/")
 
@@ -294,8 +294,8 @@ def _mirrors(site: Route, route: Route, pattern: str) -> bool:
     url = _example_path(pattern).rstrip("/") + "/x/y"
     if url == "/x/y" or not _path_changes(route) or not path_matches(pattern, url):
         return False
-    page = _rewritten(site, "/x/y")
-    return "/x/y" in page and _rewritten(route, url).startswith(page)
+    page = backend_path(site, "/x/y")
+    return "/x/y" in page and backend_path(route, url).startswith(page)
 
 
 def _checks(route: Route) -> set[str]:

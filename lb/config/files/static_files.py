@@ -9,6 +9,7 @@ from itertools import chain, islice
 from typing import Final
 from urllib.parse import quote
 
+from lb.config.checks.lint_rewritten_paths import backend_path
 from lb.config.files.permission_hints import permission_hint
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import quote_value
@@ -152,17 +153,18 @@ def _public_fallback_warnings(config: Config) -> Iterator[str]:
     """Warn about each public route that runs a protected site's fallback, probably by accident."""
     for name, route in config.route.items():
         site, fallback = config.route.get(route.site), route.fallback or f"/{PHP_INDEX}"
-        if site is None or route.files is None or not route.inherits_destination:
+        if site is None or not route.inherits_destination:
             continue
         is_deliberate = bool(route.fallback) and "fallback" not in route.inherited
         if is_deliberate or not fallback.endswith(".php") or not config.uses_fastcgi(route):
             continue
         required, passed = _access_plugins(site), _access_plugins(route)
-        if passed < required and _exposes_fallback(route.files, route.path):
+        exposing = (each for each in route.path if _exposes_fallback(route, each, fallback))
+        if passed < required and (pattern := next(exposing, None)):
             yield (
                 f"{route.key_path(name)} runs {fallback} without {', '.join(sorted(required - passed))} for"
-                " a missing file or a POST request, so clients can read any page that the query selects, as"
-                " in WordPress; to serve only static files, give the route its own files, or, if the script"
+                f" {quote_value(pattern)}, so clients can read any page that the query selects, which in"
+                f" WordPress is every page; {_public_fallback_hint(route, pattern)}, or, if all such pages"
                 f" may be public, set fallback = {quote_value(fallback)} on the route"
             )
 
@@ -171,15 +173,33 @@ def _access_plugins(route: Route) -> set[str]:
     return {each.use for each in route.plugins if each.use not in NON_AUTH_PLUGINS}
 
 
-def _exposes_fallback(directory: str, patterns: Iterable[str]) -> bool:
-    """Whether public paths are evidently for files, or lead to WordPress, whose query overrides any path."""
-    is_wordpress = os.path.isfile(f"{directory}/wp-load.php")
-    for pattern in patterns:
-        path = directory + pattern.removeprefix("=")
-        is_script = path.endswith(".php") and os.path.isfile(path)
-        if not is_script and (is_wordpress or os.path.exists(path)):
-            return True
-    return False
+def _pattern_path(route: Route, pattern: str) -> str:
+    """Return the path that a pattern names after rewrites, or "" for a regular expression."""
+    return "" if pattern.startswith("~") else backend_path(route, pattern.removeprefix("="))
+
+
+def _exposes_fallback(route: Route, pattern: str, fallback: str) -> bool:
+    """Whether a path runs the fallback, and is evidently for files or may lead to WordPress."""
+    path, scripts = _pattern_path(route, pattern), route.fastcgi.scripts if route.fastcgi else []
+    is_listed = any(path_matches(each, path) for each in scripts) if scripts else route.files is not None
+    may_run = is_listed and path.endswith(".php") and path != fallback
+    if route.files is None:
+        return not may_run  # The application is unknown.
+    if may_run and os.path.isfile(route.files + path):
+        return False
+    return os.path.isfile(f"{route.files}/wp-load.php") or (bool(path) and os.path.exists(route.files + path))
+
+
+def _public_fallback_hint(route: Route, pattern: str) -> str:
+    """Say how to serve a public path without the fallback."""
+    path = _pattern_path(route, pattern)
+    if path.endswith(".php"):
+        return "to run another script, make sure that it exists and that fastcgi.scripts lists it"
+    directory = (route.files or "LOCAL_COPY") + (path.rstrip("/") if mount_prefix(pattern) else "")
+    return (
+        f'for static files, give this path its own route with files = "{directory}"; for a'
+        " webhook, set the route's fallback to a script that handles nothing else"
+    )
 
 
 def _web_root_below(directory: str, script: str) -> str | None:
