@@ -482,7 +482,7 @@ class Exchange(FilterExchange):
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
         """Queue the request if it may wait for an endpoint, or else return 503."""
         self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
-        self._queue_entry = upstream.enqueue(self, self._key, self._wait_ends_at)
+        self._queue_entry = upstream.enqueue(self, self.client_info.address, self._key, self._wait_ends_at)
         if self._queue_entry is None:
             self.respond(QUEUE_FULL if upstream.is_worth_waiting() else NO_BACKEND)
         else:
@@ -899,7 +899,9 @@ class Exchange(FilterExchange):
             self._start_attempt(other or endpoint, now, fresh=failure is Failure.STALE)
         elif may_wait:
             self._state, self._tried = _CONNECTING, self.excluded
-            self._queue_entry = upstream.enqueue(self, self._key, self._wait_ends_at, tried)
+            self._queue_entry = upstream.enqueue(
+                self, self.client_info.address, self._key, self._wait_ends_at, tried
+            )
             return self._queue_entry is not None
         else:
             self._state = _CONNECTING

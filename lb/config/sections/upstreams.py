@@ -352,7 +352,8 @@ class UpstreamLimits(Section):
     queue: Annotated[int, Integer(0, 100_000)] = setting(
         100,
         "Maximum number of requests and TCP connections that can wait for a backend. With"
-        " wait_for_backend, the default is 1000.",
+        " wait_for_backend, the default is 1000. While one client has many of them, the others can exceed"
+        " this limit, at most twofold.",
     )
     queue_timeout: PositiveSeconds = setting(
         1.0,

@@ -255,9 +255,10 @@ class EndpointWaiter(Protocol):
 class QueuedRequest:
     """A request that is queued because no endpoint can take it yet."""
 
-    __slots__ = ("deadline", "exchange", "key")
+    __slots__ = ("client", "deadline", "exchange", "key")
 
-    def __init__(self, exchange: EndpointWaiter, key: bytes, deadline: float) -> None:
+    def __init__(self, exchange: EndpointWaiter, client: str, key: bytes, deadline: float) -> None:
+        self.client = client
         self.exchange = exchange
         self.key = key
         self.deadline = deadline

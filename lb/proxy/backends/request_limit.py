@@ -1,5 +1,5 @@
 """
-Applies an upstream's `limits.requests_per_backend` and `limits.queue` to all workers together.
+Applies an upstream's `limits.requests_per_backend` to all workers together.
 
 No event tells a worker that another one has freed a place, so a worker with queued requests polls.
 Every `now` argument is monotonic time in seconds.
@@ -26,17 +26,15 @@ class RequestLimit:
         limit: The maximum for the whole instance, or 0 for none.
         saturated: The endpoints that were at the limit when this worker last looked.
         is_shared: Whether there are other workers.
-        queued: This worker's part of the number of queued requests.
     """
 
     def __init__(self, upstream: str, counts: SharedCounts) -> None:
         self.limit = 0
         self.saturated: set[LiveEndpoint] = set()
         self.is_shared = counts.workers > 1
-        self.queued = counts.count(f"queue {upstream}")
         self._upstream = upstream
         self._counts = counts
-        self._waited_ms = counts.count(f"wait {upstream}")  # The age of each worker's first queued request.
+        self._waited_ms = counts.count(f"wait {upstream}")  # See `UpstreamQueue.waited_s`.
         self._reserved = 0  # The places on each endpoint that are left for workers that have waited longer.
         self._refresh_at = 0.0
         self._claimed: LiveEndpoint | None = None  # It has a place for a request that has not started yet.

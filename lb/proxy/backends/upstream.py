@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Collection, Container, Mapping, Sequence
 from time import monotonic
 from typing import Final
@@ -39,6 +39,7 @@ from lb.model import (
     endpoint_server_name,
 )
 from lb.net.backend_tls import backend_context
+from lb.net.ip import subscriber_network
 from lb.net.tls import HTTP2
 from lb.proxy.backends.connection import ResponseSource
 from lb.proxy.backends.deploy import LiveDeploy, Versions, make_upstream_balancer
@@ -49,11 +50,11 @@ from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
 from lb.proxy.backends.preferred_endpoint import PreferredEndpointIndex
 from lb.proxy.backends.request_limit import POLL_S, RequestLimit
+from lb.proxy.backends.upstream_queue import UpstreamQueue
 from lb.proxy.fastcgi.loader import PoolClass, load_pool_class
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.worker_state import WorkerState
 
-QUEUE_MAX: Final = 100_000  # hard limit on queued requests, regardless of the config
 SLOW_START_STEP_S: Final = 1.0  # interval between weight updates during slow start
 REPORT_EVERY_S: Final = 0.5  # minimum interval between outlier reports for an endpoint
 LATENCY_WINDOW: Final = 16  # approximate number of responses in the moving average of latency
@@ -93,8 +94,7 @@ class LiveUpstream:
         self._mean_latency_s = 0.0  # moving average of latency, for latency-based balancers
         self.serves_non_grpc = False  # The upstream has served a response that was not gRPC.
         self._penalised: set[LiveEndpoint] = set()  # endpoints with `failure_penalty`
-        # Bounded by `limits.queue` and QUEUE_MAX. An OrderedDict allows removal from the middle.
-        self._queue: OrderedDict[QueuedRequest, None] = OrderedDict()
+        self._queue = UpstreamQueue(name, worker.counts)
         # Endpoints that queued requests failed to connect to. One request per tick tries them again.
         self.unreachable: set[LiveEndpoint] = set()
         self.policy = Upstream(name)
@@ -126,6 +126,7 @@ class LiveUpstream:
         child = LiveUpstream(self.name, self._worker, self._reporter)
         child.id, child._parent = f"{self.name}/{host}", self
         child._requests = RequestLimit(child.id, self._worker.counts)
+        child._queue = UpstreamQueue(child.id, self._worker.counts)
         child._saturated = child._requests.saturated
         self.children[host] = child
         return child
@@ -446,10 +447,8 @@ class LiveUpstream:
         """Give queued requests the places that other workers have freed."""
         self._poll_timer = None
         self._dispatch_queued()
-        first, waited = next(iter(self._queue), None), 0.0
-        if first is not None and self._saturated:
-            waited = monotonic() - first.deadline + self.policy.limits.queue_timeout
-        self._requests.set_wait(waited)
+        timeout = self.policy.limits.queue_timeout
+        self._requests.set_wait(self._queue.waited_s(timeout, monotonic()) if self._saturated else 0.0)
         self._start_polling()
 
     def wait_deadline(self, previous: float, now: float) -> float:
@@ -470,6 +469,7 @@ class LiveUpstream:
     def enqueue(
         self,
         exchange: EndpointWaiter,
+        address: str,
         key: bytes,
         deadline: float,
         unreachable: Collection[LiveEndpoint] = (),
@@ -478,18 +478,18 @@ class LiveUpstream:
         Queue a request. Return None if there is nothing to wait for, or if the queue is full.
 
         Args:
+            address: The client's address.
             key: The hash key, for hash load balancing.
             deadline: The result of `wait_deadline`.
             unreachable: The endpoints that the request has just tried in vain.
         """
         if not self.is_worth_waiting(unreachable):
             return None
-        if not self._requests.queued.claim(len(self._queue) + 1, min(self.policy.limits.queue, QUEUE_MAX)):
+        entry = QueuedRequest(exchange, subscriber_network(address), key, deadline)
+        if not self._queue.add(entry, self.policy.limits.queue, monotonic()):
             self._worker.view[self._queue_rejections] += 1
             return None
         self.unreachable.update(each for each in unreachable if each not in exchange.excluded)
-        entry = QueuedRequest(exchange, key, deadline)
-        self._queue[entry] = None
         self._worker.deadlines.watch(entry)
         self._start_polling()
         return entry
@@ -502,33 +502,41 @@ class LiveUpstream:
 
     def leave_queue(self, entry: QueuedRequest) -> None:
         """Remove a request from the queue."""
-        del self._queue[entry]
-        self._requests.queued.set(len(self._queue))
+        self._queue.remove(entry)
         entry.deadline = NEVER  # Its deadline may already be due in the current tick.
         self._worker.deadlines.unwatch(entry)
 
     def _dispatch_queued(self) -> None:
-        """Assign endpoints with free capacity to queued requests, in FIFO order."""
-        now = monotonic()
-        for _ in range(len(self._queue)):
-            if not self._dispatch_first(self.unreachable, now):
+        """Assign endpoints with free capacity to queued requests. Their clients take turns."""
+        queue, now = self._queue, monotonic()
+        for _ in range(len(queue)):
+            entry = queue.first()
+            if entry is None:
+                return
+            if not self._dispatch(entry, self.unreachable, now):
+                if self._may_overtake(entry):
+                    self._dispatch_out_of_turn(now)
                 return
 
-    def _dispatch_first(self, avoided: set[LiveEndpoint], now: float) -> bool:
-        """Offer the first queued request an endpoint. Return False if later ones cannot get one either."""
-        entry = next(iter(self._queue), None)
-        if entry is None:
+    def _dispatch_out_of_turn(self, now: float) -> None:
+        for entry in self._queue.entries():
+            is_left = entry in self._queue and not self._dispatch(entry, self.unreachable, now)
+            if is_left and not self._may_overtake(entry):
+                return
+
+    def _dispatch(self, entry: QueuedRequest, avoided: set[LiveEndpoint], now: float) -> bool:
+        """Start a queued request if an endpoint can take it, and return whether one could."""
+        endpoint = self.pick(avoided.union(entry.exchange.excluded), entry.key, now)
+        if endpoint is None:
             return False
-        exchange = entry.exchange
-        endpoint = self.pick(avoided.union(exchange.excluded), entry.key, now)
-        if endpoint is not None:
-            self.count_attempt_start(endpoint)
-            exchange.on_dequeued(endpoint, now)
-        elif exchange.excluded and not self._saturated:
-            self._queue.move_to_end(entry)  # The others may use the endpoints that it excludes.
-        else:
-            return False
+        self._queue.end_turn(entry.client, now)
+        self.count_attempt_start(endpoint)
+        entry.exchange.on_dequeued(endpoint, now)
         return True
+
+    def _may_overtake(self, entry: QueuedRequest) -> bool:
+        """Whether later requests may get an endpoint although `entry` got none, because it excludes some."""
+        return bool(entry.exchange.excluded) and not self._saturated
 
     def _retry_unreachable(self, now: float) -> None:
         """Let one queued request find out whether an unreachable endpoint has returned."""
@@ -536,7 +544,9 @@ class LiveUpstream:
             self.unreachable.clear()
         for live in [each for each in self.unreachable if each.pool.idle_count]:
             self.mark_reachable(live)
-        self._dispatch_first(set(), now)
+        entry = self._queue.first()
+        if entry is not None and not self._dispatch(entry, set(), now) and self._may_overtake(entry):
+            self._queue.postpone(entry, now)
 
     @property
     def backend_keys(self) -> set[str]:

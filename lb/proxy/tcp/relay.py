@@ -225,7 +225,8 @@ class Relay(SocketOwner):
     def _enqueue(self, now: float, unreachable: Sequence[LiveEndpoint] = ()) -> bool:
         """Enter the upstream's queue. Return False if the connection cannot wait."""
         self._wait_ends_at = self._upstream.wait_deadline(self._wait_ends_at, now)
-        self._queue_entry = self._upstream.enqueue(self, self._key, self._wait_ends_at, unreachable)
+        address = self._record.client_address
+        self._queue_entry = self._upstream.enqueue(self, address, self._key, self._wait_ends_at, unreachable)
         if self._queue_entry is None:
             return False
         self.deadline = now + ERROR_POLL_S

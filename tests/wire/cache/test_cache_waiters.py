@@ -108,7 +108,7 @@ def test_queue_timeout_starts_after_the_coalescing_wait() -> None:
         proxy.call(wait_long)
         go.set()
         until(lambda: proxy.call(lambda: len(queue)) == 3, "a queue")
-        assert proxy.call(lambda: min(each.deadline for each in queue)) > monotonic()
+        assert proxy.call(lambda: min(each.deadline for each in queue.entries())) > monotonic()
         free.set()
         assert {read_response(sock)[0][:12] for sock in socks} == {b"HTTP/1.1 200"}
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from harness.wire.proxy import Proxy, until
+from harness.wire.proxy import DEADLINE_S, Proxy, until
 from harness.wire.tcp import TCP, greeting, read_to_end, receive, tcp_proxy
 from lb.ipc.shared_counts import SharedCounts, create_counts_memory
 from lb.model import ListenerLimits, Upstream, UpstreamLimits
@@ -95,3 +95,20 @@ def test_free_place_goes_to_the_worker_that_has_waited_much_longer() -> None:
         assert receive(first, 2) == b"hi"
         first.close()
         assert receive(second, 2) == b"hi"
+
+
+def test_a_client_that_fills_the_queue_delays_another_by_only_one_request() -> None:
+    limits = UpstreamLimits(requests_per_backend=1, queue=4, queue_timeout=60.0)
+    with two_workers(upstream=Upstream("app", limits=limits)) as (one, _, sockets):
+        holder, flood = served(one, sockets), []
+        for _number in range(4):
+            flood.append(sockets.enter_context(one.connect()))
+            until(lambda: queued(one) == len(flood), "the queue")
+        visitor = socket.create_connection(("127.0.0.1", one.port), DEADLINE_S, ("127.0.0.2", 0))
+        sockets.enter_context(visitor)
+        until(lambda: queued(one) == 5, "the visitor")
+        assert one.talk(b"") == b"", "the queue is full"
+        for sock in (flood[0], visitor, *flood[1:]):
+            holder.close()
+            assert receive(sock, 2) == b"hi"
+            holder = sock
