@@ -59,6 +59,7 @@ SLOW_START_STEP_S: Final = 1.0  # interval between weight updates during slow st
 REPORT_EVERY_S: Final = 0.5  # minimum interval between outlier reports for an endpoint
 LATENCY_WINDOW: Final = 16  # approximate number of responses in the moving average of latency
 METRICS_INIT_BATCH: Final = 25  # new endpoints whose metric series are allocated per batch
+METRICS_BACKLOG_MAX: Final = 100_000  # Further new endpoints get their series with their first request.
 
 
 class LiveUpstream:
@@ -112,7 +113,7 @@ class LiveUpstream:
         self._endpoints: dict[tuple[str, str], LiveEndpoint] = {}
         self._usable: Sequence[LiveEndpoint] = ()
         self._preferred_index: PreferredEndpointIndex | None = None  # Built when a plugin first needs it.
-        self._awaiting_metrics: deque[LiveEndpoint] = deque()  # awaiting `init_metrics`
+        self._awaiting_metrics: deque[LiveEndpoint] = deque(maxlen=METRICS_BACKLOG_MAX)
         self._draining: set[LiveEndpoint] = set()
         self._relays_end_at = NEVER  # when `drain.timeout` expires after the upstream's removal
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
