@@ -27,8 +27,10 @@ class Waiter:
 @pytest.fixture
 def queues() -> Iterator[list[UpstreamQueue]]:
     fd = create_counts_memory()
-    yield [UpstreamQueue("app", SharedCounts(fd, worker, 2)) for worker in range(2)]
+    made = [UpstreamQueue("app", SharedCounts(fd, worker, 2)) for worker in range(2)]
     os.close(fd)
+    yield made
+    made.clear()  # Each mapping has a descriptor of its own.
 
 
 def add(queue: UpstreamQueue, clients: str, now: float = 0.0) -> int:
