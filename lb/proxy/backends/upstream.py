@@ -321,8 +321,7 @@ class LiveUpstream:
                 self._count_failure(live, cause, now)
 
     def _count_success(self, live: LiveEndpoint, now: float) -> None:
-        ejection = live.ejection
-        if ejection is None:
+        if (ejection := live.ejection) is None:
             live.failures.clear()
             live.failure_streak = 0
         elif now >= ejection.until and now >= live.next_report_at:
@@ -332,8 +331,7 @@ class LiveUpstream:
     def _count_failure(self, live: LiveEndpoint, cause: str, now: float) -> None:
         """Count a failure. Report an outlier after too many in a row, or after a failed trial."""
         should_report = record_failure_is_outlier(live.failures, now, self.policy.outlier)
-        ejection = live.ejection
-        if ejection is not None:
+        if (ejection := live.ejection) is not None:
             should_report = now >= ejection.until
         if should_report and now >= live.next_report_at:
             live.next_report_at = now + REPORT_EVERY_S
@@ -511,8 +509,7 @@ class LiveUpstream:
         """Assign endpoints with free capacity to queued requests. Their clients take turns."""
         queue, now = self._queue, monotonic()
         for _ in range(len(queue)):
-            entry = queue.first()
-            if entry is None:
+            if (entry := queue.first()) is None:
                 return
             if not self._dispatch(entry, self.unreachable, now):
                 if self._may_overtake(entry):
