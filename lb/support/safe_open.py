@@ -7,6 +7,7 @@ import os
 import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from functools import cached_property
 from itertools import islice
@@ -75,10 +76,7 @@ class ProtectedFiles:
         except OSError:
             self._check_location(os.path.realpath(name))
             return
-        try:
-            self.check_open_file(fd)
-        finally:
-            os.close(fd)
+        os.close(_check_or_reopen(fd, self.check_open_file, lambda: os.open(name, os.O_PATH)))
 
     def check_open_file(self, fd: int) -> None:
         """Raise ProtectedFileError if an open file is protected, or may hold the daemon's memory."""
@@ -178,18 +176,49 @@ def read_regular_file(
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
     if not stat.S_ISREG(mode):
         raise OSError(errno.EINVAL, "is not a regular file")
-    with open(name, "rb", opener=_open_nonblocking) as file:
+
+    def check(fd: int) -> None:
         if protected is not None and os.fspath(name) not in protected.own:
-            protected.check_open_file(file.fileno())
+            protected.check_open_file(fd)
         if validate is not None:
-            validate(os.fstat(file.fileno()))
+            validate(os.fstat(fd))
         if public:
-            check_world_readable(file.fileno())
+            check_world_readable(fd)
+
+    def open_checked(path: str, flags: int) -> int:
+        return _check_or_reopen(_open_nonblocking(path, flags), check, lambda: _open_nonblocking(path, flags))
+
+    with open(name, "rb", opener=open_checked) as file:
         # A read allocates the requested size, which is slow for thousands of small files.
         content = file.read(min(bytes_max + 1, FIRST_READ_BYTES))
         return (
             content + file.read(bytes_max + 1 - len(content)) if len(content) == FIRST_READ_BYTES else content
         )
+
+
+def _check_or_reopen(fd: int, check: Callable[[int], None], reopen: Callable[[], int]) -> int:
+    """
+    Return a descriptor that has passed `check`, and close every other one.
+
+    A file that is replaced after it was opened, such as a renewed certificate, has no path, and so fails
+    the checks. Its replacement is then checked instead. If there is none, the refusal stands.
+    """
+    attempts = 1
+    while True:
+        with ExitStack() as refused:
+            refused.callback(os.close, fd)
+            try:
+                check(fd)
+            except PermissionError as refusal:
+                if attempts == OPEN_ATTEMPTS_MAX or not fd_path(fd).endswith(_DELETED):
+                    raise
+                try:
+                    fd, attempts = reopen(), attempts + 1
+                except OSError:
+                    raise refusal from None
+            else:
+                refused.pop_all()
+                return fd
 
 
 def check_world_readable(fd: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -64,3 +65,32 @@ def test_hard_link_is_refused_if_an_error_hides_the_protected_file(
         patched.setattr(os, function, fail_in_data)
         with pytest.raises(ProtectedFileError, match="cannot be compared"):
             read_regular_file(link, 100, protected=protected)
+
+
+@pytest.mark.parametrize("is_read", [True, False])
+@pytest.mark.parametrize("replacement", ["renewed", "secret"])
+def test_a_file_that_is_replaced_during_its_check_is_judged_by_its_replacement(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replacement: str, is_read: bool
+) -> None:
+    """Regression: a certificate's renewal aborted a rollout, because the old file no longer had a path."""
+    path, link, original = tmp_path / "cert", tmp_path / "link", os.open
+    path.write_text("old")
+    (tmp_path / replacement).write_text(replacement)
+    link.symlink_to(replacement)
+    protected = ProtectedFiles([str(tmp_path / "secret")])
+
+    def open_and_replace(name: Any, *arguments: Any, **options: Any) -> int:
+        fd = original(name, *arguments, **options)
+        if name == str(path) and link.is_symlink():
+            link.rename(path)
+        return fd
+
+    monkeypatch.setattr(os, "open", open_and_replace)
+    refusal = pytest.raises(ProtectedFileError, match="this instance's secrets")
+    with refusal if replacement == "secret" else nullcontext():
+        if is_read:
+            assert read_regular_file(str(path), 100, protected=protected) == b"renewed"
+        else:
+            protected.check_path(str(path))
+
+    assert path.is_symlink()
