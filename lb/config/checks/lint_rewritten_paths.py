@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from lb.config.checks.route_overlap import access_control, as_model, common_start, is_below
+from lb.config.checks.route_overlap import access_checks, as_model, common_start, is_below
 from lb.config.sections.routes import Route
 from lb.config.sections.upstreams import Upstream
 from lb.errors import ClientError
@@ -34,7 +34,7 @@ def find_rewrites_out_of_exceptions(routes: Mapping[str, Route]) -> Iterator[str
         site = routes.get(route.site)
         if site is None:
             continue
-        skipped = _checks(site) - _checks(route)
+        skipped = access_checks(site) - access_checks(route)
         if not skipped or set(site.upstream_names()).isdisjoint(route.upstream_names()):
             continue
         paths = (each for each in route.path if _leads_anywhere(route, each) or _mirrors(site, route, each))
@@ -154,7 +154,7 @@ class _SiteUrls:
             for path in route.paths()
             if route.upstream_names() and (route.path or name == route.site)
         ]
-        paths.sort(key=lambda each: (path_precedence(as_model(*each)), len(_checks(each[1]))))
+        paths.sort(key=lambda each: (path_precedence(as_model(*each)), len(access_checks(each[1]))))
         self._forwarding = [(path, route) for _, route, path in paths]
 
     def rules(self) -> Iterator[tuple[str, str, Route]]:
@@ -163,7 +163,8 @@ class _SiteUrls:
             (name, guard, _example_path(path))
             for name, guard in self._routes.items()
             for path in guard.path
-            if (guard.responds_with_error() or _checks(guard)) and path_matches(path, _example_path(path))
+            if (guard.responds_with_error() or access_checks(guard))
+            and path_matches(path, _example_path(path))
         )
         for name, guard, url in islice(guards, PAIRS_MAX):
             owner = guard if guard.upstream_names() else self._route_of(url)
@@ -175,7 +176,8 @@ class _SiteUrls:
         if (
             set(route.upstream_names()).isdisjoint(owner.upstream_names())
             or not _is_stricter(guard, route, owner)
-            or not _checks(route) <= _checks(owner)  # This entrance has access control of its own.
+            or not access_checks(route)
+            <= access_checks(owner)  # This entrance has access control of its own.
             or _virtual_hosts(route) != _virtual_hosts(owner)
         ):
             return ""
@@ -244,14 +246,14 @@ def _is_stricter(guard: Route, route: Route, owner: Route) -> bool:
     if guard.responds_with_error():
         return bool(guard.path)
     shares_upstream = not set(guard.upstream_names()).isdisjoint(owner.upstream_names())
-    return shares_upstream and not _checks(guard) <= _checks(route)
+    return shares_upstream and not access_checks(guard) <= access_checks(route)
 
 
 def _is_covered(path: str, guard: Route, routes: Mapping[str, Route]) -> bool:
     """Whether a route for `path` refuses it, or has the checks of `guard`."""
-    checks = _checks(guard)
+    checks = access_checks(guard)
     return any(
-        (each.responds_with_error() or (checks and checks <= _checks(each)))
+        (each.responds_with_error() or (checks and checks <= access_checks(each)))
         and any(is_below("=" + path, pattern) for pattern in each.path)
         for each in routes.values()
     )
@@ -296,12 +298,6 @@ def _mirrors(site: Route, route: Route, pattern: str) -> bool:
         return False
     page = backend_path(site, "/x/y")
     return "/x/y" in page and backend_path(route, url).startswith(page)
-
-
-def _checks(route: Route) -> set[str]:
-    """Return the names of a route's kinds of access control."""
-    plugins = {each.use for each in access_control(route.plugins)}
-    return plugins | {"client_auth"} if route.client_auth == "require" else plugins
 
 
 def _example_path(pattern: str) -> str:

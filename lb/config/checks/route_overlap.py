@@ -30,6 +30,12 @@ def access_control(plugins: Iterable[PluginEntry]) -> list[PluginEntry]:
     return [each for each in plugins if each.use not in NON_AUTH_PLUGINS]
 
 
+def access_checks(route: Route) -> set[str]:
+    """Return the names of a route's kinds of access control."""
+    plugins = {each.use for each in access_control(route.plugins)}
+    return plugins | {"client_auth"} if route.client_auth == "require" else plugins
+
+
 def describe_protection(route: Route) -> str:
     """Name what keeps clients from the requests of a route, as in "basic_auth", or return ""."""
     if entries := access_control(route.plugins):

@@ -10,13 +10,13 @@ from typing import Final
 from urllib.parse import quote
 
 from lb.config.checks.lint_rewritten_paths import backend_path
+from lb.config.checks.route_overlap import access_checks
 from lb.config.files.permission_hints import permission_hint
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import quote_value
 from lb.http.files.php_sources import is_php_source
 from lb.http.files.static_paths import is_hidden, is_hidden_site_asset, mount_prefix
 from lb.http.rewriting import ANY_NAME
-from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.route_patterns import path_matches
 from lb.model import PHP_INDEX
 from lb.support.safe_open import OUTPUTS, describe_read_error, read_regular_file
@@ -158,7 +158,7 @@ def _public_fallback_warnings(config: Config) -> Iterator[str]:
         is_deliberate = bool(route.fallback) and "fallback" not in route.inherited
         if is_deliberate or not fallback.endswith(".php") or not config.uses_fastcgi(route):
             continue
-        required, passed = _access_plugins(site), _access_plugins(route)
+        required, passed = access_checks(site), access_checks(route)
         exposing = (each for each in route.path if _exposes_fallback(route, each, fallback))
         if passed < required and (pattern := next(exposing, None)):
             yield (
@@ -167,10 +167,6 @@ def _public_fallback_warnings(config: Config) -> Iterator[str]:
                 f" WordPress is every page; {_public_fallback_hint(route, pattern)}, or, if all such pages"
                 f" may be public, set fallback = {quote_value(fallback)} on the route"
             )
-
-
-def _access_plugins(route: Route) -> set[str]:
-    return {each.use for each in route.plugins if each.use not in NON_AUTH_PLUGINS}
 
 
 def _pattern_path(route: Route, pattern: str) -> str:
