@@ -101,6 +101,8 @@ class ClientInfo:
         tls_version: The TLS version of the peer's connection, such as `TLSv1.3`, or "" without TLS.
         trusted: The peer is a trusted proxy.
         trusted_headers: The lower-case names of the identity headers that the peer may pass on.
+        is_unreported: The connection's PROXY header had no address. The request is then either the proxy's
+            own, or that of a client whose headers the proxy has relayed without reading them.
     """
 
     __slots__ = (
@@ -108,6 +110,7 @@ class ClientInfo:
         "certificate",
         "forwarded_for",
         "host",
+        "is_unreported",
         "proto",
         "real_ip",
         "request_id",
@@ -133,7 +136,7 @@ class ClientInfo:
         self.real_ip = b"" if address == UNIX else b"\r\nX-Real-IP: " + address.encode()
         self.host: bytes | None = None
         self.request_id: bytes | None = None
-        self.trusted = False
+        self.trusted = self.is_unreported = False
         self.trusted_headers = _NO_HEADERS
 
     @property

@@ -81,6 +81,9 @@ class ProxyTrust:
                 peer.address, peer.forwarded_for, self._scheme, peer.certificate, peer.tls_version
             )
         hops = self._reported_hops(block)
+        headers = self.headers
+        if peer.is_unreported:  # A visitor may have written any of the headers.
+            hops, block, headers = [""] if hops else [], b"", frozenset()
         is_known = not hops or bool(hops[-1])
         address = next((each for each in reversed(hops) if each), peer.address)
         chain = [(each or UNKNOWN_ADDRESS).encode() for each in reversed(hops)]
@@ -90,11 +93,11 @@ class ProxyTrust:
         info = ClientInfo(address, b", ".join(chain), scheme, peer.certificate, peer.tls_version)
         if not is_known:
             info.mark_address_unknown()
-        info.trusted, info.trusted_headers = True, self.headers
-        if b"x-forwarded-host" in self.headers:
+        info.trusted, info.trusted_headers = True, headers
+        if b"x-forwarded-host" in headers:
             host = _outermost_value(block, b"x-forwarded-host", proxies)
             info.host = host if _HOST.fullmatch(host) else None
-        if b"x-request-id" in self.headers:
+        if b"x-request-id" in headers:
             info.request_id = _single_header_value(block, b"x-request-id", _REQUEST_ID)
         return info
 

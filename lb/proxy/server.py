@@ -537,9 +537,8 @@ class ProxyServer(AdmissionServer):
                 508, "proxy loop detected: the request has passed through this proxy too many times"
             )
         if AUTH_CHECK_VIA in fields.via:
-            proxies = self.config.trusted_proxies_of(client.listener.name)
-            is_trusted = proxies is not None and client.info.address in proxies
-            if not (is_trusted and AUTH_CHECK_HEADER in client.listener.trusted_headers):
+            trusted_headers = self._client_info(client, fields).trusted_headers
+            if AUTH_CHECK_HEADER.encode() not in trusted_headers:
                 raise ClientError(508, "a check of forward_auth must not pass through a listener")
 
     def _send_subrequest(self, request: Subrequest) -> asyncio.Future[SubrequestResult]:

@@ -39,20 +39,27 @@ def socket_addresses(transport: asyncio.Transport) -> ProxyAddresses | None:
 
 
 def build_client_info(
-    transport: asyncio.Transport, addresses: ProxyAddresses | None, tls: TlsTransport | None
+    transport: asyncio.Transport,
+    addresses: ProxyAddresses | None,
+    tls: TlsTransport | None,
+    *,
+    has_header: bool,
 ) -> ClientInfo:
     """
     Return the client's address, scheme and certificate.
 
-    `addresses` holds the addresses from the PROXY header, or is None if there was none.
+    `has_header` says that the connection began with a PROXY header. `addresses` holds any addresses in it.
     """
     address = peer_address(transport) if addresses is None else addresses.source[0]
     if tls is not None:
-        return direct_client(address, b"https", tls.client_certificate, tls.version)
-    # nginx, stunnel and AWS load balancers report only the destination port, not whether TLS was
-    # used. Assume that a plaintext connection to port 443 had its TLS terminated by that proxy.
-    tls_terminated = addresses is not None and (addresses.tls or addresses.target[1] == HTTPS_PORT)
-    return direct_client(address, b"https" if tls_terminated else b"http")
+        info = direct_client(address, b"https", tls.client_certificate, tls.version)
+    else:
+        # nginx, stunnel and AWS load balancers report only the destination port, not whether TLS was
+        # used. Assume that a plaintext connection to port 443 had its TLS terminated by that proxy.
+        tls_terminated = addresses is not None and (addresses.tls or addresses.target[1] == HTTPS_PORT)
+        info = direct_client(address, b"https" if tls_terminated else b"http")
+    info.is_unreported = has_header and addresses is None
+    return info
 
 
 def build_proxy_header(

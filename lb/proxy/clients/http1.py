@@ -291,7 +291,9 @@ class ClientConnection(Client):
         if self._phase is _CLOSED:  # `kill` was called first.
             transport.abort()
             return
-        self.info = build_client_info(transport, self.proxy_addresses, tls)
+        self.info = build_client_info(
+            transport, self.proxy_addresses, tls, has_header=self.listener.proxy_protocol
+        )
         if self._server.should_drop_blocked(self):
             self.kill(BLOCKED)
             return

@@ -114,6 +114,19 @@ def test_proxy_header_without_an_address_uses_the_peer_address(header: bytes) ->
         assert b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in origin.requests[0]
 
 
+@pytest.mark.parametrize("header", [b"PROXY UNKNOWN\r\n", LOCAL])
+def test_proxy_header_without_an_address_does_not_make_a_visitor_trusted(header: bytes) -> None:
+    """A TCP proxy sends such a header for a client without an IP address, and relays all that it sends."""
+    forged = b"\r\nX-Forwarded-For: 203.0.113.9\r\nX-Forwarded-Proto: https\r\nRemote-User: mallory\r\n\r\n"
+    with serving(replace(PROXIED, trusted_headers=("remote-user",))) as (proxy, origin):
+        proxy.talk(header + CLOSE.rstrip() + forged)
+        [request] = origin.requests
+
+    assert b"\r\nX-Forwarded-For: 0.0.0.0, 127.0.0.1\r\n" in request
+    assert b"\r\nX-Forwarded-Proto: http\r\n" in request
+    assert b"mallory" not in request
+
+
 @pytest.mark.parametrize("header", [V1, V2])
 def test_proxy_header_may_arrive_byte_by_byte(header: bytes) -> None:
     with serving(PROXIED) as (proxy, origin), proxy.connect() as sock:
