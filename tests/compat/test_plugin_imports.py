@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from importlib import import_module
+import ast
+from pathlib import Path
 
 import pytest
 
-# The internal names that the built-in plugins of 1.0.0rc6 import.
-IMPORTED = {
-    "lb.http.header_lists": "LIST_ITEMS_MAX remove_cookies split_cookies split_list_header",
-    "lb.http.headers": "is_valid_header",
-    "lb.http.name_folding": "FoldedFields",
-    "lb.http.paths": "percent_decode percent_decode_lines",
-    "lb.net.admission": "AdmissionQueue",
-    "lb.net.ip": "client_network",
-    "lb.net.tls": "client_context",
-    "lb.plugin.external": """
-        AUTO_HEADERS Shared Web as_utf8 body_of check_readable_header check_url check_writable_header
-        claim_as_field follow library missing_package_error normalise_setting_path read_file
-        reject_dollar_variables set_or_remove
-    """,
-    "lb.plugin.md5_crypt": "MAGIC matches",
-    "lb.support.log_throttle": "LogThrottle",
-}
+from versions.record import archives, program_of
 
 
-@pytest.mark.parametrize("module", IMPORTED)
-def test_names_that_the_previous_plugins_import_still_exist(module: str) -> None:
-    assert set(IMPORTED[module].split()) <= vars(import_module(module)).keys()
+@pytest.mark.parametrize("archive", archives(), ids=lambda each: each.name)
+def test_names_that_released_plugins_import_still_exist(archive: Path, tmp_path: Path) -> None:
+    imported = {
+        (node.module, each.name)
+        for plugin in program_of(archive, tmp_path / "release").glob("plugins/*.py")
+        for node in ast.walk(ast.parse(plugin.read_text()))
+        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("lb.")
+        for each in node.names
+    }
+
+    # With `fromlist`, a name may also be a submodule.
+    missing = [
+        (module, name) for module, name in imported if not hasattr(__import__(module, fromlist=[name]), name)
+    ]
+
+    assert ("lb.plugin", "Plugin") in imported
+    assert not missing
