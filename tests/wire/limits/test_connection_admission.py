@@ -27,6 +27,7 @@ from harness.wire.proxy import (
     until,
 )
 from harness.wire.tls import PEM_FILES, TLS, trusting_context
+from lb.http.header_policy import AUTH_CHECK_HEADER, AUTH_CHECK_VIA
 from lb.model import Listener, ListenerLimits, ListenerTimeouts
 from lb.net.proxy_protocol import LOCAL, V2_SIGNATURE, ProxyAddresses, encode_proxy_header
 from lb.proxy.sockets import deadlines
@@ -125,6 +126,15 @@ def test_proxy_header_without_an_address_does_not_make_a_visitor_trusted(header:
     assert b"\r\nX-Forwarded-For: 0.0.0.0, 127.0.0.1\r\n" in request
     assert b"\r\nX-Forwarded-Proto: http\r\n" in request
     assert b"mallory" not in request
+
+
+@pytest.mark.parametrize(
+    ("header", "status"), [(b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", 200), (V1, 508), (LOCAL, 508)]
+)
+def test_a_check_of_forward_auth_passes_only_if_its_url_is_believed(header: bytes, status: int) -> None:
+    check = CLOSE.rstrip() + b"\r\nVia: 1.1 other %b\r\n\r\n" % AUTH_CHECK_VIA
+    with serving(replace(PROXIED, trusted_headers=(AUTH_CHECK_HEADER,))) as (proxy, _):
+        assert proxy.talk(header + check).startswith(b"HTTP/1.1 %d " % status)
 
 
 @pytest.mark.parametrize("header", [V1, V2])

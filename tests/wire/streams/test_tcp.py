@@ -409,6 +409,20 @@ def test_connection_times_out_in_the_queue_or_finds_it_full(queue: int, outcome:
         assert ending(logged(proxy)[0]) == (503, outcome, "proxy")
 
 
+def test_proxy_header_without_an_address_does_not_gain_that_of_the_proxy() -> None:
+    sent = b"PROXY UNKNOWN\r\ndata"
+    listener = replace(TCP, proxy_protocol=True, trusted_proxies=("127.0.0.1",))
+    policy = replace(APP, proxy_protocol="v1")
+    with (
+        Origin(echo) as origin,
+        tcp_proxy(origin, listener=listener, upstream=policy) as proxy,
+        proxy.connect() as client,
+    ):
+        client.sendall(sent)
+        client.shutdown(socket.SHUT_WR)
+        assert read_to_end(client) == (sent, "fin")
+
+
 def test_proxy_protocol_is_read_and_sent() -> None:
     header = b"PROXY TCP4 192.0.2.7 192.0.2.1 4711 5432\r\n"
     listener = replace(TCP, proxy_protocol=True, trusted_proxies=("127.0.0.1",), allow=("192.0.2.7",))
