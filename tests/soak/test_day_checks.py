@@ -85,3 +85,19 @@ def test_memory_may_warm_up_and_peak_but_not_keep_growing() -> None:
     assert memory_problems([*leaking[:30], *[52_000] * 28, 90_000, 90_000]) == []
     assert memory_problems(leaking) == ["a worker still grows by 0.20 MiB per minute"]
     assert memory_problems([46_000] * 6) is None
+
+
+@pytest.mark.parametrize(
+    ("resident", "leak", "problems"),
+    [
+        ([67, 63, 63, 66], 0.0, []),
+        ([63, 63, 63, 63], 0.2, ["a worker (allocated) still grows by 0.20 MiB per minute"]),
+        ([50, 60, 80, 100], 0.0, ["a worker has grown from 60 to 100 MiB"]),
+    ],
+)
+def test_free_memory_after_floods_neither_imitates_nor_hides_a_leak(
+    resident: list[float], leak: float, problems: list[str]
+) -> None:
+    allocated = checks.allocation_trends({"a": {60 * minute: 25 + leak * minute for minute in range(60)}})
+
+    assert checks.check_memory([checks.Trend("a worker", 3600, resident), *allocated], "a worker") == problems

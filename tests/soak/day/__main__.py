@@ -42,9 +42,8 @@ PAUSE_S = 3.0  # Between two events.
 LIFETIME_MIN_S, LIFETIME_MAX_S = 500, 900
 SECONDS_MIN = 300  # The first renewals are then part of the day.
 # Python returns an arena to the system only when it is empty, so a worker keeps memory in proportion to its
-# strongest flood so far. Floods differ in strength, and a round has only one. Without these additional
-# floods, the strongest would often come after the warm-up, and look like a leak.
-WARM_UP_FLOODS = 20
+# strongest flood so far. A round has only one flood, so these let the worker reach that level early.
+WARM_UP_FLOODS = 5
 PROBLEMS_LISTED_MAX = 15
 
 Results = dict[str, list[str] | None]  # The problems that each check found, or None if it was skipped.
@@ -57,6 +56,7 @@ class Day:
         self._production = production
         self._happened: Counter[str] = Counter()
         self._problems: list[str] = []
+        self._allocated: dict[str, dict[float, float]] = {each.name: {} for each in production.hosts}
         self._began = time.monotonic()
 
     def say(self, line: str) -> None:
@@ -123,6 +123,9 @@ class Day:
         began = time.monotonic() - self._began
         try:
             evidence = event()
+            pass_time(PAUSE_S)
+            if name in events.EVENTS:  # The upgrades and the warm-up are over.
+                self._measure_allocations()
         except Exception as error:  # The other checks may show the cause.
             self.say(f"{began:5.0f} s  {name}: FAILED\n{traceback.format_exc()}")
             self._problems.append(f"{name}: {error!r}")
@@ -130,8 +133,14 @@ class Day:
             return False
         self._happened[name] += 1
         self.say(f"{began:5.0f} s  {name}: {evidence}")
-        pass_time(PAUSE_S)
         return True
+
+    def _measure_allocations(self) -> None:
+        with (self._production.output / "allocated.csv").open("a") as table:
+            for host in self._production.hosts:
+                at, mib = time.monotonic(), self._production.allocated_mib(host)
+                self._allocated[host.name][at] = mib
+                print(f"{at:.2f},{host.name},{mib:.3f}", file=table)
 
     def _check_writes(self) -> list[str]:
         production, autoscaler = self._production, self._production.autoscaler
@@ -183,11 +192,13 @@ class Day:
     def _check_memory(self, samples: Sequence[checks.Sample]) -> list[str] | None:
         upgraded = max((ended for _, ended in self._production.upgrades.values()), default=0.0)
         trends = checks.trends(each for each in samples if each.at > upgraded)
+        trends += checks.allocation_trends(self._allocated)
         self.say("memory in each quarter of the time after the upgrades, and the final growth:")
         for each in trends:
             sizes = " ".join(f"{mib:6.1f}" for mib in each.mib)
-            self.say(f"  {each.name:13} {sizes} MiB {each.mib_per_minute:+6.2f} MiB per minute")
-        return checks.check_memory(trends)
+            self.say(f"  {each.name:20} {sizes} MiB {each.mib_per_minute:+6.2f} MiB per minute")
+        flooded = f"{self._production.hosts[0].name} worker" if self._happened["overload"] else ""
+        return checks.check_memory(trends, flooded)
 
 
 def read_access_logs(output: Path, names: set[str]) -> Mapping[str, Mapping[str, str]]:

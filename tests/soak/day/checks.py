@@ -16,6 +16,7 @@ SILENCE_MAX_S = 60.0  # Every kind of client must succeed through every instance
 MEMORY_SPAN_MIN_S = 1500.0  # In a shorter time, caches that are filling cannot be told from a leak.
 GROWTH_MIB_PER_MINUTE_MAX = 0.1
 GROWTH_DESCRIPTORS_MAX = 16
+FLOODED_GROWTH_FACTOR_MAX = 1.5  # From the first half of the day to its last quarter.
 
 
 @dataclass(frozen=True)
@@ -164,7 +165,7 @@ class Trend:
     name: str
     span_s: float
     mib: Sequence[float]
-    descriptors: Sequence[float]
+    descriptors: Sequence[float] = (0, 0, 0, 0)
 
     @property
     def mib_per_minute(self) -> float:
@@ -180,21 +181,43 @@ def trends(samples: Iterable[Sample]) -> list[Trend]:
             series[f"{each.instance} {each.role}"].append(each)
     found = []
     for name, own in sorted(series.items()):
-        quarters = [own[len(own) * number // 4 : len(own) * (number + 1) // 4] for number in range(4)]
-        if all(quarters):
-            mib = [statistics.median(each.anonymous_kib for each in part) / 1024 for part in quarters]
-            descriptors = [statistics.median(each.descriptors for each in part) for part in quarters]
+        if mib := _quarter_medians([each.anonymous_kib / 1024 for each in own]):
+            descriptors = _quarter_medians([each.descriptors for each in own])
             found.append(Trend(name, own[-1].at - own[0].at, mib, descriptors))
     return found
 
 
-def check_memory(measured: Sequence[Trend]) -> list[str] | None:
-    """Check that memory and descriptors have levelled off. Return None if the time is too short to tell."""
+def allocation_trends(allocated: Mapping[str, Mapping[float, float]]) -> list[Trend]:
+    """Return the trend of each worker's allocated MiB, which are given by instance and then by time."""
+    return [
+        Trend(f"{instance} worker (allocated)", max(series) - min(series), mib)
+        for instance, series in allocated.items()
+        if (mib := _quarter_medians(list(series.values())))
+    ]
+
+
+def _quarter_medians(values: Sequence[float]) -> list[float]:
+    """Return the median of each quarter of the values, or nothing if there are fewer than four."""
+    quarters = [values[len(values) * number // 4 : len(values) * (number + 1) // 4] for number in range(4)]
+    return [statistics.median(each) for each in quarters] if all(quarters) else []
+
+
+def check_memory(measured: Sequence[Trend], flooded: str = "") -> list[str] | None:
+    """
+    Check that memory and descriptors have levelled off. Return None if the time is too short to tell.
+
+    `flooded` names the trend of a flooded worker's resident memory, which has a wider limit. Each flood
+    leaves another amount of free memory in the allocators, and that can both imitate a leak and hide one.
+    A leak in that worker shows in its entry of `allocation_trends`.
+    """
     if max((each.span_s for each in measured), default=0) < MEMORY_SPAN_MIN_S:
         return None
     problems = []
     for each in measured:
-        if each.mib_per_minute > GROWTH_MIB_PER_MINUTE_MAX:
+        if each.name == flooded:
+            if each.mib[3] > FLOODED_GROWTH_FACTOR_MAX * (earlier := max(each.mib[:2])):
+                problems.append(f"{each.name} has grown from {earlier:.0f} to {each.mib[3]:.0f} MiB")
+        elif each.mib_per_minute > GROWTH_MIB_PER_MINUTE_MAX:
             problems.append(f"{each.name} still grows by {each.mib_per_minute:.2f} MiB per minute")
         if (opened := each.descriptors[3] - each.descriptors[1]) > GROWTH_DESCRIPTORS_MAX:
             problems.append(f"{each.name} has {opened:.0f} more descriptors than in the second quarter")

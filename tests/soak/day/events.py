@@ -28,7 +28,13 @@ DEPLOY = ("--steps=50", "--step-time=12s")
 CUT_OFF_S = 10.0  # After the loss of the quorum. The instance then has chosen the database's primary alone.
 OVERLOAD_S = 8.0  # After the first rejections.
 WARM_UP_BATCH = 2_000  # Requests. Each batch opens new connections.
-FLOOD = ("--clients=800", "--max-concurrent-streams=128", "--duration=90")
+# A worker is overloaded only if it needs more than 1.5 s for the open streams. It can serve 200,000 plain
+# requests a second, so these have a range, a date in an obsolete format, and a path to normalise.
+FLOOD = (
+    *("--clients=1600", "--max-concurrent-streams=128", "--duration=90"),
+    *("--header=range: bytes=0-5", "--header=if-modified-since: Sunday, 06-Nov-94 08:49:37 GMT"),
+    f"https://{SITE}/static/./%73ite.css",
+)
 
 
 def wait_for_orders(day: Production) -> None:
@@ -179,12 +185,7 @@ def overload(day: Production) -> str:
     """Flood the first instance from one address. The others show the memory of an undisturbed worker."""
     victim, log = day.hosts[0], day.output / "flood.log"
     before = victim.metric("lb_worker_shed_total")
-    command = [
-        program("h2load"),
-        *FLOOD,
-        f"--connect-to={victim.place.address}",
-        f"https://{SITE}/static/site.css",
-    ]
+    command = [program("h2load"), f"--connect-to={victim.place.address}", *FLOOD]
 
     def alarm() -> str:
         alarms = victim.admin("/v1/status").json()["alarms"]

@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import ssl
@@ -21,8 +22,9 @@ from harness.acme_servers import Pebble
 from harness.daemons.cluster import Cluster
 from harness.daemons.daemon import WAIT_TIMEOUT_S, until
 from harness.daemons.programs import LOCUST
-from harness.daemons.tcp_servers import background, wait_for_port
+from harness.daemons.tcp_servers import background, run, wait_for_port
 from harness.dns_server import DnsServer
+from harness.needs import program
 from soak.day.checks import Fault
 from soak.day.hosts import Host
 from soak.day.journal import SITE, Journal, Request
@@ -45,10 +47,14 @@ GATEWAY = f"{NETWORK}.254"
 ALIAS = "www.example.com"  # Its renewals are forced, while those of the other names happen when they are due.
 CUSTOMERS = 30  # Each sends one request per second.
 INSTANCE = f'shutdown_delay = "0s"\ndrain_timeout = "10s"\nresolver = "{GATEWAY}:53"'
+MEMORY_PLUGIN = Path(__file__).with_name("plugins") / "allocated_memory.py"
 # Apart from the harness's own sections, the old and the new release spell all of these keys alike.
 CONFIG = """
 [access_log]
 output = "{output}/access-{name}.log"
+
+[plugins]
+dirs = ["{plugins}"]
 
 [listener]
 http.address = ":80"
@@ -64,6 +70,7 @@ cache = true
 route.static = {{ path = "/static/", files = "{static}", access_log = false }}
 route.streams = {{ path = "/streams/", upstream = "streams" }}
 route.grpc = {{ path = "/day.Echo/", upstream = "grpc" }}
+route.memory = {{ path = "=/allocated", plugins.use = "allocated_memory" }}
 
 [upstream.streams]
 backends = ["{server}:{http_port}"]
@@ -110,6 +117,9 @@ class Production:
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-day-")))
         (self.directory / "static").mkdir()
         (self.directory / "static/site.css").write_text("h1 { color: teal }\n")
+        # Accord refuses plugins that another user owns, as the owner of the checkout may.
+        (self.directory / "plugins").mkdir()
+        shutil.copyfile(MEMORY_PLUGIN, self.directory / "plugins" / MEMORY_PLUGIN.name)
 
         self.network = stack.enter_context(contextlib.closing(NamespaceNetwork()))
         self.cluster = Cluster(self.directory, "", network=self.network, make=Host, node=INSTANCE)
@@ -164,6 +174,7 @@ class Production:
             domains=[SITE, ALIAS],
             backends=self.release.addresses,
             static=self.directory / "static",
+            plugins=self.directory / "plugins",
             server=SITE_SERVERS[0],
             databases=[f"{each}:{SQL_PORT}" for each in DATABASE_SERVERS],
             relay_port=RELAY_PORT,
@@ -204,6 +215,18 @@ class Production:
         self.domains.append(name)
         (self.output / "domains.new").write_text("\n".join(self.domains))
         (self.output / "domains.new").rename(self.output / "domains.txt")
+
+    def allocated_mib(self, host: Host) -> float:
+        """Return the memory that a host's worker has allocated and not freed."""
+        options = (
+            "--fail",
+            "--no-progress-meter",
+            "--cacert",
+            self.output / "root.pem",
+            "--resolve",
+            f"{SITE}:443:{host.place.address}",
+        )
+        return int(run(program("curl"), *options, f"https://{SITE}/allocated").stdout) / 2**20
 
     def certificates(self, name: str) -> set[str]:
         """Return the serial numbers that the instances present for a name. All certificates must be valid."""
