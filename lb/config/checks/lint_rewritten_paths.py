@@ -176,8 +176,7 @@ class _SiteUrls:
         if (
             set(route.upstream_names()).isdisjoint(owner.upstream_names())
             or not _is_stricter(guard, route, owner)
-            or not access_checks(route)
-            <= access_checks(owner)  # This entrance has access control of its own.
+            or not access_checks(route) <= access_checks(owner)  # This entrance has checks of its own.
             or _virtual_hosts(route) != _virtual_hosts(owner)
         ):
             return ""
