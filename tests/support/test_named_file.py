@@ -69,7 +69,7 @@ def test_hard_link_is_refused_if_an_error_hides_the_protected_file(
 
 @pytest.mark.parametrize("is_read", [True, False])
 @pytest.mark.parametrize("replacement", ["renewed", "secret"])
-def test_a_file_that_is_replaced_during_its_check_is_judged_by_its_replacement(
+def test_a_file_that_is_replaced_during_its_check_is_opened_and_checked_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replacement: str, is_read: bool
 ) -> None:
     """Regression: a certificate's renewal aborted a rollout, because the old file no longer had a path."""

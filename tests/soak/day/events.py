@@ -29,7 +29,7 @@ CUT_OFF_S = 10.0  # After the loss of the quorum. The instance then has chosen t
 OVERLOAD_S = 8.0  # After the first rejections.
 WARM_UP_BATCH = 2_000  # Requests. Each batch opens new connections.
 # A worker is overloaded only if it needs more than 1.5 s for the open streams. It can serve 200,000 plain
-# requests a second, so these have a range, a date in an obsolete format, and a path to normalise.
+# requests per second, so these have a range, a date in an obsolete format, and a path to normalise.
 FLOOD = (
     *("--clients=1600", "--max-concurrent-streams=128", "--duration=90"),
     *("--header=range: bytes=0-5", "--header=if-modified-since: Sunday, 06-Nov-94 08:49:37 GMT"),

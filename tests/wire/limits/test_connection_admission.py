@@ -131,7 +131,7 @@ def test_proxy_header_without_an_address_does_not_make_a_visitor_trusted(header:
 @pytest.mark.parametrize(
     ("header", "status"), [(b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", 200), (V1, 508), (LOCAL, 508)]
 )
-def test_a_check_of_forward_auth_passes_only_if_its_url_is_believed(header: bytes, status: int) -> None:
+def test_a_check_of_forward_auth_passes_only_if_its_url_is_trusted(header: bytes, status: int) -> None:
     check = CLOSE.rstrip() + b"\r\nVia: 1.1 other %b\r\n\r\n" % AUTH_CHECK_VIA
     with serving(replace(PROXIED, trusted_headers=(AUTH_CHECK_HEADER,))) as (proxy, _):
         assert proxy.talk(header + check).startswith(b"HTTP/1.1 %d " % status)
