@@ -13,11 +13,11 @@ from typing import Final
 
 from lb.balance import POLICIES
 from lb.balance.outlier import Ejection
+from lb.http.access.rewrite_guards import create_file_rewrite_guard, create_rewrite_guard
 from lb.http.caching.cached_urls import CachedUrls
 from lb.http.proxy_trust import ProxyTrust
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import MatchKind
-from lb.http.routes.rewrite_guards import create_file_rewrite_guard, create_rewrite_guard
 from lb.http.routes.routing import Router
 from lb.http.routes.runtime_hosts import RuntimeHosts
 from lb.http2.grpc import HEALTH_WATCH

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from lb.http.files.file_guards import FileGuardFactory
+from lb.http.access.file_guards import FileGuardFactory
 from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.routing import Router
 from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
-from lb.http.routes.rewrite_guards import RewriteGuard
+from lb.http.access.rewrite_guards import RewriteGuard
 from lb.model import UPGRADE, Route
 from lb.proxy.bodies.filters import FilterExchange, HookFilter
 from lb.proxy.plugins.chain import PluginChain

@@ -10,12 +10,12 @@ from time import monotonic, thread_time
 from typing import Final
 
 from lb.errors import ClientError
+from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.client_info import ClientInfo, direct_client
 from lb.http.header_policy import AUTH_CHECK_HEADER, AUTH_CHECK_VIA
 from lb.http.message import RequestFields, RequestHead, cookie_value, header_values
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.reply import Reply
-from lb.http.routes.ambiguity import PathReadings, route_request
 from lb.http.routes.maintenance import MAINTENANCE_REPLY
 from lb.http.routes.match import Match, MatchKind
 from lb.http.routes.routing import normalise_host, pick_split_upstream

@@ -6,10 +6,10 @@ import pytest
 
 from config.harness import ConfigDir
 from harness.worker_config import build_worker_config
+from lb.http.access.ambiguity import route_request
+from lb.http.access.rewrite_guards import create_rewrite_guard
 from lb.http.paths import normalise_path
 from lb.http.rewriting import path_rewrite_rules, rewritten_target
-from lb.http.routes.ambiguity import route_request
-from lb.http.routes.rewrite_guards import create_rewrite_guard
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 

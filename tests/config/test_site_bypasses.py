@@ -12,8 +12,8 @@ from lb import model
 from lb.config.load import ConfigErrors, load
 from lb.config.source.rollout import StoredRollout
 from lb.errors import ClientError
+from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.paths import normalise_path
-from lb.http.routes.ambiguity import PathReadings, route_request
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup

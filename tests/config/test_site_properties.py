@@ -17,7 +17,7 @@ from lb.config.source.rollout import StoredRollout
 from lb.config.source.sources import ConfigFiles
 from lb.config.validation.validate import validate_config
 from lb.errors import ClientError
-from lb.http.routes.ambiguity import PathReadings
+from lb.http.access.ambiguity import PathReadings
 from lb.http.routes.route_patterns import path_matches
 from lb.http.routes.routing import Router
 

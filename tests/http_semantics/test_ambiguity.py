@@ -17,8 +17,8 @@ from http_semantics.test_path_readings import (
     router_for,
 )
 from lb.errors import ClientError
+from lb.http.access.ambiguity import PathReadings
 from lb.http.paths import normalise_path
-from lb.http.routes.ambiguity import PathReadings
 from lb.http.routes.routing import Router
 from lb.model import Files, Respond, Route
 

@@ -8,7 +8,7 @@ import pytest
 
 from http_semantics.test_loose_paths import FILTER, LIMIT, REJECTED, STAFF, selected, with_default_upstream
 from http_semantics.test_path_readings import OPEN, deny, forwarded_path, route, router_for
-from lb.http.routes.file_readings import FILE_NAMES_MAX
+from lb.http.access.file_readings import FILE_NAMES_MAX
 from lb.model import NO_ROUTE, Files, Respond, Route
 
 

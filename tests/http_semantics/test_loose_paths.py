@@ -9,8 +9,8 @@ import pytest
 
 from http_semantics.test_path_readings import OPEN, deny, forwarded_path, route, router_for
 from lb.errors import ClientError
+from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.paths import normalise_path
-from lb.http.routes.ambiguity import PathReadings, route_request
 from lb.http.routes.pattern_set import PATTERNS_MIN
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup

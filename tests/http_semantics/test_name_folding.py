@@ -8,8 +8,8 @@ import pytest
 
 from harness.cost import cpu_seconds
 from lb.errors import ClientError
+from lb.http.access.ambiguity import route_request
 from lb.http.name_folding import FoldedFields
-from lb.http.routes.ambiguity import route_request
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import VARIANTS_MAX, HeaderCookieQueryLookup
 from lb.model import Listener, PluginUse, Route

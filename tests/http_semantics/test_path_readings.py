@@ -21,8 +21,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from lb.errors import ClientError
+from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.paths import READINGS_MAX, normalise_path, path_readings
-from lb.http.routes.ambiguity import PathReadings, route_request
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.http.routes.ambiguity import route_request
+from lb.http.access.ambiguity import route_request
 from lb.http.routes.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lb.errors import ClientError
-from lb.http.routes.ambiguity import PathReadings
+from lb.http.access.ambiguity import PathReadings
 from lb.http.routes.host_readings import HOST_LENGTH_MAX
 from lb.http.routes.match import NOT_FOUND, Match, MatchKind
 from lb.http.routes.route_patterns import find_route_conflicts

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from harness.cost import cpu_seconds
 from lb.errors import ClientError
-from lb.http.routes.ambiguity import PathReadings, route_request
+from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.routes.route_patterns import find_route_conflicts
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import (

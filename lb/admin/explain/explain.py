@@ -20,10 +20,10 @@ from lb.balance.outlier import Ejected
 from lb.config.sections.schema import Config
 from lb.config.values.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
+from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.client_info import ClientInfo, direct_client
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.proxy_trust import ProxyTrust
-from lb.http.routes.ambiguity import PathReadings, route_request
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import Match, MatchKind
 from lb.http.routes.route_explanation import MatchExplanation

@@ -7,8 +7,8 @@ from typing import Any
 from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, router_of
 from lb.admin.explain.explain_script import NO_UPSTREAM
 from lb.errors import ClientError
+from lb.http.access.rewrite_guards import create_file_rewrite_guard, create_rewrite_guard
 from lb.http.rewriting import path_rewrite_rules, rewritten_target
-from lb.http.routes.rewrite_guards import create_file_rewrite_guard, create_rewrite_guard
 
 
 def add_rewrite_explanation(

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, Final
 
 from lb.fastcgi.scripts import ScriptAction, ScriptChoice, ScriptFinder
-from lb.http.files.file_guards import FileGuardFactory, RoutingInputs
+from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.files.static_mounts import Mount
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import FastCgi, Files, Route

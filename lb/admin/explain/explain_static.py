@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from lb.admin.explain.explain_script import NO_UPSTREAM, explain_script
-from lb.http.files.file_guards import FileGuardFactory, RoutingInputs
+from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.files.php_sources import START_BYTES, has_withheld_php_content, is_withheld_php_source
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fallback_page

@@ -11,8 +11,8 @@ from lb import model
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.config.values.section import cached_per_section
+from lb.http.access.ambiguity import PathReadings
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
-from lb.http.routes.ambiguity import PathReadings
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern
 from lb.http.routes.routing import Router
 

@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Final
 
 from lb.fastcgi.scripts import ScriptAction, ScriptChoice, ScriptFinder
-from lb.http.files.file_guards import FileAccessChecker, RoutingInputs
+from lb.http.access.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import add_trailing_slash

@@ -17,7 +17,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any, Final
 
-from lb.http.files.file_guards import optional_fallback_directory
+from lb.http.access.file_guards import optional_fallback_directory
 from lb.http.routes.host_patterns import patterns_that_cover
 from lb.http.routes.runtime_hosts import is_runtime_pattern
 from lb.model import Listener, PluginCode, PluginUse, Route, WorkerConfig

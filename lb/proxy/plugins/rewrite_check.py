@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from lb.errors import ClientError
+from lb.http.access.rewrite_guards import RewriteGuard
 from lb.http.reply import Reply
-from lb.http.routes.rewrite_guards import RewriteGuard
 from lb.http.routes.routing import normalise_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import DENIED

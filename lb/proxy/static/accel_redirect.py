@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Final
 
+from lb.http.access.file_guards import FileAccessChecker, RoutingInputs, with_canonical_path
 from lb.http.conditional import OK, StatusAndRange, request_conditions
 from lb.http.files.accel_redirect import merge_response_heads, parse_accel_redirect_path
-from lb.http.files.file_guards import FileAccessChecker, RoutingInputs, with_canonical_path
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import HTML_SUFFIX
 from lb.http.message import ResponseHead

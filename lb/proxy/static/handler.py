@@ -10,8 +10,8 @@ from __future__ import annotations
 from time import monotonic
 from typing import Final
 
+from lb.http.access.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.conditional import OK, UNCONDITIONAL, request_conditions
-from lb.http.files.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import add_trailing_slash, wants_fallback_page, well_known_type
 from lb.http.message import header_values

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from lb.http.files.file_guards import FileGuardFactory
+from lb.http.access.file_guards import FileGuardFactory
 from lb.http.files.static_mounts import Mount
 from lb.model import Files, Route, WorkerConfig
 from lb.proxy.fastcgi.loader import load_hook_factory

@@ -19,8 +19,8 @@ from harness.wire.proxy import Origin, Proxy, response, response_script
 from http2.harness import connect
 from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, explain_request
 from lb.errors import ClientError
+from lb.http.access.ambiguity import PathReadings
 from lb.http.paths import normalise_aggressively, normalise_path
-from lb.http.routes.ambiguity import PathReadings
 from lb.http.routes.routing import Router
 from lb.model import Listener, PluginUse, Respond, Route, Upstream, WorkerConfig
 from lb.plugin import Plugin, Reply, Request, reply

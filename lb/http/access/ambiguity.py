@@ -27,6 +27,8 @@ from typing import Final
 from urllib.parse import quote
 
 from lb.errors import ClientError
+from lb.http.access.file_readings import find_avoided_file_routes
+from lb.http.access.loose_paths import apply_protection, apply_rate_limits, find_avoided_routes
 from lb.http.files.static_paths import mount_prefix
 from lb.http.paths import (
     PATH_LITERALS,
@@ -40,9 +42,7 @@ from lb.http.paths import (
     strip_path_params,
     unmerged_readings,
 )
-from lb.http.routes.file_readings import find_avoided_file_routes
 from lb.http.routes.host_readings import other_host_readings
-from lb.http.routes.loose_paths import apply_protection, apply_rate_limits, find_avoided_routes
 from lb.http.routes.match import NON_AUTH_PLUGINS, Match, MatchKind
 from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.http.routes.route_tables import UNNAMED_PATH

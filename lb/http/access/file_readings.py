@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
+from lb.http.access.loose_paths import find_avoided_routes, find_strictly
 from lb.http.paths import decode_path, fold_case, normalise_path
-from lb.http.routes.loose_paths import find_avoided_routes, find_strictly
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import Match, MatchKind
 from lb.http.routes.route_tables import UNNAMED_PATH, PathTable

@@ -19,7 +19,9 @@ from collections.abc import Sequence
 from string import ascii_letters, digits
 from typing import Final
 
-from lb.http.files.file_guards import refuses_or_checks
+from lb.http.access.file_guards import refuses_or_checks
+from lb.http.access.file_readings import find_avoided_file_routes
+from lb.http.access.loose_paths import find_avoided_routes
 from lb.http.files.static_paths import mount_prefix
 from lb.http.paths import (
     decode_punctuation,
@@ -29,8 +31,6 @@ from lb.http.paths import (
     unmerged_readings,
 )
 from lb.http.rewriting import ANY_NAME, PathRewriteRule, path_rewrite_rules, rewrite_steps, rewritten_target
-from lb.http.routes.file_readings import find_avoided_file_routes
-from lb.http.routes.loose_paths import find_avoided_routes
 from lb.http.routes.match import Match, MatchKind
 from lb.http.routes.route_patterns import path_matches
 from lb.http.routes.route_tables import PathTable

@@ -29,13 +29,13 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
+from lb.http.access.file_readings import find_avoided_file_routes
+from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix, target_path
 from lb.http.paths import PATH_LITERALS, normalise_aggressively, normalise_path
 from lb.http.rewriting import ANY_NAME
-from lb.http.routes.file_readings import find_avoided_file_routes
-from lb.http.routes.loose_paths import apply_rate_limits, find_avoided_routes
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import NON_AUTH_PLUGINS, Match
 from lb.http.routes.route_patterns import host_matches, path_matches
