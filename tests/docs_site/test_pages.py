@@ -18,7 +18,8 @@ from project.test_docs import PAGES, ROOT, named
 pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 
 DOCS = ROOT / "docs"
-WORDS_MAX = 100_000
+PAGE_WORDS_MAX = 5_000
+REFERENCE_PAGE_WORDS_MAX = 12_000  # Readers search a reference page, and do not read all of it.
 CODE_DIRECTORIES = ("lb", "plugins", "conf", "examples", "packaging", "bench", "tools", "tests")
 CODE_SUFFIXES = {".py", ".toml", ".js", ".html", ".json", ".sh", ".yml", ".yaml", ".service", ".conf"}
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
@@ -63,10 +64,11 @@ def sections_with_flat_routes(text: str) -> list[str]:
     return found
 
 
-def test_the_documentation_is_short() -> None:
-    words = Counter({named(page): len(page.read_text().split()) for page in DOCS.rglob("*.md")})
+@for_each("page", sorted(DOCS.rglob("*.md")))
+def test_each_page_is_short(page: Path) -> None:
+    words_max = REFERENCE_PAGE_WORDS_MAX if page.parent.name == "reference" else PAGE_WORDS_MAX
 
-    assert words.total() <= WORDS_MAX, f"the longest pages are {words.most_common(5)}"
+    assert len(page.read_text().split()) <= words_max, "Split the page instead of condensing its text."
 
 
 def test_anchors_follow_the_headings() -> None:
