@@ -213,7 +213,7 @@ class Exchange(FilterExchange):
         # State across attempts.
         self.tries = []
         self._retrying = False
-        self._wait_ends_at = 0.0  # See `LiveUpstream.wait_deadline`.
+        self._wait_ends_at = 0.0  # See `Dispatcher.wait_deadline`.
         # State of the current attempt.
         self._endpoint: LiveEndpoint | None = None
         self._queue_entry: QueuedRequest | None = None
@@ -481,10 +481,12 @@ class Exchange(FilterExchange):
 
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
         """Queue the request if it may wait for an endpoint, or else return 503."""
-        self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
-        self._queue_entry = upstream.enqueue(self, self.client_info.address, self._key, self._wait_ends_at)
+        self._wait_ends_at = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
+        self._queue_entry = upstream.dispatcher.enqueue(
+            upstream, self, self.client_info.address, self._key, self._wait_ends_at
+        )
         if self._queue_entry is None:
-            self.respond(QUEUE_FULL if upstream.is_worth_waiting() else NO_BACKEND)
+            self.respond(QUEUE_FULL if upstream.dispatcher.is_worth_waiting() else NO_BACKEND)
         else:
             delays_of(self).queued_at = monotonic()
 
@@ -503,7 +505,7 @@ class Exchange(FilterExchange):
     def _leave_queue(self) -> None:
         entry, self._queue_entry = self._queue_entry, None
         if entry is not None:
-            self._upstream.leave_queue(entry)
+            self._upstream.dispatcher.leave_queue(entry)
             delays = delays_of(self)
             delays.queue_s += monotonic() - delays.queued_at
 
@@ -567,8 +569,8 @@ class Exchange(FilterExchange):
         self._connecting = None
         self.connect_s = seconds
         self._route.observe_connect(seconds)
-        if self._upstream.unreachable and self._endpoint is not None:
-            self._upstream.mark_reachable(self._endpoint)
+        if self._upstream.dispatcher.unreachable and self._endpoint is not None:
+            self._upstream.dispatcher.mark_reachable(self._endpoint)
         self._send_request(connection, monotonic())
 
     def on_connect_failed(self, failure: Failure, detail: str) -> None:
@@ -875,7 +877,7 @@ class Exchange(FilterExchange):
         upstream = self._upstream
         may_wait = upstream.policy.limits.wait_for_backend and failure in CONNECT_FAILURES
         if may_wait:
-            self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
+            self._wait_ends_at = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
         decision = self._decide_retry(failure, [each[2] for each in self.tries], now)
         if decision is RetryDecision.NO:
             return False
@@ -899,8 +901,8 @@ class Exchange(FilterExchange):
             self._start_attempt(other or endpoint, now, fresh=failure is Failure.STALE)
         elif may_wait:
             self._state, self._tried = _CONNECTING, self.excluded
-            self._queue_entry = upstream.enqueue(
-                self, self.client_info.address, self._key, self._wait_ends_at, tried
+            self._queue_entry = upstream.dispatcher.enqueue(
+                upstream, self, self.client_info.address, self._key, self._wait_ends_at, tried
             )
             return self._queue_entry is not None
         else:

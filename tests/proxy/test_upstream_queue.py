@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 from lb.ipc.shared_counts import SharedCounts, create_counts_memory
-from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
+from lb.proxy.backends.endpoint import EndpointSelector, LiveEndpoint, QueuedRequest
 from lb.proxy.backends.upstream_queue import UpstreamQueue
 
 LIMIT, TIMEOUT_S = 10, 60.0
@@ -35,7 +35,10 @@ def queues() -> Iterator[list[UpstreamQueue]]:
 
 def add(queue: UpstreamQueue, clients: str, now: float = 0.0) -> int:
     """Queue a request for each letter, which names its client. Return how many were admitted."""
-    return sum(queue.add(QueuedRequest(Waiter(), each, b"", now + TIMEOUT_S), LIMIT, now) for each in clients)
+    return sum(
+        queue.add(QueuedRequest(EndpointSelector(), Waiter(), each, b"", now + TIMEOUT_S), LIMIT, now)
+        for each in clients
+    )
 
 
 def serve(queue: UpstreamQueue, now: float = 0.0) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from types import SimpleNamespace
 from typing import Final, Protocol
@@ -240,6 +240,24 @@ class LiveEndpoint:
             relay.cut("shutdown")
 
 
+class EndpointSelector:
+    """An upstream, as seen by its dispatcher. `key` is a request's hash key."""
+
+    def pick(self, tried: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
+        """Select an endpoint that is below its limit and not in `tried`, or return None."""
+        raise NotImplementedError
+
+    def select(
+        self, preferred: str, avoided: Collection[LiveEndpoint], key: bytes, now: float
+    ) -> LiveEndpoint | None:
+        """Select an endpoint regardless of limits. It must have the name `preferred`, if that is set."""
+        raise NotImplementedError
+
+    def count_attempt_start(self, endpoint: LiveEndpoint) -> None:
+        """Count the start of an attempt."""
+        raise NotImplementedError
+
+
 class EndpointWaiter(Protocol):
     """A request or TCP connection, as seen by the upstream's queue."""
 
@@ -255,9 +273,12 @@ class EndpointWaiter(Protocol):
 class QueuedRequest:
     """A request that is queued because no endpoint can take it yet."""
 
-    __slots__ = ("client", "deadline", "exchange", "key")
+    __slots__ = ("client", "deadline", "exchange", "key", "upstream")
 
-    def __init__(self, exchange: EndpointWaiter, client: str, key: bytes, deadline: float) -> None:
+    def __init__(
+        self, upstream: EndpointSelector, exchange: EndpointWaiter, client: str, key: bytes, deadline: float
+    ) -> None:
+        self.upstream = upstream
         self.client = client
         self.exchange = exchange
         self.key = key

@@ -1,8 +1,8 @@
 """
 The runtime state of one upstream in one worker.
 
-This module combines load balancing, concurrency limits and their queue, outlier detection, slow
-start and draining. Every `now` argument is monotonic time in seconds.
+This module combines load balancing, outlier detection, slow start and draining. The concurrency limit
+and its queue are in `dispatcher.py`. Every `now` argument is monotonic time in seconds.
 
 A `LiveEndpoint` survives config changes. Its pool, counters and latency estimate last for as long
 as it is in the snapshot, and after that until its last request ends.
@@ -10,7 +10,6 @@ as it is in the snapshot, and after that until its last request ends.
 
 from __future__ import annotations
 
-import asyncio
 import ssl
 from collections import deque
 from collections.abc import Collection, Container, Mapping, Sequence
@@ -39,18 +38,16 @@ from lb.model import (
     endpoint_server_name,
 )
 from lb.net.backend_tls import backend_context
-from lb.net.ip import subscriber_network
 from lb.net.tls import HTTP2
 from lb.proxy.backends.connection import ResponseSource
 from lb.proxy.backends.deploy import LiveDeploy, Versions, make_upstream_balancer
+from lb.proxy.backends.dispatcher import Dispatcher
 from lb.proxy.backends.ejections import EjectionReporter
-from lb.proxy.backends.endpoint import EndpointWaiter, LiveEndpoint, QueuedRequest
+from lb.proxy.backends.endpoint import EndpointSelector, LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
 from lb.proxy.backends.preferred_endpoint import PreferredEndpointIndex
-from lb.proxy.backends.request_limit import POLL_S, RequestLimit
-from lb.proxy.backends.upstream_queue import UpstreamQueue
 from lb.proxy.fastcgi.loader import PoolClass, load_pool_class
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.worker_state import WorkerState
@@ -62,7 +59,7 @@ METRICS_INIT_BATCH: Final = 25  # new endpoints whose metric series are allocate
 METRICS_BACKLOG_MAX: Final = 100_000  # Further new endpoints get their series with their first request.
 
 
-class LiveUpstream:
+class LiveUpstream(EndpointSelector):
     """
     Selects endpoints by load balancing policy, health and state. `install` updates it.
 
@@ -88,16 +85,11 @@ class LiveUpstream:
         self._installed = False
         self._warming: dict[LiveEndpoint, float] = {}  # when each one's slow start began
         self._warm_at = NEVER
-        self._requests = RequestLimit(name, worker.counts)
+        self.dispatcher = Dispatcher(name, name, worker)
         self._limit = 0  # concurrent requests per endpoint in all workers together; 0 means no limit
-        self._saturated = self._requests.saturated
-        self._poll_timer: asyncio.TimerHandle | None = None
         self._mean_latency_s = 0.0  # moving average of latency, for latency-based balancers
         self.serves_non_grpc = False  # The upstream has served a response that was not gRPC.
         self._penalised: set[LiveEndpoint] = set()  # endpoints with `failure_penalty`
-        self._queue = UpstreamQueue(name, worker.counts)
-        # Endpoints that queued requests failed to connect to. One request per tick tries them again.
-        self.unreachable: set[LiveEndpoint] = set()
         self.policy = Upstream(name)
         self._pool_class = _pool_class_for(self.policy.protocol)
         self._rule = UNRESTRICTED
@@ -117,7 +109,6 @@ class LiveUpstream:
         self._draining: set[LiveEndpoint] = set()
         self._relays_end_at = NEVER  # when `drain.timeout` expires after the upstream's removal
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
-        self._queue_rejections = meters.counter("lb_queue_rejections_total", upstream=name)
         self._panic = meters.gauge("lb_upstream_panic", upstream=name)
         self.balancer: Balancer[LiveEndpoint] = make_balancer("round_robin", (), rng)
         self._tls: tuple[tuple[UpstreamTls, str], ssl.SSLContext] | None = None
@@ -126,9 +117,7 @@ class LiveUpstream:
         """Create the child for a host name. It is unusable until its `install` is called."""
         child = LiveUpstream(self.name, self._worker, self._reporter)
         child.id, child._parent = f"{self.name}/{host}", self
-        child._requests = RequestLimit(child.id, self._worker.counts)
-        child._queue = UpstreamQueue(child.id, self._worker.counts)
-        child._saturated = child._requests.saturated
+        child.dispatcher = Dispatcher(child.id, self.name, self._worker)
         self.children[host] = child
         return child
 
@@ -191,15 +180,13 @@ class LiveUpstream:
                 live.cancel_drain_timers()
                 self._draining.discard(live)
         self._draining.update(previous.values())
-        if self._limit or self._requests.limit:
-            self._requests.configure(self._limit, [*self._endpoints.values(), *self._draining])
+        self.dispatcher.configure(policy.limits, [*self._endpoints.values(), *self._draining])
         for removed in self._draining:
             if (removed.key, removed.address) not in self._endpoints:
                 # Many DNS servers return only a subset of the addresses at a time. An omitted
                 # address is probably healthy, so its requests get no drain deadline.
                 only_dns = removed.host and (removed.key, removed.host) in names
                 removed.drain_after_removal(now, None if only_dns else policy.drain)
-        self.unreachable.clear()  # The change may be that one of them has recovered.
         self._init_metrics_batch()
         self._apply_ejections(self.ejections if ejections is None else ejections)
         self._rebuild_balancer(now)
@@ -217,7 +204,7 @@ class LiveUpstream:
             return
         self._rule, self._failing_ids = rule, frozenset(rule.failing)
         if (rule.primary, rule.open) != (previous.primary, previous.open):
-            self.unreachable.clear()
+            self.dispatcher.unreachable.clear()
             self._rebuild_balancer(monotonic())
         self._enforce_rule()
 
@@ -269,29 +256,20 @@ class LiveUpstream:
         """Select an endpoint that is below its limit and not in `tried`, or return None."""
         if not self._limit:
             return self.balancer.pick(tried, key, now)
-        return self._pick_below_limit("", tried, key, now)
+        return self.dispatcher.pick_below_limit(self, "", tried, key, now)
 
-    def _pick_below_limit(
-        self, preferred: str, tried: Collection[LiveEndpoint], key: bytes, now: float
+    def select(
+        self, preferred: str, avoided: Collection[LiveEndpoint], key: bytes, now: float
     ) -> LiveEndpoint | None:
-        """Select an endpoint and claim a place on it. Another worker may have filled the first choice."""
-        self._requests.refresh(now)
-        while True:
-            avoided = self._saturated.union(tried) if tried else self._saturated
-            if preferred:
-                live = self._get_preferred_index().pick(preferred, avoided, key, now)
-            else:
-                live = self.balancer.pick(avoided, key, now)
-            if live is None or live in avoided:
-                return None
-            if self._requests.claim(live):
-                return live
+        if preferred:
+            return self._get_preferred_index().pick(preferred, avoided, key, now)
+        return self.balancer.pick(avoided, key, now)
 
     def pick_ejected_as_fallback(self, tried: Collection[LiveEndpoint]) -> LiveEndpoint | None:
         """Return an ejected endpoint as a last resort, since it may have recovered, or None."""
         ejected = (live for live in self._ejected if live.can_serve and live.full_weight)
         untried = (live for live in ejected if live not in tried)
-        return next((live for live in untried if not self._limit or self._requests.claim(live)), None)
+        return next((live for live in untried if not self._limit or self.dispatcher.places.claim(live)), None)
 
     def pick_ejected_for_trial(self, now: float, *, safe: bool, key: bytes = b"") -> LiveEndpoint | None:
         """
@@ -305,7 +283,7 @@ class LiveUpstream:
             return None
         if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
             return None
-        if self._limit and not self._requests.claim(live):
+        if self._limit and not self.dispatcher.places.claim(live):
             return None
         self.trials.remove(live)
         live.in_trial = True
@@ -321,7 +299,8 @@ class LiveUpstream:
                 self._count_failure(live, cause, now)
 
     def _count_success(self, live: LiveEndpoint, now: float) -> None:
-        if (ejection := live.ejection) is None:
+        ejection = live.ejection
+        if ejection is None:
             live.failures.clear()
             live.failure_streak = 0
         elif now >= ejection.until and now >= live.next_report_at:
@@ -331,7 +310,8 @@ class LiveUpstream:
     def _count_failure(self, live: LiveEndpoint, cause: str, now: float) -> None:
         """Count a failure. Report an outlier after too many in a row, or after a failed trial."""
         should_report = record_failure_is_outlier(live.failures, now, self.policy.outlier)
-        if (ejection := live.ejection) is not None:
+        ejection = live.ejection
+        if ejection is not None:
             should_report = now >= ejection.until
         if should_report and now >= live.next_report_at:
             live.next_report_at = now + REPORT_EVERY_S
@@ -348,17 +328,19 @@ class LiveUpstream:
     def usable_backend_keys(self) -> tuple[str, ...]:
         """Return the keys of the backends that may take a request that prefers them."""
         endpoints = self._get_preferred_index().endpoints
-        if self._saturated:
-            self._requests.refresh(monotonic())
-        return tuple(dict.fromkeys(live.key for live in endpoints if live not in self._saturated))
+        if self.dispatcher.places.saturated:
+            self.dispatcher.places.refresh(monotonic())
+        return tuple(
+            dict.fromkeys(live.key for live in endpoints if live not in self.dispatcher.places.saturated)
+        )
 
     def usable_endpoint_names(self) -> tuple[str, ...]:
         """Return the names of the endpoints that may take a request that prefers them."""
         index = self._get_preferred_index()
-        if not self._saturated:
+        if not self.dispatcher.places.saturated:
             return index.names
-        self._requests.refresh(monotonic())
-        return tuple(live.name for live in index.endpoints if live not in self._saturated)
+        self.dispatcher.places.refresh(monotonic())
+        return tuple(live.name for live in index.endpoints if live not in self.dispatcher.places.saturated)
 
     def pick_preferred(
         self, name: str, excluded: Collection[LiveEndpoint], key: bytes, now: float
@@ -366,7 +348,7 @@ class LiveUpstream:
         """Return an endpoint for a request that prefers `name`, or None if none may take it."""
         if not self._limit:
             return self._get_preferred_index().pick(name, excluded, key, now)
-        return self._pick_below_limit(name, excluded, key, now)
+        return self.dispatcher.pick_below_limit(self, name, excluded, key, now)
 
     def can_serve_pinned(self, live: LiveEndpoint) -> bool:
         """Whether `live` may still take requests from clients that are pinned to it."""
@@ -385,7 +367,7 @@ class LiveUpstream:
         if not endpoint.has_metrics:
             endpoint.init_metrics(self.name, self._worker.meters)
         if self._limit:
-            self._requests.update(endpoint)
+            self.dispatcher.places.update(endpoint)
         if self.balancer.counts:
             self.balancer.on_request_start(endpoint)
 
@@ -402,7 +384,7 @@ class LiveUpstream:
         if seconds and balancer.observes:
             self.observe_latency(endpoint, seconds, now)
         if self._limit:
-            self._release_place(endpoint)
+            self.dispatcher.release_place(endpoint)
 
     def lend_place(self, endpoint: LiveEndpoint, connection: ResponseSource) -> None:
         """Let the connection of an attempt that is about to end go on counting towards the limit, if any."""
@@ -423,7 +405,7 @@ class LiveUpstream:
         if self.balancer.observes and self._mean_latency_s:  # A penalty needs a baseline latency.
             self.balancer.observe(endpoint, max(seconds, endpoint.latency, self._mean_latency_s), now)
         if self._limit:
-            self._release_place(endpoint)
+            self.dispatcher.release_place(endpoint)
 
     def _expire_penalties(self, now: float) -> None:
         for live in tuple(self._penalised):
@@ -432,119 +414,6 @@ class LiveUpstream:
                 self.balancer.on_request_end(live)
             if not live.failure_penalty.count:
                 self._penalised.discard(live)
-
-    def _release_place(self, endpoint: LiveEndpoint) -> None:
-        self._requests.update(endpoint)
-        if self._queue and endpoint not in self._saturated:
-            self._worker.loop.call_soon(self._dispatch_queued)
-
-    def _start_polling(self) -> None:
-        if self._limit and self._queue and self._requests.is_shared and self._poll_timer is None:
-            self._poll_timer = self._worker.loop.call_later(POLL_S, self._poll_for_capacity)
-
-    def _poll_for_capacity(self) -> None:
-        """Give queued requests the places that other workers have freed."""
-        self._poll_timer = None
-        self._dispatch_queued()
-        timeout = self.policy.limits.queue_timeout
-        self._requests.set_wait(self._queue.waited_s(timeout, monotonic()) if self._saturated else 0.0)
-        self._start_polling()
-
-    def wait_deadline(self, previous: float, now: float) -> float:
-        """
-        Return when a request stops waiting for an endpoint.
-
-        `previous` is this method's last result for the request, or 0. A request that waits for a
-        backend can enter the queue many times, and `limits.queue_timeout` covers all of them.
-        """
-        limits = self.policy.limits
-        return previous if previous and limits.wait_for_backend else now + limits.queue_timeout
-
-    def is_worth_waiting(self, unreachable: Collection[LiveEndpoint] = ()) -> bool:
-        """Whether a request that got no endpoint has something to wait for in the queue."""
-        is_waiting = self.policy.limits.wait_for_backend and (bool(unreachable) or not self._usable)
-        return is_waiting or bool(self._saturated)
-
-    def enqueue(
-        self,
-        exchange: EndpointWaiter,
-        address: str,
-        key: bytes,
-        deadline: float,
-        unreachable: Collection[LiveEndpoint] = (),
-    ) -> QueuedRequest | None:
-        """
-        Queue a request. Return None if there is nothing to wait for, or if the queue is full.
-
-        Args:
-            address: The client's address.
-            key: The hash key, for hash load balancing.
-            deadline: The result of `wait_deadline`.
-            unreachable: The endpoints that the request has just tried in vain.
-        """
-        if not self.is_worth_waiting(unreachable):
-            return None
-        entry = QueuedRequest(exchange, subscriber_network(address), key, deadline)
-        if not self._queue.add(entry, self.policy.limits.queue, monotonic()):
-            self._worker.view[self._queue_rejections] += 1
-            return None
-        self.unreachable.update(each for each in unreachable if each not in exchange.excluded)
-        self._worker.deadlines.watch(entry)
-        self._start_polling()
-        return entry
-
-    def mark_reachable(self, endpoint: LiveEndpoint) -> None:
-        """Release the requests that wait for `endpoint`, because it has accepted a connection."""
-        if endpoint in self.unreachable:
-            self.unreachable.remove(endpoint)
-            self._worker.loop.call_soon(self._dispatch_queued)
-
-    def leave_queue(self, entry: QueuedRequest) -> None:
-        """Remove a request from the queue."""
-        self._queue.remove(entry)
-        entry.deadline = NEVER  # Its deadline may already be due in the current tick.
-        self._worker.deadlines.unwatch(entry)
-
-    def _dispatch_queued(self) -> None:
-        """Assign endpoints with free capacity to queued requests. Their clients take turns."""
-        queue, now = self._queue, monotonic()
-        for _ in range(len(queue)):
-            if (entry := queue.first()) is None:
-                return
-            if not self._dispatch(entry, self.unreachable, now):
-                if self._may_overtake(entry):
-                    self._dispatch_out_of_turn(now)
-                return
-
-    def _dispatch_out_of_turn(self, now: float) -> None:
-        for entry in self._queue.entries():
-            is_left = entry in self._queue and not self._dispatch(entry, self.unreachable, now)
-            if is_left and not self._may_overtake(entry):
-                return
-
-    def _dispatch(self, entry: QueuedRequest, avoided: set[LiveEndpoint], now: float) -> bool:
-        """Start a queued request if an endpoint can take it, and return whether one could."""
-        endpoint = self.pick(avoided.union(entry.exchange.excluded), entry.key, now)
-        if endpoint is None:
-            return False
-        self._queue.end_turn(entry.client, now)
-        self.count_attempt_start(endpoint)
-        entry.exchange.on_dequeued(endpoint, now)
-        return True
-
-    def _may_overtake(self, entry: QueuedRequest) -> bool:
-        """Whether later requests may get an endpoint although `entry` got none, because it excludes some."""
-        return bool(entry.exchange.excluded) and not self._saturated
-
-    def _retry_unreachable(self, now: float) -> None:
-        """Let one queued request find out whether an unreachable endpoint has returned."""
-        if not self._queue:
-            self.unreachable.clear()
-        for live in [each for each in self.unreachable if each.pool.idle_count]:
-            self.mark_reachable(live)
-        entry = self._queue.first()
-        if entry is not None and not self._dispatch(entry, set(), now) and self._may_overtake(entry):
-            self._queue.postpone(entry, now)
 
     @property
     def backend_keys(self) -> set[str]:
@@ -578,13 +447,9 @@ class LiveUpstream:
         self._init_metrics_batch()
         if self._penalised:
             self._expire_penalties(now)
-        if self.unreachable:
-            self._retry_unreachable(now)
+        self.dispatcher.on_tick(now)
         if self._failing_ids or self._rule.removed:
             self._enforce_rule()  # The balancer of a draining worker still picks these endpoints.
-        if self._limit:
-            self._requests.release_unused_claim()
-            self._start_polling()  # A reload may have added the limit.
         for live in self._endpoints.values():
             if live.relays and self.policy.close_unhealthy and live.health in FAILING:
                 live.cut_relays("backend_unhealthy")
@@ -613,7 +478,7 @@ class LiveUpstream:
             if not live.active_requests and (live.key, live.address) not in self._endpoints:
                 live.cancel_drain_timers()
                 self._draining.discard(live)
-                self._saturated.discard(live)
+                self.dispatcher.places.saturated.discard(live)
         if self.deploy is not None and self.deploy.is_move_due(now):
             self._preferred_index = None
             soft_drained += self.deploy.start_move(self.old_endpoints(self.deploy))
@@ -642,9 +507,9 @@ class LiveUpstream:
     def _publish_gauges(self) -> None:
         if self._parent is not None:
             return  # The parent's next tick includes this child.
-        queued, panicking = len(self._queue), self.panicking
+        queued, panicking = len(self.dispatcher.queue), self.panicking
         for child in self.children.values():
-            queued += len(child._queue)
+            queued += len(child.dispatcher.queue)
             panicking = panicking or child.panicking
         self._worker.view[self._queue_length] = queued
         self._worker.view[self._panic] = panicking
@@ -677,8 +542,7 @@ class LiveUpstream:
         self.balancer = make_upstream_balancer(
             self.policy.balance, usable, self._worker.rng, self.balancer, self.balancers, self.deploy
         )
-        if self._queue:
-            self._worker.loop.call_soon(self._dispatch_queued)  # The change may have added capacity.
+        self.dispatcher.set_usable(usable)
 
     def _open_primary(self) -> list[LiveEndpoint]:
         """Return the agreed primary if it may get connections. This instance's own check has no say."""

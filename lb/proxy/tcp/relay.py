@@ -120,7 +120,7 @@ class Relay(SocketOwner):
         self._tried: Sequence[LiveEndpoint] = ()
         self.excluded: Sequence[LiveEndpoint] = ()  # For the upstream's queue.
         self._queue_entry: QueuedRequest | None = None
-        self._wait_ends_at = 0.0  # See `LiveUpstream.wait_deadline`.
+        self._wait_ends_at = 0.0  # See `Dispatcher.wait_deadline`.
         self._endpoint: LiveEndpoint | None = None
         self._hop: Hop | None = None  # Set if the backend is another listener of this instance.
         self._task: asyncio.Future[tuple[asyncio.Transport, RelaySocket]] | None = None
@@ -220,13 +220,15 @@ class Relay(SocketOwner):
             upstream.count_attempt_start(endpoint)
             self._connect(endpoint, now)
         elif not self._enqueue(now):
-            self._give_up(503, "resource_limited" if upstream.is_worth_waiting() else "no_backend")
+            self._give_up(503, "resource_limited" if upstream.dispatcher.is_worth_waiting() else "no_backend")
 
     def _enqueue(self, now: float, unreachable: Sequence[LiveEndpoint] = ()) -> bool:
         """Enter the upstream's queue. Return False if the connection cannot wait."""
-        self._wait_ends_at = self._upstream.wait_deadline(self._wait_ends_at, now)
+        self._wait_ends_at = self._upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
         address = self._record.client_address
-        self._queue_entry = self._upstream.enqueue(self, address, self._key, self._wait_ends_at, unreachable)
+        self._queue_entry = self._upstream.dispatcher.enqueue(
+            self._upstream, self, address, self._key, self._wait_ends_at, unreachable
+        )
         if self._queue_entry is None:
             return False
         self.deadline = now + ERROR_POLL_S
@@ -263,7 +265,7 @@ class Relay(SocketOwner):
     def _leave_queue(self) -> None:
         if (entry := self._queue_entry) is not None:
             self._queue_entry = None
-            self._upstream.leave_queue(entry)
+            self._upstream.dispatcher.leave_queue(entry)
 
     def _connect(self, endpoint: LiveEndpoint, now: float) -> None:
         self._endpoint, self._attempt_started = endpoint, now
@@ -307,8 +309,8 @@ class Relay(SocketOwner):
         endpoint = self._endpoint
         assert endpoint is not None, "internal error: no backend was selected"
         self._task = None  # From now on, cancelling it would close the socket without any notice.
-        if self._upstream.unreachable:
-            self._upstream.mark_reachable(endpoint)
+        if self._upstream.dispatcher.unreachable:
+            self._upstream.dispatcher.mark_reachable(endpoint)
         if endpoint.address.startswith(UNIX_PREFIX):  # A link may have changed since `_connect`.
             self._leave_hop()
             try:
@@ -357,7 +359,7 @@ class Relay(SocketOwner):
         outcomes = [each[2] for each in self._record.tries]
         may_wait = upstream.policy.limits.wait_for_backend and failure in CONNECT_FAILURES
         if may_wait:
-            self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
+            self._wait_ends_at = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
         if now < self._wait_ends_at and upstream.policy.limits.wait_for_backend:
             outcomes = without_connect_failures(outcomes)
             if may_wait and len(self._record.tries) >= REFUSALS_MAX:

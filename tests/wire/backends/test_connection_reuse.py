@@ -272,7 +272,7 @@ def test_pinned_request_over_the_limit_frees_no_slot_for_others() -> None:
         until(lambda: len(origin.requests) == 2, "a busy backend")
         number_of(alice)
         stranger.sendall(GET)
-        until(lambda: proxy.server.config.upstreams["app"]._queue, "somebody waits")
+        until(lambda: proxy.server.config.upstreams["app"].dispatcher.queue, "somebody waits")
         go.set()
         assert read_response(bob)[1] == read_response(stranger)[1] == b"ok"
 

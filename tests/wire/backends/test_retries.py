@@ -222,7 +222,7 @@ def test_disconnect_frees_a_slot_in_the_queue() -> None:
 
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue=2, queue_timeout=60.0))
     with Origin(response_script(response(), go)) as origin, Proxy([origin], upstream=upstream) as proxy:
-        queue = proxy.server.config.upstreams["app"]._queue
+        queue = proxy.server.config.upstreams["app"].dispatcher.queue
         socks = [proxy.connect() for _ in range(4)]
         socks[0].sendall(GET_CLOSE)
         until(lambda: origin.requests, "a busy backend")
@@ -277,7 +277,7 @@ def test_queued_request_uses_a_newly_added_backend() -> None:
         first.sendall(GET_CLOSE)
         until(lambda: busy.requests)
         second.sendall(GET_CLOSE)
-        until(lambda: proxy.server.config.upstreams["app"]._queue, "it waits")
+        until(lambda: proxy.server.config.upstreams["app"].dispatcher.queue, "it waits")
         proxy.install(endpoints=[Endpoint(each.address, each.address) for each in (busy, new)])
         assert read_response(second)[1] == b"new"
         go.set()

@@ -45,7 +45,7 @@ def proxy_for(
 
 
 def queued(proxy: Proxy) -> int:
-    return len(proxy.server.config.upstreams["app"]._queue)
+    return len(proxy.server.config.upstreams["app"].dispatcher.queue)
 
 
 @contextmanager

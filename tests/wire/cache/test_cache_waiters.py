@@ -97,7 +97,7 @@ def test_queue_timeout_starts_after_the_coalescing_wait() -> None:
 
     busy = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     with caching(script, upstream=busy) as (proxy, _), coalesced_requests(proxy, 5) as socks:
-        queue = proxy.server.config.upstreams["app"]._queue
+        queue = proxy.server.config.upstreams["app"].dispatcher.queue
 
         def wait_long() -> None:
             for client in proxy.server.clients:

@@ -45,7 +45,7 @@ def served(proxy: Proxy, sockets: ExitStack) -> socket.socket:
 
 
 def queued(proxy: Proxy) -> int:
-    return int(proxy.call(lambda: len(proxy.server.config.upstreams["app"]._queue)))
+    return int(proxy.call(lambda: len(proxy.server.config.upstreams["app"].dispatcher.queue)))
 
 
 @pytest.mark.parametrize(

@@ -588,7 +588,7 @@ def test_queued_connection_of_a_removed_upstream_is_also_cut() -> None:
     policy = replace(APP, limits=limits, drain=Drain(soft_timeout=0.0, timeout=0.0))
     with relayed(upstream=policy) as (proxy, first, _), proxy.connect() as queued:
         upstream = proxy.server.config.upstreams["app"]
-        until(lambda: upstream._queue, "the second connection to be queued")
+        until(lambda: upstream.dispatcher.queue, "the second connection to be queued")
         without = replace(proxy._plans, listeners=(), upstreams=())
         proxy.call(lambda: proxy.server.config.install(without, {}, None))
 
