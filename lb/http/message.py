@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sized
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from lb.http.header_lists import find_cookie
+from lb.http.work_budget import WorkBudget
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -143,7 +144,7 @@ class RequestHead:
     is a path that `paths.normalise_path` would not change.
     """
 
-    __slots__ = ("fields", "method", "minor", "normalised", "raw", "target")
+    __slots__ = ("_budget", "fields", "method", "minor", "normalised", "raw", "target")
 
     def __init__(
         self,
@@ -160,6 +161,19 @@ class RequestHead:
         self.target = target
         self.minor = minor
         self.fields = fields
+        self._budget: WorkBudget | None = None
+
+    def work_budget(self) -> WorkBudget:
+        """Return the budget that all readings and guards of this request share."""
+        if self._budget is None:
+            self._budget = WorkBudget()
+        return self._budget
+
+    def with_target(self, target: bytes) -> RequestHead:
+        """Return a copy with another target, which shares this request's work budget."""
+        head = RequestHead(self.raw, self.method, target, self.minor, self.fields)
+        head._budget = self._budget
+        return head
 
     def with_host_and_target(self, authority: bytes, target: bytes) -> RequestHead:
         """Return a copy in origin-form, with the target's authority as Host (RFC 9112 3.2.2)."""

@@ -1,0 +1,169 @@
+"""
+Runs the regular expressions of the config with RE2, whose time is linear in the length of the text.
+
+`regex_syntax` describes the syntax. Each search is charged to the request's `work_budget`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, Final
+
+from lb.http.regex_syntax import TURKISH_I, translate
+from lb.http.work_budget import STEP_WORK, charge
+
+REGEX_SIZE_MAX: Final = 50_000  # RE2 instructions: about an expression's length with `{n}` written out.
+REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
+REGEXES_CACHED_MAX: Final = 2048
+SET_MEMBER_MEMORY_MAX: Final = 32 * 1024  # What each expression adds to the memory of a set.
+_CAPTURE_WORK: Final = 16  # Per byte, because RE2 needs a slower engine to find the groups.
+
+
+class Regex:
+    """
+    An operator's regular expression for paths. Use `compile_regex` to get one.
+
+    Attributes:
+        source: The expression as written.
+        groups: The number of capturing groups.
+        group_names: The number of each named group.
+    """
+
+    __slots__ = ("_capturing", "_plain", "group_names", "groups", "source")
+
+    def __init__(self, source: str) -> None:
+        matched, following = translate(source)
+        self.source = source
+        self._capturing: Any = compile_re2(f"{matched}({following})" if following else matched, captures=True)
+        self._plain: Any = compile_re2(matched + following) if self._capturing.groups else self._capturing
+        self.groups: int = self._capturing.groups - bool(following)
+        self.group_names: dict[str, int] = {
+            name.decode(): number for name, number in self._capturing.groupindex.items()
+        }
+
+    def matches(self, text: str) -> bool:
+        """Whether `text` contains a match. Raises ClientError if the request's budget is used up."""
+        data = _encode(text)
+        charge(2 * (STEP_WORK + len(data)))
+        return self._plain.search(data) is not None or (_has_turkish_i(text) and self.matches(_plain_i(text)))
+
+    def search(self, text: str) -> list[str] | None:
+        """
+        Return the first match in `text` followed by its groups, or None. A group that took no part is empty.
+
+        Raises:
+            ClientError: The request's budget is used up.
+        """
+        data = _encode(text)
+        charge(2 * STEP_WORK + len(data))
+        found = self._capturing.search(data)
+        if found is None:
+            return None
+        charge(2 * STEP_WORK + _CAPTURE_WORK * len(data))
+        parts: list[bytes] = [found[0], *found.groups(b"")]
+        if len(parts) > self.groups + 1:  # The last group is the text after the match; see `translate`.
+            following = parts.pop()
+            parts[0] = parts[0].removesuffix(following)
+        return [each.decode(errors="surrogatepass") for each in parts]
+
+
+@lru_cache(maxsize=REGEXES_CACHED_MAX)
+def compile_regex(source: str) -> Regex:
+    """
+    Compile an operator's regular expression for paths.
+
+    Raises:
+        ValueError: The expression is invalid. For unsupported syntax, the message shows an alternative.
+    """
+    return Regex(source)
+
+
+class RegexSet:
+    """Finds, in one pass over a text, which of several expressions that `compile_regex` accepts match it."""
+
+    __slots__ = ("_match", "_sources")
+
+    def __init__(self, sources: Sequence[str]) -> None:
+        re2, options = import_module("re2"), _options()
+        options.max_mem += SET_MEMBER_MEMORY_MAX * len(sources)
+        combined = re2.Set.SearchSet(options)
+        self._sources = sources
+        self._match: Any = combined.Match
+        try:
+            for source in sources:
+                combined.Add("".join(translate(source)))
+            # RE2 reports a failure as an empty result, which is now distinct from no match.
+            combined.Add("^")
+            combined.Compile()
+        except re2.error:  # Together, the expressions need too much memory.
+            self._match = None
+
+    def matching(self, text: str) -> list[int]:
+        """
+        Return the positions of the expressions that match `text`, in ascending order.
+
+        Raises:
+            ClientError: The request's budget is used up.
+        """
+        data = _encode(text)
+        charge(STEP_WORK + len(data))
+        hits: list[int] | None = None if self._match is None else self._match(data)
+        if not hits:
+            return [number for number, each in enumerate(self._sources) if compile_regex(each).matches(text)]
+        hits.sort()
+        hits.pop()
+        if len(data) != len(text) and _has_turkish_i(text):
+            return sorted({*hits, *self.matching(_plain_i(text))})
+        return hits
+
+
+def compile_re2(source: str, *, captures: bool = False, within_lines: bool = False) -> Any:
+    """
+    Return RE2's object for an expression in its own syntax, which searches valid UTF-8.
+
+    Args:
+        source: The expression.
+        captures: Whether a search also finds the groups.
+        within_lines: Whether nothing matches a line feed. Otherwise, even a dot does.
+
+    Raises:
+        ValueError: The expression is invalid or too large.
+    """
+    re2, options = import_module("re2"), _options()
+    options.never_capture = not captures
+    options.never_nl = within_lines
+    try:
+        regex = re2.compile(source.encode(), options)
+    except re2.error as error:
+        # The rest of the message quotes the expression, which may contain a secret.
+        raise ValueError(error.args[0].decode(errors="replace").partition(":")[0]) from None
+    if regex.programsize > REGEX_SIZE_MAX:
+        raise ValueError("pattern too large")
+    return regex
+
+
+def _options() -> Any:
+    options = import_module("re2").Options()  # Only the processes that need the library pay for its memory.
+    options.log_errors = False
+    options.never_capture = True
+    options.dot_nl = True
+    options.max_mem = REGEX_MEMORY_MAX
+    return options
+
+
+def _encode(text: str) -> bytes:
+    """Return UTF-8 in which a dot also matches each undecodable byte of a file name."""
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        return text.encode(errors="surrogatepass")
+
+
+def _has_turkish_i(text: str) -> bool:
+    return TURKISH_I[0] in text or TURKISH_I[1] in text
+
+
+def _plain_i(text: str) -> str:
+    return text.replace(TURKISH_I[0], "i").replace(TURKISH_I[1], "I")

@@ -1,0 +1,68 @@
+"""
+Limits the work that the readings and guards of one request may cause (decision 129).
+
+A client chooses how many readings its path, host and headers have, and their numbers multiply. The
+operations that all guards are built from, such as a route lookup or a search with a regular expression,
+therefore call `charge`. A guard only has to run inside `with head.work_budget():`.
+
+The unit is the work of scanning one byte. No clock is read, so a busy machine refuses no further requests.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar, Token
+from typing import Final
+
+from lb.errors import ClientError
+
+WORK_MAX: Final = 1_000_000
+STEP_WORK: Final = 500  # The part of an operation's work that does not depend on the length of its input.
+TOO_MUCH_WORK: Final = (
+    "the request is too ambiguous to check: backends could read its path, host or headers in too many ways"
+)
+
+
+class WorkBudget:
+    """
+    The work that one request has caused. As a context manager, it receives all calls of `charge`.
+
+    Attributes:
+        spent: The work so far, which can be above `WORK_MAX` once the request has been refused.
+        readings: The readings of each path that the request has already paid for.
+    """
+
+    __slots__ = ("_tokens", "readings", "spent")
+
+    def __init__(self) -> None:
+        self.spent = 0
+        self.readings: dict[str, tuple[str, ...]] = {}
+        self._tokens: list[Token[WorkBudget | None]] = []
+
+    def __enter__(self) -> WorkBudget:
+        self._tokens.append(_ACTIVE.set(self))
+        return self
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        _ACTIVE.reset(self._tokens.pop())
+
+
+_ACTIVE: Final[ContextVar[WorkBudget | None]] = ContextVar("work_budget", default=None)
+
+
+def current_budget() -> WorkBudget:
+    """Return the budget of the request that is being checked, or a new one outside such a check."""
+    return _ACTIVE.get() or WorkBudget()
+
+
+def charge(work: int) -> None:
+    """
+    Count work that is about to be done for the request that is being checked, if there is one.
+
+    Raises:
+        ClientError: The request has exceeded `WORK_MAX`. Each later call for it fails too.
+    """
+    budget = _ACTIVE.get()
+    if budget is not None:
+        budget.spent += work
+        if budget.spent > WORK_MAX:
+            raise ClientError(400, TOO_MUCH_WORK)
