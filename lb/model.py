@@ -262,6 +262,7 @@ class Listener:
     tls: ListenerTls | None = None
     proxy_protocol: bool = False  # connections begin with a PROXY header
     http2: bool = True
+    http2_age_max: float = 0.0  # in seconds; 0 means no limit
     http3: bool = False
     http3_port: int | None = None  # The UDP port to advertise, if it differs from that of the address.
     plugins: tuple[PluginUse, ...] = ()
@@ -550,6 +551,7 @@ class Upstream:
     host_header: str = "preserve"
     limits: UpstreamLimits = field(default_factory=UpstreamLimits)
     tls: UpstreamTls = field(default_factory=UpstreamTls)
+    websocket_age_max: float = 0.0  # in seconds; 0 means no limit
     outlier: Outlier = field(default_factory=Outlier)
     slow_start: float = 0.0  # seconds to ramp up to full weight
     proxy_protocol: str = "off"  # The PROXY header to send to backends: `off`, `v1` or `v2`.

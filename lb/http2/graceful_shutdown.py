@@ -48,6 +48,7 @@ class GracefulShutdown:
 
     __slots__ = (
         "_final_at",
+        "_fragile_drain_s",
         "_is_fragile",
         "_notice_at",
         "_started_at",
@@ -59,6 +60,7 @@ class GracefulShutdown:
         self.has_started = False
         self.holds_requests = False
         self._is_fragile = False  # A GOAWAY makes this client fail its in-flight requests.
+        self._fragile_drain_s = FRAGILE_DRAIN_S
         self._started_at = inf
         self._notice_at = inf
         self._final_at = inf
@@ -82,6 +84,17 @@ class GracefulShutdown:
         self.has_started = True
         self._started_at = now
 
+    def start_if_harmless(self, now: float, longest_request_s: float) -> bool:
+        """
+        Start a shutdown that is not urgent, and so must fail no request. Return `has_started`.
+
+        If a request has already run for longer than a hold lasts, holds would only delay the others.
+        """
+        if not self.has_started and not (self._is_fragile and longest_request_s > HOLD_S):
+            self._fragile_drain_s = inf
+            self.start(now)
+        return self.has_started
+
     def advance(self, now: float, open_streams: int, unstarted: int = 0) -> ShutdownAction:
         """
         Return the next action of a shutdown that has started. The caller must carry it out.
@@ -89,7 +102,7 @@ class GracefulShutdown:
         `unstarted` is the number of open streams whose requests have not started.
         """
         elapsed = now - self._started_at
-        if self._is_fragile and elapsed < FRAGILE_DRAIN_S:
+        if self._is_fragile and elapsed < self._fragile_drain_s:
             self.holds_requests = not open_streams or elapsed % HOLD_EVERY_S < HOLD_S
             return ShutdownAction.HOLD_REQUESTS if self.holds_requests else ShutdownAction.START_REQUESTS
         if self._is_fragile and not unstarted and not self.has_sent_notice:

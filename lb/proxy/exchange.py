@@ -797,7 +797,7 @@ class Exchange(FilterExchange):
         self.deadline = NEVER  # The tunnel has its own idle timeout.
         if self.hooks is not None:
             head = self.hooks.modify_upgrade(head)
-        self.set_filters(Tunnel(self, self._backend, now))
+        self.set_filters(Tunnel(self, self._backend, self._upstream.policy.websocket_age_max, now))
         if self.request_complete:  # Otherwise the request body must finish first (RFC 9110 7.8).
             self._open_tunnel()
         if self.worker.log_wants_response_head and self._route.access_log:

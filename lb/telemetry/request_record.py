@@ -83,6 +83,7 @@ OUTCOME_DESCRIPTIONS: Final = {
         "A tunnel, such as a WebSocket or a TCP connection, was idle for `timeouts.tunnel`, or the client of"
         " a TCP connection stayed idle after the backend had closed."
     ),
+    "websocket_age": "Accord closed a WebSocket that had reached `websocket_age_max`.",
     "shutdown": (
         "Accord aborted the request because the instance was shutting down, or because the "
         "backend was being drained or removed (503)."

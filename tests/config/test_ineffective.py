@@ -38,6 +38,7 @@ def config_with(settings: str) -> str:
         ("u.limits.queue = 5", "limits.queue has no effect"),
         ("u.limits.queue_timeout = '5s'", "limits.queue_timeout has no effect"),
         ("u.retries = { attempts = 1, statuses = 503 }", "retries.statuses has no effect"),
+        ("u.protocol = 'h2'; u.websocket_age_max = '1h'", "websocket_age_max has no effect"),
         ("upstream_defaults.outlier.errors = 0; u.outlier.eject = '1m'", "outlier.eject has no effect"),
         ("u.protocol = 'h2'; u.keepalive.idle_max = 0", "keepalive.idle_max has no effect"),
         ("u.tls.server_name = 'a.example'", "would be sent as plain text"),

@@ -238,6 +238,8 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
             " request line",
             "increase limits.header_size too",
         )
+    if listener.http2_age_max and not listener.http2:
+        yield no_effect_finding("http2_age_max", "with http2 = false")
     on_unix = [address.startswith("unix:") for address in listener.address]
     if all(on_unix) and limits.connections_per_client and not listener.proxy_protocol:
         yield no_effect_finding(
@@ -396,6 +398,10 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
             yield no_effect_finding(
                 key, "while [upstream_defaults] disables outlier detection", "add errors = 5 to outlier"
             )
+    if upstream.protocol in ("h2", "fastcgi") and upstream.websocket_age_max and own("websocket_age_max"):
+        yield no_effect_finding(
+            "websocket_age_max", f'with protocol = "{upstream.protocol}", which has no WebSockets'
+        )
     if upstream.protocol == "h2" and own("keepalive.idle_max"):
         yield no_effect_finding(
             "keepalive.idle_max",

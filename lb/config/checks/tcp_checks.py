@@ -28,11 +28,12 @@ _HTTP_LISTENER_KEYS: Final = (
     "ready_path", "http2", "plugins", "error_pages", "replace_errors", "pass_client_cert",
     "limits.header_size", "limits.header_count", "limits.request_line_size", "limits.concurrent_streams",
     "limits.body_rate_min", "timeouts.stall", "timeouts.idle", "http3", "http3_port",
-    "client_ip_header", "scheme_header", "scheme", "trusted_headers",
+    "client_ip_header", "scheme_header", "scheme", "trusted_headers", "http2_age_max",
 )  # fmt: skip
 _HTTP_UPSTREAM_KEYS: Final = (
     "host_header", "protocol", "via", "underscores_in_headers", "buffer", "keepalive", "retries.budget",
     "retries.statuses", "retries.non_idempotent", "timeouts.response_header", "timeouts.stall",
+    "websocket_age_max",
 )  # fmt: skip
 _BALANCING_KEYS: Final = ("balance", "slow_start", "outlier", "panic_threshold", "health.close")
 _USE_ALLOW: Final = 'to restrict clients, use allow = ["10.0.0.0/8"]'

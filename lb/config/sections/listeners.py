@@ -17,6 +17,7 @@ from lb.config.values.section import (
     NameStr,
     OneOrMany,
     PositiveSeconds,
+    Seconds,
     Section,
     internal_field,
     setting,
@@ -191,6 +192,12 @@ class Listener(SectionWithInternalFields):
         True,
         "Enable HTTP/2 for clients. With TLS, HTTP/2 is negotiated by ALPN. Without TLS, clients must use"
         " prior knowledge (h2c).",
+    )
+    http2_age_max: Seconds = setting(
+        0.0,
+        "Maximum age of a client's HTTP/2 connection, less up to 20% of random jitter. Accord then asks the"
+        ' client to reconnect (GOAWAY), and lets its requests finish. `"0s"` means no limit.',
+        "30m",
     )
     http3: Bool = setting(
         False,

@@ -119,13 +119,23 @@ class Health(Section):
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
     )
-    interval: PositiveSeconds = setting(5.0, "Time between health checks, with up to 20% of random jitter.")
+    interval: PositiveSeconds = setting(
+        5.0,
+        "Time between health checks, with up to 20% of random jitter."
+        " After a check that contradicts a backend's status, Accord checks at least every second, until the"
+        " status changes or a check confirms it.",
+    )
     timeout: PositiveSeconds = setting(2.0, "Timeout for one health check, including the time to connect.")
     rise: Annotated[int, Integer(1, 100)] = setting(
-        2, "Number of consecutive successful checks that mark a backend healthy."
+        2,
+        "Number of consecutive successful checks that mark a backend healthy."
+        " They run about a second apart, or at `interval` if that is shorter.",
     )
     fall: Annotated[int, Integer(1, 100)] = setting(
-        3, "Number of consecutive failed checks that mark a backend unhealthy."
+        3,
+        "Number of consecutive failed checks that mark a backend unhealthy."
+        " They run about a second apart, or at `interval` if that is shorter, so raise `fall` to tolerate a"
+        " longer outage.",
     )
     expect: Annotated[str, StatusCodeRanges()] = setting(
         "200-399", "Status codes that count as a successful check."
@@ -307,7 +317,9 @@ class Keepalive(Section):
         " can keep extra connections for up to five seconds.",
     )
     idle_timeout: Seconds = setting(
-        4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
+        4.0,
+        "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
+        " A backend's `Keep-Alive` header can shorten this time, but never extends it.",
     )
 
 
@@ -506,6 +518,12 @@ class UpstreamKeys(Section):
     )
     health: Health | None = setting(
         None, "Active health checks, which probe each backend periodically.", {"path": "/healthz"}
+    )
+    websocket_age_max: Seconds = setting(
+        0.0,
+        "Maximum age of a WebSocket, less up to 20% of random jitter. Accord then closes it, so that its"
+        ' client can reconnect to another backend or instance. `"0s"` means no limit.',
+        "6h",
     )
     outlier: Outlier = setting(
         Outlier(),

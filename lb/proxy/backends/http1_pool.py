@@ -16,7 +16,6 @@ from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.worker_state import WorkerState
 
 KEEPALIVE_REQUESTS_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
-IDLE_HINT_MAX_S: Final = 60.0
 FOLLOW_S_MAX: Final = 0.05  # An older pending connection says too little about a new one.
 SURPLUS_IDLE_S: Final = 5.0  # How long a worker that is behind keeps a connection beyond `idle_max`.
 
@@ -236,7 +235,7 @@ class Http1Pool(Pool):
         hint = connection.idle_hint
         # Stay just under the backend's Keep-Alive timeout, so that its close cannot race with the
         # next request.
-        seconds = self._idle_s if hint < 0 else min(hint - 1.0, IDLE_HINT_MAX_S)
+        seconds = self._idle_s if hint < 0 else min(hint - 1.0, self._idle_s)
         if now < self.avoid_race_until:
             seconds = min(seconds, self._idle_estimator.max_idle_s(now))
         if is_surplus:

@@ -19,6 +19,7 @@ from lb.http.websocket import GOING_AWAY, FrameTracker
 from lb.http1.framing import BytesLike
 from lb.proxy.backends.connection import ResponseSource
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
+from lb.proxy.sockets.age_limit import AgeLimit
 from lb.proxy.sockets.deadlines import NEVER
 
 KEEPALIVE_IDLE_S: Final = 60
@@ -31,6 +32,7 @@ class Tunnel(ResponseFilter):
     """One tunnel, which closes once both sides have been idle for `tunnel_timeout_s` seconds."""
 
     __slots__ = (
+        "_age_limit",
         "_backend",
         "_client_frames",
         "_exchange",
@@ -39,12 +41,20 @@ class Tunnel(ResponseFilter):
     )  # fmt: skip
     __deletable__ = ("_backend", "_exchange")  # For mypyc.
 
-    def __init__(self, exchange: FilterExchange, backend: ResponseSource, now: float) -> None:
+    def __init__(self, exchange: FilterExchange, backend: ResponseSource, age_max: float, now: float) -> None:
+        """A WebSocket also closes after about `age_max` seconds, unless that is 0."""
         self._exchange, self._backend = exchange, backend
         self._idle_s = exchange.tunnel_timeout_s
         self.deadline = now + self._idle_s
         self._client_frames = FrameTracker() if exchange.upgrade == WEBSOCKET else None
-        exchange.worker.deadlines.watch(self)
+        worker = exchange.worker
+        worker.deadlines.watch(self)
+        self._age_limit: AgeLimit | None = None
+        if age_max and exchange.upgrade == WEBSOCKET:
+            self._age_limit = AgeLimit(age_max, self._on_too_old, worker.deadlines, worker.rng)
+
+    def _on_too_old(self, now: float) -> None:
+        self._exchange.end_early(Reply(503, "websocket_age"))
 
     def on_deadline(self, now: float) -> None:
         """Close the tunnel on its idle timeout."""
@@ -76,6 +86,9 @@ class Tunnel(ResponseFilter):
     def close(self) -> None:
         self.deadline = NEVER
         self._exchange.worker.deadlines.unwatch(self)
+        if self._age_limit is not None:
+            self._age_limit.cancel()
+            self._age_limit = None
         del self._exchange, self._backend
 
 

@@ -20,7 +20,7 @@ from harness.wire.proxy import (
     response_script,
     until,
 )
-from lb.model import Drain, Endpoint, Listener, State, Upstream, UpstreamLimits
+from lb.model import Drain, Endpoint, Keepalive, Listener, State, Upstream, UpstreamLimits
 from lb.proxy import exchange, live_config
 from lb.proxy.backends import http1, idle_estimator
 from lb.proxy.backends.http1_pool import Http1Pool
@@ -107,6 +107,19 @@ def test_own_idle_timeout_is_not_taken_for_that_of_the_backend() -> None:
 
         assert proxy.call(expire_and_acquire) is None
         assert pool.avoid_race_until == 0
+
+
+@pytest.mark.parametrize(("announced", "seconds"), [(55, 40.0), (31, 30.0)])
+def test_keep_alive_header_only_shortens_the_idle_timeout(announced: int, seconds: float) -> None:
+    script = response_script(response(b"ok", b"Keep-Alive: timeout=%d" % announced))
+    policy = Upstream("app", keepalive=Keepalive(idle_timeout=40.0))
+    with Origin(script) as origin, Proxy([origin], upstream=policy) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        until(lambda: proxy.idle == 1, "the connection to be pooled")
+        pool = proxy.backends[0].pool
+        assert isinstance(pool, Http1Pool)
+
+        assert pool._idle[0].deadline - pool._idle[0].idle_since == pytest.approx(seconds)
 
 
 def answering_once(connection: Connection, number: int) -> None:
