@@ -21,7 +21,7 @@ HTTP3_CADDY ?= out/caddy/bin/caddy
 BASE ?=
 BUILDS = --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--also base=$(BASE))
 
-.PHONY: compare cluster footprint instructions instructions-python php reloads servers
+.PHONY: balancing compare cluster footprint instructions instructions-python php reloads servers
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -40,6 +40,9 @@ compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy
 	  $(BIN)/python bench/proxying/compare.py $$options $(BUILDS) --only nginx,haproxy,caddy,accord,accord-pure \
 	    --rounds 3 --seconds 3 --out out/part.md $(OPTIONS) && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done
+
+balancing: compiled balancing-packages ## Compare how well Accord, nginx and HAProxy balance (about 10 minutes)
+	$(BIN)/python bench/balancing/quality.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)
 
 cluster: $(VENV)/.installed etcd-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
 	$(BIN)/python bench/clustering/cluster_vs_etcd.py --out out/cluster.md $(OPTIONS)

@@ -237,6 +237,12 @@ case ${1-} in
     need_application_servers
     install_missing
     ;;
+  balancing)
+    need haproxy haproxy
+    need nginx nginx-light
+    need_php_fpm
+    install_missing
+    ;;
   bench)
     need caddy caddy
     need h2load nghttp2-client
@@ -296,7 +302,7 @@ case ${1-} in
     ;;
   *)
     echo "Usage: $0 GROUP" >&2
-    echo "The groups are venv, compiler, test, integration, frameworks, php, servers, bench, day, etcd, instructions, deb, release, apt, skopeo and gh." >&2
+    echo "The groups are venv, compiler, test, integration, frameworks, php, servers, balancing, bench, day, etcd, instructions, deb, release, apt, skopeo and gh." >&2
     exit 2
     ;;
 esac

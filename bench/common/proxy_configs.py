@@ -293,9 +293,14 @@ def checkout_lb() -> str:
     return shlex.join([sys.executable, "-P", "-c", "from lb.cli import main; main()"])
 
 
+def add_lb_argument(parser: argparse.ArgumentParser) -> None:
+    """Add the option that selects one build of Accord."""
+    parser.add_argument("--lb", type=_absolute, default=checkout_lb(), help="the command that runs Accord")
+
+
 def add_build_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that select the builds of Accord."""
-    parser.add_argument("--lb", type=_absolute, default=checkout_lb(), help="the command that runs Accord")
+    add_lb_argument(parser)
     parser.add_argument(
         "--also",
         type=_named_build,

@@ -1,0 +1,1 @@
+"""The benchmark of how well proxies balance. `quality.py` runs it."""

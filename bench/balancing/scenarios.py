@@ -1,0 +1,169 @@
+"""The rows of the balancing benchmark: their backends, faults and requests. Times are in seconds."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
+
+FOREVER = 1e6
+INSTANT = 0.001
+KEYS = 200  # The number of distinct values by which a row can hash.
+POST_SHARE = 0.2
+DEMAND_FACTOR_MAX = 30  # No demand exceeds this multiple of the mean.
+
+
+class Request(NamedTuple):
+    """A planned request. Only the kind "work" needs a slot of a backend, and is measured."""
+
+    at: float
+    demand: float  # The time that a healthy backend needs for it.
+    kind: Literal["work", "poison", "poll", "stream"]
+    key: int = 0
+    method: str = "GET"
+
+
+class Outcome(NamedTuple):
+    """How a request ends. The status is 0 if the client gave up, and -1 if the connection was lost."""
+
+    seconds: float
+    status: int = 200
+
+
+class Moment(NamedTuple):
+    """The time at which a backend starts to work on a request."""
+
+    now: float  # Since the start of the run.
+    progress: float  # The same as a fraction of the run.
+    in_use: float  # Since the backend's first request.
+
+
+Fault = Callable[[Moment, float], Outcome]  # The second argument is the demand.
+
+
+def healthy(_: Moment, demand: float) -> Outcome:
+    """Work normally."""
+    return Outcome(demand)
+
+
+def slows_down(moment: Moment, demand: float) -> Outcome:
+    """Work ten times slower for a third of the run."""
+    return Outcome(10 * demand if 0.2 <= moment.progress < 0.53 else demand)
+
+
+def stalls(moment: Moment, demand: float) -> Outcome:
+    """Freeze for the last two seconds of every ten."""
+    phase = (moment.now + 4) % 10
+    return Outcome(demand + min(2, 10 - phase) if phase + demand > 8 else demand)
+
+
+def warms_up(moment: Moment, demand: float) -> Outcome:
+    """Work eight times slower at first, and reach the normal speed after ten seconds of use."""
+    return Outcome(demand * max(1, 8 - 0.7 * moment.in_use))
+
+
+def breaks(status: int, seconds: float = INSTANT, start: float = 0.2) -> Fault:
+    """Return a fault that gives every request the same outcome, from a fraction of the run onwards."""
+    return lambda moment, demand: Outcome(seconds, status) if moment.progress >= start else Outcome(demand)
+
+
+def arrivals(rng: random.Random, rate: float, seconds: float) -> Iterator[float]:
+    """Yield the times of a Poisson process with `rate` events per second."""
+    now = 0.0
+    while (now := now + rng.expovariate(rate)) < seconds:
+        yield now
+
+
+def poison_bursts(rng: random.Random, seconds: float) -> list[Request]:
+    """Return bursts of requests that fail on every backend."""
+    starts = arrivals(rng, 0.25, seconds)
+    return [Request(start + number / 200, INSTANT, "poison") for start in starts for number in range(30)]
+
+
+def long_polls(rng: random.Random, seconds: float) -> list[Request]:
+    """Return requests that wait for seconds without occupying a slot."""
+    return [Request(at, rng.uniform(1, 9), "poll") for at in arrivals(rng, 10, seconds)]
+
+
+def idle_streams(_: random.Random, seconds: float) -> list[Request]:
+    """Return event streams that open in the first four seconds."""
+    return [Request(number / 40, FOREVER, "stream") for number in range(160) if number / 40 < seconds]
+
+
+@dataclass(frozen=True)
+class Row:
+    """One scenario."""
+
+    about: str
+    fault: Fault = healthy  # It applies to the first backend.
+    slots: tuple[int, ...] = (4, 4, 4, 4)  # How many requests each backend can work on at once.
+    load: float = 0.6  # The fraction of all slots that would be busy without a fault.
+    mean: float = 0.2  # The demands are log-normal, with this mean.
+    sigma: float = 0.5
+    weighted: bool = False  # The config has weights in proportion to the slots.
+    limit: int = 0  # The config limits the requests per backend, if the proxy has a queue.
+    hot: float = 0.0  # The config hashes a key, and one key has this share of the requests.
+    checked: bool = False  # The config has an active health check.
+    joins: float = 0.0  # The first backend refuses connections for this fraction of the run.
+    extra: Callable[[random.Random, float], list[Request]] | None = None  # Requests that are not measured.
+    server: Literal["model", "gunicorn", "php-fpm"] = "model"
+    link_delay: float = 0.0  # The delay between the instances, in each direction.
+    skew: float = 0.0  # The first instance's share of the connections, if they are not spread evenly.
+
+    @property
+    def rate(self) -> float:
+        """The measured requests per second."""
+        return self.load * sum(self.slots) / self.mean
+
+
+SINGLE = Row("12 backends with one slot each, 80 % load", slots=(1,) * 12, load=0.8, mean=0.3, sigma=0.8)
+SLOW = Row("one backend is 10 times slower for a third of the run", slows_down)
+ROWS = {
+    "equal": Row("equal backends, 80 % load, heavy-tailed demand", slots=(2,) * 8, load=0.8, sigma=1.2),
+    "sizes": Row("2, 2, 4 and 8 slots, without weights", slots=(2, 2, 4, 8)),
+    "weights": Row("the same slots with weights, 80 % load", slots=(2, 2, 4, 8), load=0.8, weighted=True),
+    "slow": SLOW,
+    "500": Row("one backend starts to return 500 at once", breaks(500)),
+    "404": Row("one backend starts to return 404 at once", breaks(404)),
+    "wrong": Row("one backend returns a wrong page at once, with a good status", breaks(203)),
+    "stall": Row("one backend freezes for 2 s in every 10 s", stalls),
+    "hang": Row("one backend hangs, but passes its check", breaks(200, FOREVER), checked=True),
+    "cold": Row("one backend joins, and warms up in 10 s", warms_up, checked=True, joins=0.2),
+    "single": SINGLE,
+    "limit": replace(SINGLE, about="`single` with a limit of one request per backend", limit=1),
+    "limit500": replace(SINGLE, about="`limit`, and one backend returns 500", limit=1, fault=breaks(500)),
+    "hot": Row("hashing, and one key has 30 % of the requests", hot=0.3),
+    "quiet": Row("6 requests a second for 4 single slots", slots=(1,) * 4, load=0.45, mean=0.3),
+    "quiet503": Row("4 requests a second, and one backend returns 503", breaks(503, start=0), load=0.05),
+    "poison": Row("80 % load, and bursts for a URL that fails everywhere", load=0.8, extra=poison_bursts),
+    "polls": Row("about 50 long polls, which look like any other request", extra=long_polls),
+    "streams": Row("160 idle event streams, and one backend drops its share", extra=idle_streams),
+}
+CLUSTER_ROWS = {
+    "short": Row("requests of 5 ms for 4 single slots", slots=(1,) * 4, mean=0.005, sigma=0.8),
+    "distant": replace(SINGLE, about="`single` with 50 ms between the instances", link_delay=0.05),
+    "skewed": replace(SINGLE, about="`single` with 90 % of the traffic on one instance", skew=0.9),
+}
+SERVER_ROWS = {
+    "single-gunicorn": replace(SINGLE, about="`single` with gunicorn", server="gunicorn"),
+    "slow-gunicorn": replace(SLOW, about="`slow` with gunicorn", server="gunicorn"),
+    "single-php": replace(SINGLE, about="`single` with PHP-FPM", server="php-fpm"),
+    "slow-php": replace(SLOW, about="`slow` with PHP-FPM", server="php-fpm"),
+}
+ALL_ROWS = ROWS | CLUSTER_ROWS | SERVER_ROWS
+
+
+def workload(row: Row, seconds: float, seed: int) -> list[Request]:
+    """Return the requests of one run, in the order of their arrival."""
+    rng = random.Random(seed)
+    requests = []
+    for at in arrivals(rng, row.rate, seconds):
+        factor = rng.lognormvariate(-math.pow(row.sigma, 2) / 2, row.sigma)
+        key = 0 if rng.random() < row.hot else rng.randrange(1, KEYS)
+        method = "POST" if rng.random() < POST_SHARE else "GET"
+        requests.append(Request(at, row.mean * min(DEMAND_FACTOR_MAX, factor), "work", key, method))
+    if row.extra is not None:
+        requests += row.extra(rng, seconds)
+    return sorted(requests)
