@@ -540,7 +540,7 @@ class Upstream:
     """An upstream's settings. Its backends come separately, from the registry."""
 
     name: str
-    balance: str = "round_robin"
+    balance: str = "auto"
     hash_by: str = "client_ip"
     checked: bool = False  # has an active health check; endpoints are `checking` until a result
     panic_threshold: float = 0.3

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
+from lb.balance.auto import Auto
 from lb.balance.balancer import Balancer, C, Candidate
 from lb.balance.consistent_hash import ConsistentHash
 from lb.balance.least_requests import LeastRequests
@@ -23,9 +24,10 @@ from lb.balance.two_choices import TwoChoices
 if TYPE_CHECKING:
     import random
 
-__all__ = ["POLICIES", "Balancer", "Candidate", "make_balancer"]
+__all__ = ["LOAD_BLIND_POLICIES", "POLICIES", "Balancer", "Candidate", "make_balancer"]
 
 POLICIES: Final[dict[str, type[Balancer[Candidate]]]] = {
+    "auto": Auto,
     "round_robin": RoundRobin,
     "random": RandomChoice,
     "least_requests": LeastRequests,
@@ -33,6 +35,7 @@ POLICIES: Final[dict[str, type[Balancer[Candidate]]]] = {
     "hash": ConsistentHash,
     "peak_ewma": PeakEwma,
 }
+LOAD_BLIND_POLICIES: Final = frozenset({"round_robin", "random", "hash"})  # These ignore load and errors.
 NO_PLUGIN_POLICIES: Final[Mapping[str, Any]] = MappingProxyType({})
 
 

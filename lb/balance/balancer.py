@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 from lb.support.mypyc import mypyc_attr
 
 if TYPE_CHECKING:
     import random
+
+COMPARED_MAX: Final = 16  # The candidates whose load is compared for one request.
 
 
 class Candidate(Protocol):
@@ -25,8 +27,15 @@ class Candidate(Protocol):
     address: str
     weight: int
     backup: bool
-    in_flight: int  # active requests; maintained by the caller
     latency: float  # seconds; 0 until there is a sample; maintained by `PeakEwma`
+
+    @property
+    def in_flight(self) -> int:
+        """
+        The requests, streams and connections that all workers of the instance have open to the endpoint.
+
+        Recent errors count too, or an endpoint that fails at once would look idle.
+        """
 
 
 C = TypeVar("C", bound=Candidate)
@@ -77,10 +86,10 @@ class Balancer(Generic[C]):
         raise NotImplementedError
 
     def on_request_start(self, candidate: C) -> None:
-        """Called when a request starts, after the candidate's `in_flight` has been incremented."""
+        """Called when a request starts in this worker, after the candidate's `in_flight` has risen."""
 
     def on_request_end(self, candidate: C) -> None:
-        """Called when a request ends, after the candidate's `in_flight` has been decremented."""
+        """Called when a request ends in this worker, after the candidate's `in_flight` has fallen."""
 
     def observe(self, candidate: C, seconds: float, now: float) -> None:
         """Called with the latency of a request to `candidate`, in seconds."""

@@ -31,6 +31,7 @@ from typing import Final
 
 from lb.balance.client_deadline_failures import failed_at_client_deadline, may_result_from_deadline
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
+from lb.balance.load import NOT_ACTIVE
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
     CONNECT_FAILURES,
@@ -146,6 +147,7 @@ class Exchange(FilterExchange):
         "_continue_sent",
         "_counted_active",
         "_endpoint",
+        "_is_set_aside",
         "_key",
         "_preferred",
         "_queue_entry",
@@ -219,8 +221,8 @@ class Exchange(FilterExchange):
         self._queue_entry: QueuedRequest | None = None
         self._connecting: ConnectionWaiter | None = None
         self._backend: ResponseSource | None = None
-        self._request_sent = False
-        self.reused = False
+        self._request_sent = self.reused = False
+        self._is_set_aside = False  # See `EndpointLoad.set_aside`.
         self.started = self._attempt_started = started
         self.status = 0
         self.bytes_in = self.bytes_out = self.body_out = 0
@@ -286,6 +288,8 @@ class Exchange(FilterExchange):
         upstream.active += 1
         self._counted_active = True
         self._tried = self.excluded
+        if self.upgrade or (upstream.load.has_lasting and _asks_for_events(self.head)):
+            self._key += upstream.stream_key
         if self._route.timeout:
             self.deadline = self.started + self._route.timeout
             self.worker.deadlines.watch(self)
@@ -522,6 +526,9 @@ class Exchange(FilterExchange):
         self.backend_key = endpoint.key
         self.endpoint_name = endpoint.name
         self._attempt_started = now
+        if (self._preferred is not None or self._client.pinned is not None) and not self._is_set_aside:
+            self._is_set_aside = True  # A client can aim such requests, so they must not move other clients.
+            endpoint.load.set_aside(now, was_selected=False)
         pool, pool_key = endpoint.pool, DEFAULT_KEY
         if pool.is_keyed:
             pool_key = self._pool_key(endpoint)
@@ -634,6 +641,8 @@ class Exchange(FilterExchange):
             return
         self.first_byte_s = now - self._attempt_started
         self._response_head = head
+        if self._endpoint is not None:
+            self._endpoint.load.has_answered = True
         if self._body is not None:
             self._body.discard_replay_data()
         if head.fields.accel_redirect:
@@ -788,6 +797,9 @@ class Exchange(FilterExchange):
         self._state = _RESPONDING
         self.status = self.effective_status = head.status
         self.first_byte_s = seconds = now - self._attempt_started
+        if self._endpoint is not None and not self._is_set_aside:
+            self._is_set_aside = True
+            self._upstream.record_tunnel(self._endpoint, self._attempt_started, now)
         if self._upstream.deploy is not None and self._endpoint is not None:  # A tunnel can outlast a deploy.
             is_sticky = self._preferred is not None
             self._key = self._upstream.deploy.record(
@@ -1018,7 +1030,13 @@ class Exchange(FilterExchange):
 
     def _count_if_abandoned(self, now: float) -> None:
         """Count an "abandoned" error if the client left after a long wait for the backend."""
-        if self._backend_wait_s(now) > ABANDONED_S and self._endpoint is not None:
+        waited_s = self._backend_wait_s(now)
+        if waited_s > 0 and self._endpoint is not None and not self._is_set_aside:
+            if waited_s > ABANDONED_S:
+                self._upstream.record_failure(self._endpoint, now - waited_s, now)
+            else:
+                self._endpoint.load.record_cancellation(now - waited_s, now)
+        if waited_s > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
             if self._upstream.deploy is not None:
                 is_sticky = self._preferred is not None
@@ -1168,12 +1186,14 @@ class Exchange(FilterExchange):
             self._key = self._upstream.deploy.record(
                 self._key, endpoint, fault, status, seconds or 0.0, now, is_sticky=self._preferred is not None
             )
-        if fault is _SUCCESS:
-            self._upstream.end_attempt(endpoint, seconds or 0.0, now)
-        elif fault is _NEUTRAL:
-            self._upstream.end_attempt(endpoint, 0.0, now)
-        else:
-            self._upstream.end_failed_attempt(endpoint, seconds or now - self._attempt_started, now)
+        started = self._attempt_started
+        if self._is_set_aside:
+            started, self._is_set_aside = NOT_ACTIVE, False
+        elif fault is _SUCCESS and self.effective_status < 400:
+            self._upstream.record_success(endpoint, started, seconds or 0.0, now)
+        elif fault is not _NEUTRAL:
+            self._upstream.record_failure(endpoint, started, now)
+        self._upstream.end_attempt(endpoint, started)
 
     def _finish(self, outcome: str, now: float, *, abort: bool = False) -> None:
         """Count and log the request, and notify the client side. `abort` aborts the response."""
@@ -1412,6 +1432,11 @@ class BackgroundExchange(Exchange):
 
     def _count_and_log(self, outcome: str, now: float) -> None:
         pass
+
+
+def _asks_for_events(head: RequestHead) -> bool:
+    """Whether a request looks like that of an EventSource. This is quick rather than exact."""
+    return head.method == b"GET" and b"text/event-stream" in head.fields.forwarded
 
 
 def _apply_header_policy(

@@ -617,6 +617,7 @@ class LiveConfig:
         self._static_roots.on_tick()
         self.cache.on_tick(now)
         self.tcp_routes.flush()
+        self._worker.loads.mark_present(now)
         force_drained: set[LiveEndpoint] = set()
         soft_drained: set[LiveEndpoint] = set()
         unavailable: set[LiveEndpoint] = set()

@@ -27,6 +27,7 @@ from lb.ipc import worker_messages as link
 from lb.ipc.channel import FrameStream
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta
+from lb.ipc.load_memory import map_load_memory
 from lb.ipc.relay_rules import RelayRules
 from lb.ipc.shared_counts import SharedCounts
 from lb.ipc.shared_table import SharedTableMemory
@@ -243,7 +244,7 @@ class Worker:
 
     def _initialise(self, message: msg.InitWorker, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
-        metrics, counts, tables, cache, invalidations, rules, *snapshot = fds
+        metrics, counts, loads, tables, cache, invalidations, rules, *snapshot = fds
         self._apply_settings(message.settings)
         server = ProxyServer(
             self._loop,
@@ -254,6 +255,7 @@ class Worker:
             SharedTableMemory(tables).table,
             SharedCounts(counts, self._slot, message.settings.workers),
         )
+        server.worker.loads = map_load_memory(loads, self._slot, message.settings.workers)
         server.config.cache.use_shared_memory(cache, invalidations, message.supervisor_pid)
         server.config.purges.unknown_before = monotonic()
         server.ready = not message.stopping

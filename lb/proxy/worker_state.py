@@ -12,6 +12,7 @@ from lb.http.local_reply import render_reply
 from lb.http.message import RequestHead
 from lb.http.reply import Reply
 from lb.http2.memory_budget import MemoryBudget
+from lb.ipc.load_memory import map_load_memory
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import Listener, TicketSecrets
 from lb.proxy.access_log import AccessLogWriter
@@ -49,6 +50,7 @@ class WorkerState:
     ) -> None:
         self.loop = loop
         self.meters = meters
+        self.loads = map_load_memory()  # The load records. Replace this before creating any upstream.
         self.counts = SharedCounts()  # For the limits that apply to all workers together.
         self.view = meters.view
         self.rng = rng

@@ -12,6 +12,7 @@ from typing import Protocol
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.channel import Channel, close_fds
 from lb.ipc.invalidations import create_invalidation_memory
+from lb.ipc.load_memory import create_load_memory
 from lb.ipc.shared_counts import create_counts_memory
 from lb.ipc.shared_table import create_table_memory
 from lb.supervisor.children import Backoff, Child
@@ -85,6 +86,7 @@ class InstanceState:
     controller: Child | None = None
     snapshot_fds: Sequence[int] = ()  # file descriptors of the latest worker config snapshot
     counts: int = field(default_factory=create_counts_memory)  # shared memory for the instance's limits
+    loads: int = field(default_factory=create_load_memory)  # shared memory for the load of the endpoints
     tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins
     cache: int = field(default_factory=lambda: create_growable_memfd("lb-cache"))  # The workers size it.
     invalidations: int = field(default_factory=lambda: create_invalidation_memory(os.getpid()))

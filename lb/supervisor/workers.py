@@ -136,6 +136,7 @@ class WorkerManager:
         child.stage = ChildStage.INITIALIZED
         shared = [
             instance.counts,
+            instance.loads,
             instance.tables,
             instance.cache,
             instance.invalidations,

@@ -5,9 +5,12 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import cached_property
 from heapq import heappop, heappush
 
 from lb.balance import Balancer
+from lb.balance.load import EndpointLoad, UpstreamLoad
+from lb.balance.record_table import RecordTable, table_bytes
 
 
 class Backend:
@@ -25,6 +28,12 @@ class Backend:
 
     def __repr__(self) -> str:
         return f"{self.key}={self.weight}{'b' if self.backup else ''}"
+
+    @cached_property
+    def load(self) -> EndpointLoad:
+        """An idle record, for `auto`. `simulation.py` has candidates whose records are in use."""
+        table = RecordTable(memoryview(bytearray(table_bytes(1, 2))), 0, 1, 2)
+        return EndpointLoad(UpstreamLoad(table, "app", 0.0), self.key, self.address, 0.0)
 
     @property
     def in_flight(self) -> int:

@@ -46,7 +46,7 @@ WEIGHTS = [
 def test_shares_are_weights(policy: str, weights: str) -> None:
     backends = backends_of(weights)
     balancer = make_balancer(policy, backends, random.Random(7))
-    exact = policy in {"round_robin", "least_requests"}
+    exact = policy in {"auto", "round_robin", "least_requests"}
     count = 20_000 if exact else 100_000
 
     served = Counter(backend.key for backend in serve(balancer, count))
@@ -79,7 +79,7 @@ def test_shares_follow_weights_in_a_large_pool(policy: str, count: int) -> None:
 
     expected = 52_000 / sum(weights.values())
     worst = max(abs(served[key] - expected * weight) for key, weight in weights.items())
-    if policy in {"round_robin", "least_requests"}:
+    if policy in {"auto", "round_robin", "least_requests"}:
         assert worst <= 2
     else:
         scatter = expected * 7 * (1 + (52_000 / SLOTS if policy == "hash" else 0))

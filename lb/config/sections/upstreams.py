@@ -502,7 +502,11 @@ class UpstreamKeys(Section):
     """The keys of an upstream that a site, or a site's route, accepts under the same names."""
 
     balance: Annotated[str, KeywordOrPluginName(tuple(POLICIES), aliases=(("weighted", "round_robin"),))] = (
-        setting("round_robin", "Load balancing algorithm. All algorithms take backend weights into account.")
+        setting(
+            "auto",
+            "Load balancing algorithm. All algorithms take backend weights into account."
+            " `auto` also avoids backends that are busy, slow or failing, and may improve in any version.",
+        )
     )
     hash_by: Annotated[str, RequestHashKey(("client_ip", "path"))] = setting(
         "client_ip",

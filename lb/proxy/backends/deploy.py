@@ -8,7 +8,7 @@ from hashlib import blake2b
 from math import log2
 from typing import Final
 
-from lb.balance import Balancer, make_balancer
+from lb.balance import LOAD_BLIND_POLICIES, POLICIES, Balancer, make_balancer
 from lb.balance.canary_analysis import GROUPS, StepCounts
 from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
@@ -212,10 +212,12 @@ def make_upstream_balancer(
     new_before = before.new if isinstance(before, TwoVersions) else None
     old = [live for live in usable if live.key not in deploy.new_keys]
     new = [live for live in usable if live.key in deploy.new_keys]
+    # An algorithm that avoids a broken new backend would hide it from the analysis.
+    new_policy = "round_robin" if policy in POLICIES and policy not in LOAD_BLIND_POLICIES else policy
     both: TwoVersions[LiveEndpoint] = TwoVersions((), rng)
     both.set_versions(
         make_balancer(policy, old, rng, old_before, plugins),
-        make_balancer(policy, new, rng, new_before, plugins),
+        make_balancer(new_policy, new, rng, new_before, plugins),
         deploy.new_keys,
         deploy.plan.new_groups,
     )

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from time import monotonic
 from types import SimpleNamespace
 from typing import Final, Protocol
 
-from lb.balance.failure_penalty import FailurePenalty
+from lb.balance.load import EndpointLoad
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
 from lb.ipc.shared_counts import SharedCount
 from lb.model import FAILING, HTTPS, Drain, Endpoint, Health, State, endpoint_authority
@@ -46,6 +47,7 @@ class LiveEndpoint:
     __slots__ = (
         "_closings",
         "_gauges",
+        "active_requests",
         "address",
         "authority",
         "backup",
@@ -53,7 +55,6 @@ class LiveEndpoint:
         "ejection",
         "ejections",
         "errors",
-        "failure_penalty",
         "failure_streak",
         "failures",
         "force_drain_at",
@@ -62,10 +63,10 @@ class LiveEndpoint:
         "health",
         "host",
         "id",
-        "in_flight",
         "in_trial",
         "key",
         "latency",
+        "load",
         "log_address",
         "name",
         "next_report_at",
@@ -85,15 +86,15 @@ class LiveEndpoint:
     errors: CounterSlotsByLabel[str]
     retries: CounterSlotsByLabel[str]
 
-    def __init__(self, endpoint: Endpoint, pool: Pool) -> None:
+    def __init__(self, endpoint: Endpoint, pool: Pool, load: EndpointLoad) -> None:
         self.key = endpoint.key
         self.address = endpoint.address
         self.log_address = "" if self.address == self.key else self.address  # for the access log
         self.pool = pool
         self.relays: set[OpenRelay] = set()  # TCP connections, which never enter the pool
         self.health = Health.UNCHECKED
-        self.in_flight = 0  # includes the failed requests in `failure_penalty`
-        self.failure_penalty = FailurePenalty()
+        self.active_requests = 0  # in this worker
+        self.load = load
         # consecutive failures of any kind; if non-zero, successes are reported too
         self.failure_streak = 0
         self.latency = 0.0
@@ -187,9 +188,9 @@ class LiveEndpoint:
             relay.limit_connect(now + REMOVED_CONNECT_S)
 
     @property
-    def active_requests(self) -> int:
-        """The number of requests in flight, excluding `failure_penalty`."""
-        return self.in_flight - self.failure_penalty.count
+    def in_flight(self) -> int:
+        """See `Candidate.in_flight`."""
+        return self.load.in_flight(monotonic())
 
     @property
     def can_serve(self) -> bool:

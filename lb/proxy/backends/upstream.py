@@ -16,10 +16,13 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from time import monotonic
 from typing import Final
 
-from lb.balance import Balancer, make_balancer
+from lb.balance import LOAD_BLIND_POLICIES, Balancer, make_balancer
+from lb.balance.auto import STREAM_KEY
 from lb.balance.client_deadline_failures import ClientDeadlineHistory
 from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
+from lb.balance.load import NOT_ACTIVE, EndpointLoad, UpstreamLoad
+from lb.balance.load_figures import typical_s
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
@@ -54,7 +57,6 @@ from lb.proxy.worker_state import WorkerState
 
 SLOW_START_STEP_S: Final = 1.0  # interval between weight updates during slow start
 REPORT_EVERY_S: Final = 0.5  # minimum interval between outlier reports for an endpoint
-LATENCY_WINDOW: Final = 16  # approximate number of responses in the moving average of latency
 METRICS_INIT_BATCH: Final = 25  # new endpoints whose metric series are allocated per batch
 METRICS_BACKLOG_MAX: Final = 100_000  # Further new endpoints get their series with their first request.
 
@@ -87,9 +89,9 @@ class LiveUpstream(EndpointSelector):
         self._warm_at = NEVER
         self.dispatcher = Dispatcher(name, name, worker)
         self._limit = 0  # concurrent requests per endpoint in all workers together; 0 means no limit
-        self._mean_latency_s = 0.0  # moving average of latency, for latency-based balancers
+        self.load = UpstreamLoad(worker.loads, name, monotonic())
+        self.stream_key = b""  # What a stream or a TCP connection adds to its key for the balancer.
         self.serves_non_grpc = False  # The upstream has served a response that was not gRPC.
-        self._penalised: set[LiveEndpoint] = set()  # endpoints with `failure_penalty`
         self.policy = Upstream(name)
         self._pool_class = _pool_class_for(self.policy.protocol)
         self._rule = UNRESTRICTED
@@ -111,6 +113,7 @@ class LiveUpstream(EndpointSelector):
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
         self._panic = meters.gauge("lb_upstream_panic", upstream=name)
         self.balancer: Balancer[LiveEndpoint] = make_balancer("round_robin", (), rng)
+        self._balancer_counts = self._balancer_observes = False  # A class attribute is slow to read.
         self._tls: tuple[tuple[UpstreamTls, str], ssl.SSLContext] | None = None
 
     def add_child(self, host: str) -> LiveUpstream:
@@ -118,6 +121,7 @@ class LiveUpstream(EndpointSelector):
         child = LiveUpstream(self.name, self._worker, self._reporter)
         child.id, child._parent = f"{self.name}/{host}", self
         child.dispatcher = Dispatcher(child.id, self.name, self._worker)
+        child.load = UpstreamLoad(self._worker.loads, child.id, monotonic())
         self.children[host] = child
         return child
 
@@ -148,6 +152,7 @@ class LiveUpstream(EndpointSelector):
         self._pool_class = _pool_class_for(policy.protocol)
         self.host_header, self.retry_statuses = policy.host_header, policy.retries.statuses
         self.default_headers = policy.via and not policy.underscores_in_headers
+        self.stream_key = STREAM_KEY if policy.balance == "auto" else b""
         self.budget.ratio = policy.retries.budget
         self._limit = policy.limits.requests_per_backend
         now = monotonic()
@@ -263,7 +268,12 @@ class LiveUpstream(EndpointSelector):
     ) -> LiveEndpoint | None:
         if preferred:
             return self._get_preferred_index().pick(preferred, avoided, key, now)
-        return self.balancer.pick(avoided, key, now)
+        live = self.balancer.pick(avoided, key, now)
+        if self.dispatcher.places.saturated and self.policy.balance not in LOAD_BLIND_POLICIES:
+            while live is not None and live.load.is_filled_by_errors(self._limit, now):
+                avoided = {*avoided, live}
+                live = self.balancer.pick(avoided, key, now)
+        return live
 
     def pick_ejected_as_fallback(self, tried: Collection[LiveEndpoint]) -> LiveEndpoint | None:
         """Return an ejected endpoint as a last resort, since it may have recovered, or None."""
@@ -362,27 +372,22 @@ class LiveUpstream(EndpointSelector):
         return [live for live in self._endpoints.values() if live.key in keys or live.name in keys]
 
     def count_attempt_start(self, endpoint: LiveEndpoint) -> None:
-        """Count the start of an attempt. Pair this with `end_attempt` or `end_failed_attempt`."""
-        endpoint.in_flight += 1
+        """Count the start of an attempt. Pair this with `end_attempt`."""
+        endpoint.active_requests += 1
+        endpoint.load.start()
         if not endpoint.has_metrics:
             endpoint.init_metrics(self.name, self._worker.meters)
         if self._limit:
             self.dispatcher.places.update(endpoint)
-        if self.balancer.counts:
+        if self._balancer_counts:
             self.balancer.on_request_start(endpoint)
 
-    def end_attempt(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
-        """
-        Count the end of an attempt in which the endpoint was not at fault.
-
-        `seconds` is the time to first byte, for latency-based balancers, or 0 if it is unknown.
-        """
-        endpoint.in_flight -= 1
-        balancer = self.balancer
-        if balancer.counts:
-            balancer.on_request_end(endpoint)
-        if seconds and balancer.observes:
-            self.observe_latency(endpoint, seconds, now)
+    def end_attempt(self, endpoint: LiveEndpoint, started: float) -> None:
+        """Count the end of an attempt. `started` is as for `EndpointLoad.end`."""
+        endpoint.active_requests -= 1
+        endpoint.load.end(started)
+        if self._balancer_counts:
+            self.balancer.on_request_end(endpoint)
         if self._limit:
             self.dispatcher.release_place(endpoint)
 
@@ -390,30 +395,29 @@ class LiveUpstream(EndpointSelector):
         """Let the connection of an attempt that is about to end go on counting towards the limit, if any."""
         if self._limit:
             self.count_attempt_start(endpoint)
-            connection.keep_place(lambda: self.end_attempt(endpoint, 0.0, monotonic()))
+            endpoint.load.set_aside(monotonic(), was_selected=False)
+            connection.keep_place(lambda: self.end_attempt(endpoint, NOT_ACTIVE))
 
-    def observe_latency(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
-        """Report an endpoint's latency to a balancer that has `observes` set."""
-        self.balancer.observe(endpoint, seconds, now)
-        mean = self._mean_latency_s or seconds
-        self._mean_latency_s = mean + (seconds - mean) / LATENCY_WINDOW
+    def record_success(self, endpoint: LiveEndpoint, started: float, first_byte_s: float, now: float) -> None:
+        """Tell the balancer that an endpoint that it selected has responded well."""
+        endpoint.load.record_success(started, first_byte_s, now)
+        if self._balancer_observes and first_byte_s:
+            self.balancer.observe(endpoint, first_byte_s, now)
 
-    def end_failed_attempt(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
-        """End a failed attempt. It temporarily still counts as load. See `failure_penalty`."""
-        endpoint.failure_penalty.add_failure(endpoint.failure_streak, now)
-        self._penalised.add(endpoint)
-        if self.balancer.observes and self._mean_latency_s:  # A penalty needs a baseline latency.
-            self.balancer.observe(endpoint, max(seconds, endpoint.latency, self._mean_latency_s), now)
-        if self._limit:
-            self.dispatcher.release_place(endpoint)
+    def record_tunnel(self, endpoint: LiveEndpoint, started: float, now: float) -> None:
+        """Like `record_success`, for a tunnel or TCP connection that has opened. This sets it aside."""
+        endpoint.load.has_answered = True
+        endpoint.load.record_success(started, 0.0, now)
+        endpoint.load.set_aside(started)
+        if self._balancer_observes:
+            self.balancer.observe(endpoint, now - started, now)
 
-    def _expire_penalties(self, now: float) -> None:
-        for live in tuple(self._penalised):
-            live.in_flight -= live.failure_penalty.release_expired_slots(live.failure_streak, now)
-            if self.balancer.counts:
-                self.balancer.on_request_end(live)
-            if not live.failure_penalty.count:
-                self._penalised.discard(live)
+    def record_failure(self, endpoint: LiveEndpoint, started: float, now: float) -> None:
+        """Tell the balancer that an endpoint that it selected has failed, or returned an error status."""
+        endpoint.load.record_failure(now)
+        if self._balancer_observes:  # A quick error must not make the endpoint look fast.
+            usual_s = endpoint.latency or typical_s(self.load.words)
+            self.balancer.observe(endpoint, max(now - started, usual_s), now)
 
     @property
     def backend_keys(self) -> set[str]:
@@ -445,8 +449,8 @@ class LiveUpstream(EndpointSelector):
         """Update gauges and timers. Return the endpoints past `drain.timeout` and `drain.soft_timeout`."""
         self._publish_gauges()
         self._init_metrics_batch()
-        if self._penalised:
-            self._expire_penalties(now)
+        # Requests may have started since `now`, and their age is judged by their start time.
+        self.load.on_tick([live.load for live in self._endpoints.values()], monotonic())
         self.dispatcher.on_tick(now)
         if self._failing_ids or self._rule.removed:
             self._enforce_rule()  # The balancer of a draining worker still picks these endpoints.
@@ -474,6 +478,7 @@ class LiveUpstream(EndpointSelector):
                 live.cut_relays("shutdown")
                 live.cancel_drain_timers()
             live.close_due_connections(now)
+            live.load.renew(now)
             live.publish_metrics()
             if not live.active_requests and (live.key, live.address) not in self._endpoints:
                 live.cancel_drain_timers()
@@ -542,7 +547,16 @@ class LiveUpstream(EndpointSelector):
         self.balancer = make_upstream_balancer(
             self.policy.balance, usable, self._worker.rng, self.balancer, self.balancers, self.deploy
         )
+        self._balancer_counts = bool(self.balancer.counts)
+        self._balancer_observes = bool(self.balancer.observes)
+        self._configure_load(usable)
         self.dispatcher.set_usable(usable)
+
+    def _configure_load(self, usable: Sequence[LiveEndpoint]) -> None:
+        serving = [live for live in usable if live.weight and not live.backup] or usable
+        self.load.peers = [live.load for live in serving]
+        balance = self.policy.balance
+        self.load.is_watched = len(usable) > 1 if balance == "auto" else balance not in LOAD_BLIND_POLICIES
 
     def _open_primary(self) -> list[LiveEndpoint]:
         """Return the agreed primary if it may get connections. This instance's own check has no say."""
@@ -648,7 +662,8 @@ class LiveUpstream(EndpointSelector):
 
     def _upsert_endpoint(self, live: LiveEndpoint | None, endpoint: Endpoint) -> LiveEndpoint:
         if live is None:
-            live = LiveEndpoint(endpoint, self._create_pool(endpoint.address))
+            load = EndpointLoad(self.load, endpoint.key, endpoint.address, monotonic())
+            live = LiveEndpoint(endpoint, self._create_pool(endpoint.address), load)
             live.cold = self._installed
             self._awaiting_metrics.append(live)
             return live

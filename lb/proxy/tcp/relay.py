@@ -20,6 +20,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.failure_attribution import Fault, classify_outcome
+from lb.balance.load import NOT_ACTIVE
 from lb.balance.retry import (
     CONNECT_FAILURES,
     ERROR_KINDS,
@@ -136,7 +137,7 @@ class Relay(SocketOwner):
 
     def start(self, upstream: LiveUpstream, key: bytes, kind: StreamKind, data: bytes) -> None:
         """Connect to a backend. `key` is for hash balancing, and `data` has already been read."""
-        self._upstream, self._key, self._kind = upstream, key, kind
+        self._upstream, self._key, self._kind = upstream, key + upstream.stream_key, kind
         upstream.active += 1
         self._record.status = CLIENT_CLOSED_STATUS
         self._worker.deadlines.watch(self)
@@ -403,8 +404,7 @@ class Relay(SocketOwner):
         endpoint.responses.add(CONNECTED_STATUS // 100, seconds)
         if endpoint.failure_streak:
             upstream.record_outcome(endpoint, Fault.SUCCESS, "", now)
-        if upstream.balancer.observes:
-            upstream.observe_latency(endpoint, seconds, now)
+        upstream.record_tunnel(endpoint, self._attempt_started, now)
         backend.active_at = now
         self._keepalive_at = now + KEEPALIVE_AFTER_S
         self.deadline = min(self._keepalive_at, now + self._idle_timeout_s())
@@ -600,11 +600,12 @@ class Relay(SocketOwner):
         self._record.tries.append((endpoint.key, seconds, outcome, endpoint.log_address))
         endpoint.relays.discard(self)
         if failed:
-            self._upstream.end_failed_attempt(endpoint, seconds, now)
-            return
-        if self._state is _CONNECTING:
+            self._upstream.record_failure(endpoint, self._attempt_started, now)
+        elif self._state is _CONNECTING:
             endpoint.in_trial = False  # Otherwise the next trial would wait for its older connections.
-        self._upstream.end_attempt(endpoint, 0.0, now)
+        self._upstream.end_attempt(
+            endpoint, self._attempt_started if self._state is _CONNECTING else NOT_ACTIVE
+        )
 
     def _finish(self, outcome: str, *, reset: bool) -> None:
         if self._state is _DONE:

@@ -1,0 +1,368 @@
+"""
+How a worker keeps the shared records of load, errors and latency. Decision 127 explains the rules.
+
+`lb.balance.load_figures` describes the records. An access to shared memory costs as much as the rest of
+a selection, so a busy worker reuses what it has read, and samples its successes.
+Every `now` and `started` argument is monotonic time in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import exp, log
+from typing import Final
+
+from lb.balance import load_figures as figures
+from lb.balance.record_table import COUNTS, Record, RecordTable
+
+NOT_ACTIVE: Final = -1.0  # Replaces the start time of an attempt after `EndpointLoad.set_aside`.
+
+FRESH_S: Final = 0.002  # How long a worker reuses the figures of the others.
+SAMPLE_S: Final = 0.01  # The minimum interval between a worker's samples of an endpoint's successes.
+RECOUNT_EVERY: Final = 32  # Times the number of workers, the updates after which a total is recounted.
+PEERS_MAX: Final = 8  # The other endpoints with which one is compared.
+GAIN: Final = 1 / 16  # The weight of a sample in an endpoint's averages.
+TYPICAL_SAMPLES: Final = 128.0  # The approximate number of samples in an upstream's average.
+DIFFERENCE_MAX: Final = 2.5  # A sample differs from an average by at most this log duration.
+DEBT_S_MAX: Final = 20.0  # The time constant of errors that only this endpoint returns.
+MARK_S: Final = 20.0  # Any slowness has faded to `TOLERANCE` after this time.
+AGE_FACTOR: Final = 20.0  # A request is old after one to two periods of this many typical durations.
+AGE_MIN_S: Final = 1.0
+OVERDUE_FACTOR: Final = 4.0  # A cancelled request shows slowness after this many typical durations.
+# An endpoint is doubtful if it is faster by one of these log durations than the others.
+DOUBT: Final = 1.5
+SUDDEN_DOUBT: Final = 0.9
+BASELINE_SAMPLES: Final = 16
+# An avoided endpoint gets a request after this many lost turns, and a second for each unit of its load.
+PROBE_TURNS: Final = 10
+PROBE_S_MAX: Final = 5.0
+
+
+class UpstreamLoad(Record):
+    """
+    One worker's view of an upstream's record.
+
+    Attributes:
+        peers: The endpoints that receive traffic, with which each endpoint is compared.
+        is_watched: Whether a balancer reads the counts. Otherwise they are published only on ticks.
+        has_lasting: Whether any worker had a stream or another lasting attempt at the last tick.
+        unshared: The endpoints for which the table had no room at the last tick.
+    """
+
+    __slots__ = ("_aged_at", "_next_peer", "has_lasting", "is_watched", "name", "peers", "unshared")
+
+    def __init__(self, table: RecordTable, name: str, now: float) -> None:
+        super().__init__(table, figures.upstream_record_name(name), now)
+        self.name = name
+        self.peers: list[EndpointLoad] = []
+        self.is_watched = True
+        self.has_lasting = False
+        self.unshared = 0
+        self._aged_at = now
+        self._next_peer = 0
+
+    def age_period_s(self) -> float:
+        """Return a time within which nearly all of the upstream's ordinary requests end."""
+        return max(AGE_MIN_S, AGE_FACTOR * figures.typical_s(self.words))
+
+    def on_tick(self, endpoints: Sequence[EndpointLoad], now: float) -> None:
+        """Maintain the records of all `endpoints`, including those that get no traffic."""
+        self.renew(now)
+        # All endpoints age at one moment, or the first to forget its streams would get every request.
+        should_age = now > self._aged_at + self.age_period_s()
+        if should_age:
+            self._aged_at = now
+        self.has_lasting, self.unshared = False, 0
+        for each in endpoints:
+            each.on_tick(now, should_age=should_age)
+            self.unshared += not each.is_shared
+
+    def figures_of_peers(self, endpoint: EndpointLoad, word: int) -> list[float]:
+        """Return one word of up to `PEERS_MAX` other endpoints, in ascending order."""
+        peers = self.peers
+        if len(peers) > PEERS_MAX:  # Neighbours often fail together, so these are spread over the list.
+            step = -(-len(peers) // PEERS_MAX)
+            self._next_peer = (self._next_peer + 1) % step
+            peers = peers[self._next_peer :: step]
+        return sorted([each.words[word] for each in peers if each is not endpoint])
+
+    def add_sample(self, log_duration: float) -> None:
+        """Include a successful request in the typical duration."""
+        words = self.words
+        samples: float = words[figures.SAMPLES] + 1.0
+        typical: float = words[figures.TYPICAL] or log_duration
+        words[figures.SAMPLES] = samples
+        words[figures.TYPICAL] = typical + _clamp(log_duration - typical) / min(samples, TYPICAL_SAMPLES)
+
+
+class EndpointLoad(Record):
+    """
+    One worker's view of an endpoint's record. Pair each `start` with one `end`.
+
+    Attributes:
+        has_answered: The caller sets this when the endpoint sends response headers.
+        is_doubtful: See `DOUBTFUL`. `cost` updates it.
+    """
+
+    def __init__(self, upstream: UpstreamLoad, key: str, address: str, now: float) -> None:
+        super().__init__(upstream.table, figures.endpoint_record_name(upstream.name, key, address), now)
+        self.upstream = upstream
+        self.has_answered = False
+        self.is_doubtful = False
+        # This worker's attempts. Those that started before `_old_before` are lasting.
+        self._active = self._lasting = self._old_before = 0.0
+        self._young = self._young_from = 0.0  # The active ones that survive the next ageing.
+        self._own = COUNTS * upstream.table.worker
+        for count in range(COUNTS):  # The previous worker in this slot may have been killed.
+            self.parts[self._own + count] = 0.0
+        self._updates_left = 0
+        # What `cost` last read.
+        self._fresh_until = self._others = self._errors = 0.0
+        self._scale = 1.0
+        # What has not been written yet.
+        self._selections = self._skipped = self._successes = self._samples = 0
+        self._sample_at = 0.0
+        self._probe_allowed_until = self._probed_at = -1.0
+
+    # Counting attempts.
+
+    def start(self) -> None:
+        """Count the start of an attempt."""
+        self._selections += 1
+        self._young += 1.0
+        self._add_active(1.0)
+
+    def end(self, started: float) -> None:
+        """Count the end of an attempt."""
+        if not self._active or (started < self._old_before and self._lasting):
+            self._add_lasting(-1.0)
+            return
+        self._add_active(-1.0)
+        if self._young and (started >= self._young_from or self._young > self._active):
+            self._young -= 1.0
+
+    def set_aside(self, started: float, *, was_selected: bool = True) -> None:
+        """
+        Stop counting an attempt as load, although it stays open. End it with `NOT_ACTIVE`.
+
+        `was_selected` is False if the client's affinity chose the endpoint.
+        """
+        self.end(started)
+        self._add_lasting(1.0)
+        self._selections -= not was_selected
+
+    def _add_active(self, change: float) -> None:
+        self._active += change
+        if not self.upstream.is_watched:
+            return
+        self._updates_left -= 1
+        if self._updates_left < 0:
+            self._updates_left = RECOUNT_EVERY * self.table.workers
+            self._recount(figures.ACTIVE, self._active)
+        else:
+            self.parts[self._own] = self._active
+            total: float = self.words[figures.ACTIVE]
+            self.words[figures.ACTIVE] = total + change
+
+    def _add_lasting(self, change: float) -> None:
+        self._lasting += change
+        if self.upstream.is_watched:
+            self.parts[self._own + figures.LASTING] = self._lasting
+            self.words[figures.LASTING] += change
+
+    def _recount(self, count: int, own: float) -> None:
+        """Correct a total, which is wrong if two workers changed it at once, or if one has gone."""
+        self.parts[self._own + count] = own
+        total = 0.0
+        for worker in self.table.present:
+            part: float = self.parts[COUNTS * worker + count]
+            total += part
+        self.words[count] = total
+
+    # Learning from attempts that a balancer has distributed.
+
+    def record_success(self, started: float, first_byte_s: float, now: float) -> None:
+        """Learn from a complete response. If `first_byte_s` is 0, its duration is ignored."""
+        self._successes += 1
+        if now < self._sample_at and not self._errors:
+            return
+        self._sample_at = now + SAMPLE_S
+        words = self.words
+        if words[figures.ERROR_RATE]:
+            words[figures.ERROR_RATE] = self._error_rate()
+            words[figures.PASSED_AT] = max(started, words[figures.PASSED_AT])
+            self._fresh_until = self._errors = 0.0
+        self._successes = 0
+        if not first_byte_s:
+            return
+        log_duration = log(max(0.0, now - started) + figures.FLOOR_S)
+        if not self.is_doubtful:  # Otherwise the working endpoints would come to look slow.
+            self.upstream.add_sample(log_duration)
+        was_stream = started < self._old_before and first_byte_s < (now - started) / 2
+        if not was_stream:
+            self._add_sample(log_duration, now)
+
+    def record_failure(self, now: float) -> None:
+        """Count an error as load. It fades like one request, unless the other endpoints fail less."""
+        words = self.words
+        rate = self._error_rate() * (1 - GAIN) + GAIN
+        others = self.upstream.figures_of_peers(self, figures.ERROR_RATE) or [1.0]
+        excess = max(0.0, rate - GAIN - 2 * others[len(others) // 4])  # One error is no evidence.
+        certainty = min(1.0, 4 * excess)
+        fade_s = figures.typical_s(self.upstream.words) + DEBT_S_MAX * certainty * certainty
+        words[figures.DEBT] = figures.debt(words, now) + 1.0
+        words[figures.ERROR_RATE], words[figures.DEBT_S], words[figures.FAILED_AT] = rate, fade_s, now
+        self._successes, self._sample_at = 0, 0.0
+        self._mark(now + 8 * fade_s)
+
+    def record_cancellation(self, started: float, now: float) -> None:
+        """Learn from a request that ended without a response, and so would have taken even longer."""
+        upstream = self.upstream.words
+        if upstream[figures.TYPICAL] and now - started > OVERDUE_FACTOR * figures.typical_s(upstream):
+            self._add_sample(log(now - started + figures.FLOOR_S), now)
+
+    def _error_rate(self) -> float:
+        """Return the error rate, including the successes that were not sampled."""
+        rate: float = self.words[figures.ERROR_RATE] * (1 - GAIN) ** self._successes
+        return rate if rate > GAIN / 100 else 0.0
+
+    def _add_sample(self, log_duration: float, now: float) -> None:
+        words = self.words
+        latency: float = words[figures.LATENCY] or log_duration
+        typical: float = self.upstream.words[figures.TYPICAL]
+        slowness = figures.slowness(words, now)
+        slowness += GAIN * (_clamp(log_duration - typical) - slowness)
+        words[figures.LATENCY] = latency + GAIN * _clamp(log_duration - latency)
+        words[figures.SLOWNESS], words[figures.SAMPLED_AT] = slowness, now
+        self._samples += 1
+        if slowness > figures.TOLERANCE:
+            self._mark(now + MARK_S)
+
+    def _mark(self, until: float) -> None:
+        self.words[figures.MARKED_UNTIL] = max(until, self.words[figures.MARKED_UNTIL])
+        self._fresh_until = 0.0
+
+    # Figures for the balancers.
+
+    def cost(self, now: float) -> float:
+        """Return the load that `auto` compares: active requests and errors, scaled up by slowness."""
+        if now >= self._fresh_until:
+            self._refresh(now)
+        return (self._active + self._others + 1.0) * self._scale - 1.0
+
+    def _refresh(self, now: float) -> None:
+        words = self.words
+        total: float = words[figures.ACTIVE]
+        marked_until: float = words[figures.MARKED_UNTIL]
+        remote_until: float = self.upstream.words[figures.REMOTE_UNTIL]
+        remote: float = words[figures.REMOTE] if now < remote_until else 0.0
+        if now < marked_until:
+            self._errors = figures.error_load(words, now)
+            self._scale = exp(max(0.0, figures.slowness(words, now) - figures.TOLERANCE))
+            self.is_doubtful = bool(words[figures.DOUBTFUL])
+        else:
+            self._errors, self._scale, self.is_doubtful = 0.0, 1.0, False
+        self._others = max(0.0, total - self._active) + self._errors + remote
+        self._fresh_until = now + FRESH_S
+
+    def open_attempts(self) -> float:
+        """Return the requests, streams and connections that all workers have in flight."""
+        own = self._active + self._lasting
+        if not self.upstream.is_watched:
+            return own
+        total: float = self.words[figures.ACTIVE] + self.words[figures.LASTING]
+        return max(own, total)
+
+    def in_flight(self, now: float) -> int:
+        """Return the value of `Candidate.in_flight`: the open attempts and the errors."""
+        marked_until: float = self.words[figures.MARKED_UNTIL]
+        self._errors = figures.error_load(self.words, now) if now < marked_until else 0.0
+        return int(self.open_attempts() + self._errors + 0.5)
+
+    def is_failing(self, now: float) -> bool:
+        """Whether the endpoint fails clearly more than the others, and has not succeeded since."""
+        return figures.is_failing(self.words, self.upstream.words, now)
+
+    def is_filled_by_errors(self, limit: int, now: float) -> bool:
+        """
+        Whether a request should wait for a full endpoint rather than go to this one.
+
+        An endpoint that fails at once always has a free place, so the queue would drain into it.
+        """
+        if now == self._probed_at or not self.is_failing(now):
+            return False
+        return figures.error_load(self.words, now) >= limit and self.try_skip(now)
+
+    def try_skip(self, now: float) -> bool:
+        """Count a lost turn. Return False instead if the endpoint is due a request, as it may be well."""
+        if now < self._probe_allowed_until and self._is_due_probe(now):  # Another worker may have been first.
+            self.words[figures.SELECTED_AT], self.words[figures.SKIPPED] = now, 0.0
+            self._probed_at = now
+            return False
+        self._skipped += 1
+        return True
+
+    def _is_due_probe(self, now: float) -> bool:
+        if self._selections > 0 or self.words[figures.SKIPPED] < PROBE_TURNS:
+            return False
+        unused_s: float = now - self.words[figures.SELECTED_AT]
+        return unused_s >= max(self.upstream.age_period_s(), min(PROBE_S_MAX, self.cost(now)))
+
+    # Periodic work.
+
+    def on_tick(self, now: float, *, should_age: bool) -> None:
+        """Publish what can wait for a tick, and correct the totals."""
+        self.renew(now)
+        words = self.words
+        if self.has_answered:
+            words[figures.ANSWERED_AT], self.has_answered = now, False
+        if self._selections > 0:
+            words[figures.SELECTED_AT], words[figures.SKIPPED] = now, 0.0
+        elif self._skipped:
+            words[figures.SKIPPED] += self._skipped
+            self._probe_allowed_until = now + DEBT_S_MAX
+        if self._samples:
+            self._review_doubt(now)
+        self._selections = self._skipped = self._samples = 0
+        # The requests of an endpoint that has stopped answering are not idle streams.
+        if should_age and (not self._active or words[figures.ANSWERED_AT] > self._old_before):
+            self._old_before, self._young_from = self._young_from, now
+            self._lasting += self._active - self._young
+            self._active, self._young = self._young, 0.0
+        if self._active or words[figures.ACTIVE]:
+            self._recount(figures.ACTIVE, self._active)
+        if self._lasting or words[figures.LASTING]:
+            self._recount(figures.LASTING, self._lasting)
+            self.upstream.has_lasting = True
+
+    def _review_doubt(self, now: float) -> None:
+        upstream = self.upstream.words
+        own: float = self.words[figures.LATENCY]
+        others = [each for each in self.upstream.figures_of_peers(self, figures.LATENCY) if each] or [own]
+        spread = max(own, others[-1]) - min(own, others[0])
+        if spread < figures.TOLERANCE and upstream[figures.SAMPLES] >= BASELINE_SAMPLES:
+            upstream[figures.BASELINE] = upstream[figures.TYPICAL]
+        is_doubtful = is_implausibly_fast(own, others, upstream[figures.BASELINE])
+        self.words[figures.DOUBTFUL] = float(is_doubtful)
+        if is_doubtful:
+            self._mark(now + MARK_S)
+
+
+def is_implausibly_fast(own: float, others: list[float], baseline: float) -> bool:
+    """
+    Whether an endpoint is so fast that it may be returning a wrong page, such as a server's default one.
+
+    Args:
+        own: Its log duration.
+        others: Those of other endpoints, in ascending order.
+        baseline: The log duration that they once had in common, which shows which side has changed.
+            If it is 0, only a majority can show that.
+    """
+    if not baseline:
+        return len(others) > 1 and others[0] - own > DOUBT
+    usual = others[len(others) // 2]
+    return usual - own > SUDDEN_DOUBT and baseline - own > 2 * (usual - baseline)
+
+
+def _clamp(difference: float) -> float:
+    return max(-DIFFERENCE_MAX, min(DIFFERENCE_MAX, difference))
