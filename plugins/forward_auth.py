@@ -67,7 +67,7 @@ CHECKS_MAX_S = 28.0  # For all calls for one request; a hook may take 30 s. Not 
 # Many servers reject larger request headers, and not all of them do so with a response.
 OPEN_HEADER_BYTES_MAX: Final = 8 * 1024
 CONCURRENT_MAX: Final = 10_000
-READINGS_MAX: Final = 8  # Each reading of a path needs one call, or up to four below PHP's front controller.
+CALLS_MAX: Final = 32  # For one request. Each reading of its path needs one call.
 RETRY_AFTER_S: Final = 1
 LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged failures.
 NOT_FORWARDED: Final = frozenset(
@@ -266,7 +266,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         self._failed = self.ctx.count("failed")
         self._duplicate_auth = reply(400, body="400 Bad Request: more than one Authorization header\n")
         self._ambiguous = reply(
-            400, body=f"400 Bad Request: backends could read the path in more than {READINGS_MAX} ways\n"
+            400, body=f"400 Bad Request: backends could read the path in more than {CALLS_MAX} ways\n"
         )
         self._ambiguous_host = reply(400, body="400 Bad Request: backends could read the host as another\n")
         self._unavailable = reply(503, {"Retry-After": str(RETRY_AFTER_S)})
@@ -303,14 +303,15 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         """Check each reading of the path, because a backend may serve any of them."""
         if len(req.headers.all("authorization")) > 1:
             return self._duplicate_auth  # The service and the backend might read different ones.
-        if len(req.path_readings) > READINGS_MAX:
+        paths = paths_to_check(req)
+        if len(paths) > CALLS_MAX:
             return self._ambiguous  # Checking only some readings would let the others through.
         client = req.client
         if not self._slots.take(client):
             return self._refuse(req, f"the client {client} has used up its share of concurrent_max")
         try:
             async with asyncio.timeout(CHECKS_MAX_S):
-                return await self._authorize_all(req, paths_to_check(req))
+                return await self._authorize_all(req, paths)
         except TimeoutError:  # The client chooses the number of readings, so this is no proof of an outage.
             return self._refuse(req, f"the checks for this request took over {CHECKS_MAX_S:g} s")
         except CheckError as error:

@@ -6,9 +6,9 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from lb.http.regex import compile_regex
 from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
 from lb.plugin.external import reject_dollar_variables
-from lb.support.portable_regex import compile_portable
 
 STATUSES: Final = (301, 302, 303, 307, 308)
 HTTPS_PORT: Final = 443
@@ -47,7 +47,7 @@ class Redirect(Plugin["Redirect.Config"]):
             "With https, the target port for requests whose host has a port. Others go to port 443.",
             HTTPS_PORT,
         )
-        match: str | None = option("Redirect only paths that match this regular expression.", None)
+        match: str | None = option("Redirect only paths that match this RE2 regular expression.", None)
 
         def __post_init__(self) -> None:
             if self.status not in STATUSES:
@@ -59,16 +59,16 @@ class Redirect(Plugin["Redirect.Config"]):
             if self.https_port != HTTPS_PORT and not self.https:
                 raise ValueError("https_port has no effect without `https = true`; write the port in `to`")
             try:
-                groups = compile_portable(self.match or "").groups
-            except re.error as error:
+                groups = -1 if self.match is None else compile_regex(self.match).groups
+            except ValueError as error:
                 raise ValueError(f"`match` is not a valid regular expression: {error}") from None
             if self.to is not None:
-                _check_target(self.to, -1 if self.match is None else groups)
+                _check_target(self.to, groups)
 
     def start(self) -> None:
         """Compile the pattern and prepare the target template."""
         config = self.config
-        self._pattern = re.compile(config.match or "")
+        self._pattern = compile_regex(config.match) if config.match else None
         to = "https://{host}:{port}{path}?{query}" if config.to is None else config.to
         self._to = to.encode().decode("latin-1")  # One character per byte, like the request's values.
         self._uses_host = "{host}" in self._to
@@ -78,7 +78,8 @@ class Redirect(Plugin["Redirect.Config"]):
         """Return a redirect if the request matches."""
         if self.config.https and req.scheme == "https":
             return None
-        found = self._pattern.search(req.path_with_params) or self._pattern.search(req.path)
+        pattern = self._pattern
+        found = [""] if pattern is None else pattern.search(req.path_with_params) or pattern.search(req.path)
         if found is None or not req.target.startswith("/"):
             return None  # `OPTIONS *` has no URL to redirect.
         host, port = _split_port(req.public_host)
@@ -89,14 +90,14 @@ class Redirect(Plugin["Redirect.Config"]):
         location = self._expand_target(req, host, port, found)
         return reply(self.config.status, {"Location": _UNSAFE_CHAR.sub(_percent_encode, location)})
 
-    def _expand_target(self, req: Request, host: str, port: str, found: re.Match[str]) -> str:
+    def _expand_target(self, req: Request, host: str, port: str, found: list[str]) -> str:
         path, _, query = req.target.partition("?")
         path = _collapse_leading_slashes(path)
         values = {"scheme": req.scheme, "host": host, "port": port, "path": path, "query": query}
         template = self._to if port else self._to.replace(":{port}", "")
 
         def fill(placeholder: re.Match[str]) -> str:
-            return values[placeholder[1]] if placeholder[1] else found[int(placeholder[2])] or ""
+            return values[placeholder[1]] if placeholder[1] else found[int(placeholder[2])]
 
         text = _SUBSTITUTION.sub(fill, template).removesuffix("?")
         return _collapse_leading_slashes(text) if self._is_path else text

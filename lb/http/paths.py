@@ -21,15 +21,16 @@ from string import hexdigits
 from typing import Final
 
 from lb.errors import ClientError
+from lb.http.work_budget import STEP_WORK, charge, current_budget
 
 # An ACME HTTP-01 challenge. The token is base64url with at least 128 bits (RFC 8555 8.1, 8.3).
 ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
 # Routing, each plugin and static files all ask for the forms of the same path, one after the other.
 PATHS_CACHED_MAX: Final = 4
-# Limits on the readings of one path, each of which costs a route lookup.
-READINGS_MAX: Final = 32
-READINGS_CHARS_MAX: Final = 32 * 1024  # For all readings together.
-READINGS_MIN: Final = 4  # A path of any length may have this many.
+# Work per byte, in the unit of `work_budget`.
+_DECODING_WORK: Final = 3
+_SUBSTITUTION_WORK: Final = 8
+_ESCAPE_WORK: Final = 80  # For each escape that Python code replaces.
 DECODINGS_MAX: Final = 3  # How often a chain of servers is assumed to decode a path.
 PATH_LITERALS: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).
 _MALFORMED_ESCAPE = re.compile(r"%(?![0-9A-Fa-f][0-9A-Fa-f])")
@@ -264,7 +265,6 @@ def path_readings(path: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*merged, normalise_aggressively(path)]))
 
 
-@lru_cache(maxsize=PATHS_CACHED_MAX)
 def unmerged_readings(path: str) -> tuple[str, ...]:
     """
     Return the readings of a path that `normalise_path` accepts, including those with repeated slashes.
@@ -274,14 +274,19 @@ def unmerged_readings(path: str) -> tuple[str, ...]:
     Raises:
         ClientError: The path has more readings than can be checked.
     """
-    limit = max(READINGS_MIN, min(READINGS_MAX, READINGS_CHARS_MAX // len(path)))
+    with current_budget() as budget:
+        if path not in budget.readings:
+            budget.readings[path] = _find_readings(path)
+        return budget.readings[path]
+
+
+def _find_readings(path: str) -> tuple[str, ...]:
+    charge(_ESCAPE_WORK * path.count("%"))
     pending = [_replace_escapes(path, _NORMAL_ESCAPES)]
     readings = dict.fromkeys(pending)
     while pending:
         for reading in _after_one_step(pending.pop()):
             if reading not in readings:
-                if len(readings) == limit:
-                    raise ClientError(400, "the path is ambiguous: backends could read it in too many ways")
                 readings[reading] = None
                 pending.append(reading)
     return tuple(readings)
@@ -290,14 +295,19 @@ def unmerged_readings(path: str) -> tuple[str, ...]:
 def _after_one_step(path: str) -> list[str]:
     """Return the result of each step that a server may take next."""
     results: list[str] = []
+    substitution = STEP_WORK // 2 + _SUBSTITUTION_WORK * len(path)
+    charge(3 * substitution)
     for trigger, steps in _OPTIONAL_STEPS:
         if trigger.search(path):
+            charge(len(steps) * substitution)
             results += [pattern.sub(replacement, path) or "/" for pattern, replacement in steps]
     if "%25" in path:
+        charge(substitution + _ESCAPE_WORK * path.count("%"))
         results.append(_replace_escapes(_ESCAPED_PERCENT.sub("%", path), _NORMAL_ESCAPES))
     if "%C" in path or "%E0" in path:
         results.append(_decode_overlong_utf8(path))
     if "%20" in path:
+        charge(2 * substitution)
         results.append(_TRAILING_DOTS_AND_SPACES.sub("", path))
     return results
 
@@ -310,6 +320,7 @@ def _decode_overlong_utf8(path: str) -> str:
 
 def decode_punctuation(path: str) -> str:
     """Decode the punctuation that a normalised path may also contain literally (RFC 3986 3.3)."""
+    charge(STEP_WORK + _SUBSTITUTION_WORK * len(path))
     for escape, char in _PUNCTUATION_ESCAPES:
         path = path.replace(escape, char)
     return path
@@ -317,6 +328,7 @@ def decode_punctuation(path: str) -> str:
 
 def decode_path(path: str) -> str:
     """Decode all escapes of a normalised path, as most backends do before they route it."""
+    charge(STEP_WORK // 2 + _DECODING_WORK * len(path))
     return percent_decode(path).decode(errors="replace")
 
 
@@ -326,6 +338,20 @@ def fold_case(text: str) -> str:
         return text.lower()
     # Windows compares in upper case, which merges the dotless i with `i`. Java does so with the dotted I.
     return text.upper().casefold().replace("i\N{COMBINING DOT ABOVE}", "i")
+
+
+def split_at_script(path: str, name: str) -> tuple[str, str]:
+    """
+    Return the path of a front controller, and that of the page which it shows, or else two empty strings.
+
+    For the file `name` `index.php`, the paths `/a/index.php/b` and `/a/index.phpb` both give `/a/index.php`
+    and `/a/b`. Some file systems ignore the letter case of the name.
+    """
+    start = path.lower().find("/" + name.lower())
+    end = start + 1 + len(name)
+    if start < 0 or end == len(path):
+        return "", ""
+    return path[:end], f"{path[:start]}/{path[end:].lstrip('/')}"
 
 
 def strip_path_params(path: str) -> str:

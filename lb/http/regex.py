@@ -7,16 +7,17 @@ Runs the regular expressions of the config with RE2, whose time is linear in the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 from importlib import import_module
 from typing import Any, Final
 
 from lb.http.regex_syntax import TURKISH_I, translate
 from lb.http.work_budget import STEP_WORK, charge
+from lb.support.reclaim import shrinking_cache
 
-REGEX_SIZE_MAX: Final = 50_000  # RE2 instructions: about an expression's length with `{n}` written out.
+REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
 REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
 REGEXES_CACHED_MAX: Final = 2048
+SETS_CACHED_MAX: Final = 64
 SET_MEMBER_MEMORY_MAX: Final = 32 * 1024  # What each expression adds to the memory of a set.
 _CAPTURE_WORK: Final = 16  # Per byte, because RE2 needs a slower engine to find the groups.
 
@@ -69,7 +70,7 @@ class Regex:
         return [each.decode(errors="surrogatepass") for each in parts]
 
 
-@lru_cache(maxsize=REGEXES_CACHED_MAX)
+@shrinking_cache(REGEXES_CACHED_MAX)
 def compile_regex(source: str) -> Regex:
     """
     Compile an operator's regular expression for paths.
@@ -117,6 +118,12 @@ class RegexSet:
         if len(data) != len(text) and _has_turkish_i(text):
             return sorted({*hits, *self.matching(_plain_i(text))})
         return hits
+
+
+@shrinking_cache(SETS_CACHED_MAX)
+def compile_regex_set(sources: tuple[str, ...]) -> RegexSet:
+    """Return a set, which all hosts and listeners with the same expressions share."""
+    return RegexSet(sources)
 
 
 def compile_re2(source: str, *, captures: bool = False, within_lines: bool = False) -> Any:

@@ -17,6 +17,9 @@ from lb.errors import ClientError
 
 WORK_MAX: Final = 1_000_000
 STEP_WORK: Final = 500  # The part of an operation's work that does not depend on the length of its input.
+RULE_WORK: Final = 150  # For comparing a request with one route.
+# The most routes that one lookup pays for, so that a very large config still serves ordinary requests.
+RULES_CHARGED_MAX: Final = 100
 TOO_MUCH_WORK: Final = (
     "the request is too ambiguous to check: backends could read its path, host or headers in too many ways"
 )
@@ -66,3 +69,8 @@ def charge(work: int) -> None:
         budget.spent += work
         if budget.spent > WORK_MAX:
             raise ClientError(400, TOO_MUCH_WORK)
+
+
+def charge_rules(count: int) -> None:
+    """Like `charge`, for comparing the request with `count` routes."""
+    charge(RULE_WORK * min(count, RULES_CHARGED_MAX))

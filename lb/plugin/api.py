@@ -93,7 +93,8 @@ class Request(RequestState):
         Letter case and a final slash are as received. Many backends ignore them, so a rule that denies
         access should ignore them too.
         """
-        return path_readings(self.path_with_params)
+        with self._head.work_budget():
+            return path_readings(self.path_with_params)
 
     @property
     def public_host(self) -> str:

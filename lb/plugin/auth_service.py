@@ -11,6 +11,8 @@ from typing import Final, NamedTuple, Protocol
 
 from lb.http.client_info import ClientInfo
 from lb.http.header_policy import AUTH_CHECK_VIA
+from lb.http.paths import split_at_script
+from lb.model import PHP_INDEX
 from lb.net.ip import UNIX
 from lb.plugin.api import Context, Request
 from lb.plugin.external import AUTO_HEADERS, Web, as_utf8, body_of
@@ -80,11 +82,9 @@ def paths_to_check(req: Request) -> tuple[str, ...]:
     if the script is `public/index.php`.
     """
     readings = req.path_readings
-    if not req.front_controller:
-        return readings
     directory, _, name = req.front_controller.rpartition("/")
-    parts = [each.partition("/" + name) for each in readings]
-    pages = [f"{start}/{page.lstrip('/')}" for start, _, page in parts if page]
+    scripts = dict.fromkeys((name or PHP_INDEX, PHP_INDEX))
+    pages = [page for each in readings for script in scripts if (page := split_at_script(each, script)[1])]
     if directory:
         pages += [each.replace(f"/{directory}/", "/", 1) for each in (*readings, *pages)]
     return tuple(dict.fromkeys([*readings, *pages]))

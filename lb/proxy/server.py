@@ -460,7 +460,7 @@ class ProxyServer(AdmissionServer):
         if self.tcp_routes.routers and self._reject_if_passed_through(client, head, started, host):
             return
         match = route_request(
-            self.config.router, listener.name, host, normalised, method.decode("ascii"), values
+            self.config.router, listener.name, host, normalised, method.decode("ascii"), values, head
         )
         info = self._accept_client(client, fields)
         route, name = match.route, match.upstream
@@ -502,10 +502,10 @@ class ProxyServer(AdmissionServer):
         host, received, method = normalise_host(head.fields.host), path.decode("ascii"), head.method.decode()
         plugins = [each.name for each in chain.plugins] if chain is not None else []
         readings = PathReadings(self.config.router, listener, host, method, values.get)
-        if not readings.must_forward_normal_path(received, match, plugins):
-            return head
-        target = normalise_path(received).encode() + mark + query
-        return RequestHead(head.raw, head.method, target, head.minor, head.fields)
+        with head.work_budget():
+            if not readings.must_forward_normal_path(received, match, plugins):
+                return head
+        return head.with_target(normalise_path(received).encode() + mark + query)
 
     def _pick_split_upstream(
         self, route: Route, info: ClientInfo, target: bytes, fields: RequestFields

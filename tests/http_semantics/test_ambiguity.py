@@ -61,10 +61,11 @@ def test_ambiguous_host_and_path_are_accepted_if_nothing_is_protected() -> None:
     assert selected(router_for(OPEN), "/a%2Fb", host="one,two") == "open"
 
 
-def test_host_and_value_must_not_both_be_ambiguous() -> None:
-    router = router_for(OPEN, ADMIN, replace(route("view", None), query=(("do", "view"),)))
+def test_readings_of_the_host_are_combined_with_those_of_the_path_and_values() -> None:
+    view = replace(route("view", None), query=(("do", "view"),))
+    router = router_for(OPEN, view, replace(view, hosts=("two",)), replace(STAFF, hosts=("two",)))
 
-    assert selected(router, "/?do=view&do=list", host="one") == "view"
+    assert selected(router, "/a%2Fb?do=view&do=list", host="one,three") == "view"
     assert selected(router, "/?do=view", host="one,two") == "view"
     assert selected(router, "/?do=view&do=list", host="one,two") == REJECTED
 
@@ -83,7 +84,7 @@ def test_parameters_are_ignored_if_that_selects_another_route() -> None:
 @pytest.mark.parametrize("own", [replace(OPEN, plugins=(LIMIT,)), route("closed", None, in_maintenance=True)])
 def test_ignoring_parameters_never_skips_a_plugin_or_maintenance_mode(own: Route) -> None:
     with pytest.raises(ClientError, match="matches two routes"):
-        readings(router_for(own, SHOP)).disambiguate("/shop;v=1")
+        readings(router_for(own, replace(SHOP, upstream="shop"))).disambiguate("/shop;v=1")
 
 
 def test_route_that_names_a_parameter_keeps_its_requests() -> None:

@@ -11,7 +11,6 @@ from http_semantics.test_path_readings import OPEN, deny, forwarded_path, route,
 from lb.errors import ClientError
 from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.paths import normalise_path
-from lb.http.routes.pattern_set import PATTERNS_MIN
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import NO_ROUTE, Files, Listener, PluginUse, Respond, Route
@@ -51,7 +50,7 @@ def selected(router: Router, target: str, *, host: str = "", method: str = "GET"
         ("=/a/", ["/a", "/A/", "/A"], ["/a/b"]),
         (r"~\.sql$", ["/d.sql/", "/d.SQL", "/d.Sql/.", "/d.sql%2F%2F", "/d.sql\\"], ["/d.sqlx/"]),
         ("~^/admin/", ["/Admin/x", "/admin", "/ADMIN"], ["/admins"]),
-        ("~^(?!/$|/a)", ["/b"], ["/", "/a"]),
+        ("~^/[^a]", ["/b"], ["/", "/a"]),
         ("~/$", ["/a/"], ["/a", "/a/b"]),
         ("~^/users/[^/]+/", ["/Users/bob/x"], ["/users/bob"]),
         ("~^/(?-i:README)$", ["/README/"], ["/readme"]),
@@ -213,7 +212,7 @@ def test_a_path_that_passes_through_a_loose_match_is_forwarded_in_normal_form(pa
 
 
 def test_the_index_of_many_regular_expressions_also_matches_loosely() -> None:
-    router = router_for(OPEN, *(deny(rf"~\.x{number}$") for number in range(PATTERNS_MIN)))
+    router = router_for(OPEN, *(deny(rf"~\.x{number}$") for number in range(32)))
     list(router.index_patterns())
 
     assert [selected(router, path) for path in ("/a.X7/", "/a.y7/")] == ["deny", "open"]

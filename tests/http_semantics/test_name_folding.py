@@ -11,7 +11,7 @@ from lb.errors import ClientError
 from lb.http.access.ambiguity import route_request
 from lb.http.name_folding import FoldedFields
 from lb.http.routes.routing import Router
-from lb.http.routes.value_patterns import VARIANTS_MAX, HeaderCookieQueryLookup
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import Listener, PluginUse, Route
 
 LOGIN = (PluginUse("jwt", "", "", "{}"),)
@@ -48,7 +48,7 @@ def route_name(routes: list[Route], header: str, query: str) -> str:
         ("", "user.role=admin"),
         ("", "User[Role][0]=admin"),
         ("", "X=1&Y=2"),
-        ("", "&".join(f"do_it[{number}]={number}" for number in range(VARIANTS_MAX + 1))),
+        ("", "&".join(f"do_it[{number}]={number}" for number in range(500))),
         ("Cookie: App_Mode=admin", ""),
         ('Cookie: APP-MODE="%61dmin"', ""),
         ("Cookie: a=1, app_mode=admin", ""),

@@ -8,8 +8,6 @@ from hypothesis import strategies as st
 
 from lb.errors import ClientError
 from lb.http.paths import (
-    READINGS_CHARS_MAX,
-    READINGS_MIN,
     _escape_table,
     is_ambiguous_path,
     is_restructured,
@@ -223,12 +221,12 @@ def test_readings_of_an_ambiguous_path(path: str, others: set[str]) -> None:
 
 
 def test_long_path_may_have_fewer_readings() -> None:
-    long_name = "/" + "a" * (READINGS_CHARS_MAX // READINGS_MIN)
+    long_name, mixed = "/" + "a" * 4000, "%2Fb%5Cc\\d%09e."
 
-    assert len(path_readings(long_name + "%2Fb%5Cc")) == READINGS_MIN
-    assert len(path_readings("/a%2Fb%5Cc.")) > READINGS_MIN
+    assert len(path_readings(long_name + "%2Fb")) == 2
+    assert len(path_readings("/a" + mixed)) == 32
     with pytest.raises(ClientError, match="too many ways"):
-        path_readings(long_name + "%2Fb%5Cc.")
+        path_readings(long_name + mixed)
 
 
 @pytest.mark.parametrize(

@@ -21,11 +21,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from lb.errors import ClientError
-from lb.http.access.ambiguity import PathReadings, route_request
-from lb.http.paths import READINGS_MAX, normalise_path, path_readings
+from lb.http.access.ambiguity import PathReadings
+from lb.http.paths import normalise_path, path_readings
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.routing import Router
-from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import DENIED, FastCgi, Listener, PluginUse, Respond, Route
 
 Step = Callable[[str], str]
@@ -275,21 +274,12 @@ def test_a_protected_route_covers_both_spellings_of_its_path(pattern: str, path:
 def test_the_number_of_readings_is_limited() -> None:
     path = "/a%2Fb%5Cc\\d%252Fe%C0%AFf./g%20/h;i/j"
 
-    assert len(path_readings("/a%2Fb%5Cc")) == 4 < READINGS_MAX
+    assert len(path_readings("/a%2Fb%5Cc")) == 4
     assert forwarded_path(RULES["exact"][0], path) is None
     assert forwarded_path(router_for(OPEN), path) == path
 
 
-def test_the_readings_of_a_host_do_not_multiply_those_of_a_path() -> None:
-    router, values = RULES["exact"][0], HeaderCookieQueryLookup(b"\r\n", b"/")
-
-    for host, path in (("one,two", "/x"), ("[0::1]", "/x%2Fy")):
-        assert route_request(router, "web", host, path, "GET", values).route == OPEN
-    with pytest.raises(ClientError, match="the host is ambiguous"):
-        route_request(router, "web", "one,two", "/x%2Fy", "GET", values)
-
-
-MANY_READINGS: Final = "/resize/https%3A%2F%2Fa.example%2Fi%3Fu%3Db%252Fc%253Fv%26amp%3Bw%3D3%23top"
+MANY_READINGS: Final = "/resize/a%2Fb%5Cc\\d%252Fe%C0%AFf./g%20/h%09i%3Fu%253Fv%3Bw%23top"
 
 
 @pytest.mark.parametrize("path", [MANY_READINGS, "/bucket/./my%20file.txt", "/bucket/./a//b"])

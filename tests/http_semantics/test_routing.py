@@ -607,7 +607,7 @@ def test_conflicting_routes_are_detected(
     ],
 )
 def test_encoded_slash_that_changes_the_route_is_rejected(path: str, expected: str | None) -> None:
-    routes = router(to("admin", path="/admin"), to("files", path="/files/"), to("rest"))
+    routes = router(to("admin", path="/admin"), to("files", path="/files/"), Route("rest", upstream="app"))
     if expected is None:
         with pytest.raises(ClientError, match="matches two routes"):
             ask(routes, path)
@@ -620,7 +620,9 @@ def test_encoded_slash_that_changes_the_route_is_rejected(path: str, expected: s
 @pytest.mark.parametrize("char", "!$&'()*+,:=@")
 def test_encoded_punctuation_cannot_avoid_a_route(char: str) -> None:
     escape = f"%{ord(char):02X}"
-    routes = router(to("guard", path=f"/a{char}b/"), to("literal", path=f"/x{escape}/"), to("rest"))
+    routes = router(
+        to("guard", path=f"/a{char}b/"), to("literal", path=f"/x{escape}/"), Route("rest", upstream="app")
+    )
 
     with pytest.raises(ClientError, match="percent-decoded"):
         ask(routes, f"/a{escape}b/page")
@@ -631,13 +633,13 @@ def test_encoded_punctuation_cannot_avoid_a_route(char: str) -> None:
 
 def test_encoded_slash_within_one_route_is_allowed() -> None:
     """A route with several paths has one table entry per path."""
-    routes = router(to("files", path="/files"), to("files", path="/files/old"), to("rest"))
+    routes = router(to("files", path="/files"), to("files", path="/files/old"), Route("rest", upstream="app"))
 
     assert name(ask(routes, "/files/old%2Fx")) == "files"  # Both interpretations match this route.
 
 
 def test_encoded_slash_ambiguity_depends_on_the_method() -> None:
-    routes = router(to("get", path="/v1", methods=("GET",)), to("rest"))
+    routes = router(to("get", path="/v1", methods=("GET",)), Route("rest", upstream="app"))
     with pytest.raises(ClientError):
         ask(routes, "/v1%2Fx", method="GET")
     # Both interpretations match the other route.
@@ -645,7 +647,7 @@ def test_encoded_slash_ambiguity_depends_on_the_method() -> None:
 
 
 def test_method_whose_case_changes_the_route_is_rejected() -> None:
-    routes = router(to("guarded", path="/v1", methods=("POST",)), to("rest"))
+    routes = router(to("guarded", path="/v1", methods=("POST",)), Route("rest", upstream="app"))
     with pytest.raises(ClientError, match="use POST"):
         ask(routes, "/v1/x", method="post")
     # Both spellings match the other route.

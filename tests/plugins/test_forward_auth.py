@@ -386,7 +386,13 @@ async def test_two_auth_requests_share_the_hook_timeout(
 @pytest.mark.parametrize("on_failure", ["closed", "open"])
 @pytest.mark.parametrize(
     ("path", "status", "calls"),
-    [("/a%2Fb;jsessionid=1", 200, 4), ("/a%2Fb%5Cc\\d", 200, 8), ("/a%2Fb%5Cc\\d;e", 400, 0)],
+    [
+        ("/a%2Fb;jsessionid=1", 200, 4),
+        ("/a%2Fb%5Cc\\d", 200, 8),
+        ("/dav/Acme%20Inc./Q1%3B%20Q2/Invoice%20%2312.pdf", 200, 20),
+        ("/index.php/a", 200, 2),
+        ("/a%2Fb%5Cc\\d%09e%3Bf.", 400, 0),
+    ],
 )
 async def test_one_request_causes_few_calls(on_failure: str, path: str, status: int, calls: int) -> None:
     auth_server = AuthServer()

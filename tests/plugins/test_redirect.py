@@ -132,7 +132,7 @@ def test_redirect_that_needs_a_missing_host_returns_400() -> None:
         ({"to": "/\\2", "match": "(a)"}, "has 1 groups"),
         ({"to": "/\\1"}, "group of `match`"),
         ({"to": "/x", "match": "("}, "not a valid regular expression"),
-        ({"to": "/x", "match": "(?:/a)++"}, "use an atomic group"),
+        ({"to": "/x", "match": "(?:/a)++"}, "needs no possessive"),
     ],
 )
 def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:

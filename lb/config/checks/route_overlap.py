@@ -105,7 +105,7 @@ def is_below(path: str, outer: str) -> bool:
     if outer[0] == "/":
         return common_start(path).startswith(f"{outer}/")
     # A match within a prefix also holds for longer paths, unless it depends on what follows.
-    looks_ahead = re.search(r"\$|\\[ZzbB]|\(\?[=!>]|[*+?}]\+", outer)
+    looks_ahead = re.search(r"\$|\\[zb]|\(\?!", outer)
     return outer[0] == "~" and path[0] == "/" and not looks_ahead and path_matches(outer, f"{path}/")
 
 

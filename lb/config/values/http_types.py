@@ -24,11 +24,11 @@ from lb.config.values.value_types import (
     whole_float_to_int,
 )
 from lb.errors import ClientError
+from lb.http.regex import compile_regex
 from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import NO_RESPONSE
 from lb.net.ip import unmap_ipv4_network
 from lb.support.error_text import closest_match, did_you_mean
-from lb.support.portable_regex import compile_portable
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 CLAIM_DEPTH_MAX = 8
@@ -142,8 +142,9 @@ class PathPattern(ValueType):
             _reject_dot_segment(text)
             return text
         try:
-            compile_portable(text[1:])
-        except (re.error, RecursionError, OverflowError) as error:
+            compile_regex(text[1:])
+            compile_regex("(?i)" + text[1:])  # Protection ignores case, which makes an expression larger.
+        except ValueError as error:
             raise value_error(f"invalid regular expression: {error}") from None
         if _ANCHORED_WITHOUT_SLASH.fullmatch(text):
             raise value_error(

@@ -149,10 +149,7 @@ def _check_regex(pattern: ValuePattern) -> None:
     try:
         pattern.compile()
     except ValueError as error:
-        raise value_error(
-            f"invalid regular expression: {error}",
-            "use RE2 syntax, which has no lookahead, lookbehind or backreferences",
-        ) from None
+        raise value_error(f"invalid regular expression: {error}") from None
 
 
 def _check_wildcards(text: str, pattern: ValuePattern) -> None:

@@ -12,24 +12,28 @@ Keeps a request from avoiding protection because a backend reads it differently 
 | Punctuation such as `%40` decoded | Most servers | 400 |
 | Any letter case or final slash (`loose_paths`) | Express, file servers | That route handles it, or 400. |
 | Path info and index files (`file_readings`) | PHP, CGI, file servers | That route handles it, or 400. |
+| A page after `/index.php` (`file_readings`) | PHP frameworks | That route handles it, or 400. |
 | The method in upper case | Django, Werkzeug | 400 |
 | Another form of the host (`host_readings`) | URL parsers | 400 |
 | Another of several values (`value_patterns`) | Most frameworks | 400 |
 
-A path that a site's `deny` covers in some reading may get 403 instead of 400.
+A path that a site's `deny` covers in some reading may get 403 instead of 400. All readings are charged to
+the request's `work_budget`, which is the only limit on their number.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
 from lb.errors import ClientError
-from lb.http.access.file_readings import find_avoided_file_routes
+from lb.http.access.file_readings import find_avoided_file_routes, front_controller_page
 from lb.http.access.loose_paths import apply_protection, apply_rate_limits, find_avoided_routes
 from lb.http.files.static_paths import mount_prefix
+from lb.http.message import RequestHead
 from lb.http.paths import (
     PATH_LITERALS,
     decode_path,
@@ -48,6 +52,8 @@ from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.http.routes.route_tables import UNNAMED_PATH
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
+from lb.http.work_budget import STEP_WORK, charge, current_budget
+from lb.model import PHP_INDEX, Route
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how a backend reads"
@@ -59,6 +65,7 @@ AMBIGUOUS_VALUE: Final = (
     "a header, cookie or query parameter is ambiguous: a backend could read it as a value that belongs to a"
     " protected route; send it once, with the exact name, and without unnecessary percent-encoding"
 )
+_DEFAULT_ROUTE: Final = Route("")  # Stands for a listener's own upstream.
 # Built-in plugins that do not grant access by path. Any other plugin is assumed to.
 _PATH_BLIND_PLUGINS: Final = NON_AUTH_PLUGINS | {"authorize", "basic_auth", "ip_filter", "jwt", "oidc"}
 # A path with nothing that servers differ on, except for dot segments or else a leading `//`.
@@ -71,35 +78,40 @@ _NEEDLESS_ESCAPE: Final = re.compile(r"%(?:2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|
 
 
 def route_request(
-    router: Router, listener: str, host: str, path: str, method: str, values: HeaderCookieQueryLookup
+    router: Router,
+    listener: str,
+    host: str,
+    path: str,
+    method: str,
+    values: HeaderCookieQueryLookup,
+    head: RequestHead | None = None,
 ) -> Match:
     """
     Like `PathReadings.route`, but also consider the other readings of the host, headers, cookies and query.
 
     Otherwise `?action=view&action=delete` could select a public route for `view`, although the
     backend runs `delete`. Only a reading that leads to a protected route causes a ClientError,
-    because browsers do repeat cookies. The exception is a request in which both the host and a
-    value or the path are ambiguous, which no browser sends.
+    because browsers do repeat cookies. The work is charged to the budget of `head`, if that is given.
     """
-    match = PathReadings(router, listener, host, method, values.get).route(path)
-    if match.kind is not MatchKind.FORWARD:
-        return match
     other_hosts = other_host_readings(host)
-    if len(other_hosts) > 1 and is_ambiguous_path(path) and router.has_protection:
-        raise ClientError(400, AMBIGUOUS_HOST)  # Every host would be tried with every reading.
-    for other_host in other_hosts:
-        other = PathReadings(router, listener, other_host, method, values.get).route(path)
-        if other.site not in ("", match.site) or router.maintenance.bypasses(match, other):
-            raise ClientError(400, AMBIGUOUS_HOST)
-    if values.was_queried and router.has_protection:
-        for reading in values.alternative_interpretations():
-            if other_hosts:  # Trying every combination would cost hundreds of lookups.
+    has_rules = router.has_protection or router.has_limited_paths
+    if not (has_rules or other_hosts or "%" in path or is_ambiguous_path(path)) and method.isupper():
+        return router.find(listener, host, path, method, values.get)
+    with current_budget() if head is None else head.work_budget():
+        match = PathReadings(router, listener, host, method, values.get).route(path)
+        if match.kind is not MatchKind.FORWARD:
+            return match
+        for other_host in other_hosts:
+            other = PathReadings(router, listener, other_host, method, values.get).route(path)
+            if other.site not in ("", match.site) or router.maintenance.bypasses(match, other):
                 raise ClientError(400, AMBIGUOUS_HOST)
-            if reading is None or router.maintenance.bypasses(
-                match, PathReadings(router, listener, host, method, reading).route(path)
-            ):
-                raise ClientError(400, AMBIGUOUS_VALUE)
-    return match
+        if values.was_queried and router.has_protection:
+            for reading in values.alternative_interpretations():
+                for each in (host, *other_hosts):
+                    other = PathReadings(router, listener, each, method, reading).route(path)
+                    if router.maintenance.bypasses(match, other):
+                        raise ClientError(400, AMBIGUOUS_VALUE)
+        return match
 
 
 class PathReadings:
@@ -133,7 +145,7 @@ class PathReadings:
 
         Raises:
             ClientError: Another interpretation of the path (see `disambiguate`), or the upper-case
-                method, would select a different route.
+                method, would select other protection or another destination, or the budget is used up.
         """
         match = self._route_strictly(path)
         if match.kind is MatchKind.FORWARD and self._router.has_protection:
@@ -147,7 +159,10 @@ class PathReadings:
     def _with_rate_limits(self, path: str, match: Match) -> Match:
         router = self._router
         tables = router.tables_for_host(self._listener, self._host)
-        return apply_rate_limits(tables, path, self._method.upper(), self._values, match, router.maintenance)
+        method, page = self._method.upper(), front_controller_page(path, match)[1]
+        if page:
+            match = apply_rate_limits(tables, page, method, self._values, match, router.maintenance)
+        return apply_rate_limits(tables, path, method, self._values, match, router.maintenance)
 
     def _with_protection(self, path: str, match: Match) -> Match:
         avoided = self._find_avoided(path, match)
@@ -163,8 +178,8 @@ class PathReadings:
         Path parameters belong to the preceding segment, so `/shop;jsessionid=1` is routed as `/shop`.
 
         Raises:
-            ClientError: A server could read the path as that of another route, or removing the
-                parameters would bypass a plugin or maintenance mode.
+            ClientError: A server could read the path as that of a route with other protection or another
+                destination, and ignoring the parameters does not settle that safely.
         """
         match = self._find(path)
         stripped = strip_path_params(path)
@@ -176,14 +191,37 @@ class PathReadings:
             return path
         if stripped != path:
             found = self._find(stripped)
-            if not match.is_equivalent(found):
-                if match.has_plugin_missing_from(found) or self._router.maintenance.is_bypassed(found, match):
-                    raise ClientError(400, AMBIGUOUS_PATH)
+            if match.has_plugin_missing_from(found) or self._router.maintenance.is_bypassed(found, match):
+                self._choose(match, found, AMBIGUOUS_PATH)
+            elif not match.is_equivalent(found):
                 match, path = found, stripped
-        plain = normalise_aggressively(path)
-        if plain != path and not match.is_equivalent(self._find(plain)):
-            raise ClientError(400, AMBIGUOUS_PATH)
+        self._choose(match, self._find(normalise_aggressively(path)), AMBIGUOUS_PATH)
         return path
+
+    def _choose(self, own: Match, other: Match, reason: str) -> Match:
+        """
+        Return the route for a path that matches `own`, and that a backend may read as a path of `other`.
+
+        A spelling must neither avoid a plugin, such as one that sets security headers, nor get a page into
+        the cache as if it were an image. In those cases `other` is chosen, unless that avoids a rate limit.
+
+        Raises:
+            ClientError: The routes differ in protection or destination. The message is `reason`.
+        """
+        if own.is_equivalent(other):
+            return own
+        charge(20 * STEP_WORK)
+        maintenance = self._router.maintenance
+        if (
+            own.kind is not MatchKind.FORWARD
+            or _destination(own) != _destination(other)
+            or maintenance.bypasses(own, other)
+            or maintenance.bypasses(other, own)
+        ):
+            raise ClientError(400, reason)
+        is_cached = own.route is not None and own.route.cache is not None
+        prefers_other = is_cached or other.has_plugin_missing_from(own)
+        return other if prefers_other and not own.has_rate_limit_missing_from(other) else own
 
     def must_forward_normal_path(self, received: str, match: Match, plugins: Sequence[str]) -> bool:
         """
@@ -249,7 +287,9 @@ class PathReadings:
     def _route_strictly(self, normal: str) -> Match:
         is_ambiguous = is_ambiguous_path(normal)
         path = self.disambiguate(normal) if is_ambiguous else normal
-        match = self._find(path)
+        own = match = self._find(path)
+        if is_ambiguous and not own.is_denied and not own.route_has_ambiguous_chars:
+            match = self._choose(own, self._find(normalise_aggressively(path)), AMBIGUOUS_PATH)
         if "%" in path and not match.is_denied:
             decoded = decode_punctuation(path)
             if decoded != path:
@@ -257,9 +297,9 @@ class PathReadings:
                 other = self._route_strictly(decoded)
                 if other.is_denied:
                     return other
-                if not match.is_equivalent(other) and not match.route_has_encoded_punctuation:
-                    raise ClientError(400, AMBIGUOUS_ENCODING)
-        if not self._method.isupper() and not match.is_equivalent(self._find_as_backend(path)):
+                if not own.route_has_encoded_punctuation:
+                    match = self._choose(match, other, AMBIGUOUS_ENCODING)
+        if not self._method.isupper() and not own.is_equivalent(self._find_as_backend(path)):
             raise ClientError(400, f"method names are case-sensitive: use {self._method.upper()}")
         if is_ambiguous and match.may_reach_backend and self._depends_on_reading(normal):
             self._check_readings(normal, match)
@@ -295,7 +335,9 @@ class PathReadings:
         tables, prefix = self._router.tables_for_host(self._listener, self._host), shared_prefix(path)
         if self._router.maintenance.is_empty and not any(each.has_protected_routes for each in tables):
             return False
-        return any(each.may_have_route_below(prefix) for each in tables)
+        if PHP_INDEX in prefix.lower():
+            return True  # The page after the script has another prefix.
+        return any(each.front_controllers or each.may_have_route_below(prefix) for each in tables)
 
     def _find(self, path: str) -> Match:
         return self._router.find(self._listener, self._host, path, self._method, self._values)
@@ -303,6 +345,15 @@ class PathReadings:
     def _find_as_backend(self, path: str) -> Match:
         """Like `_find`, but with the method in upper case, as some backends read it."""
         return self._router.find(self._listener, self._host, path, self._method.upper(), self._values)
+
+
+def _destination(match: Match) -> object:
+    """Return all that decides which backend, file or script gets a request, and with which path."""
+    route = match.route or _DEFAULT_ROUTE
+    files = route.files and replace(route.files, cache_control="")
+    prefix = mount_prefix(route.mount_path) if route.files or route.fastcgi else ""
+    rewrites = [use.settings for use in route.plugins if use.plugin in ("redirect", "rewrite")]
+    return match.kind, match.upstream, route.split, files, route.fastcgi, prefix, rewrites
 
 
 def _deliberate_readings(match: Match, path: str, reading: str) -> Sequence[str]:

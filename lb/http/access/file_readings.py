@@ -3,7 +3,7 @@ Protects a file against backends that also serve it under other paths (decision 
 
 PHP and CGI run `/tool.php` for `/tool.php/x`, and pass it the rest as `PATH_INFO` (RFC 3875 4.1.5).
 Some servers also ignore such a rest after a static file. Most file servers send the same index file for
-`/report/` and for `/report/index.html`.
+`/report/` and for `/report/index.html`. A PHP framework shows the page `/admin` for `/index.php/admin`.
 
 Accord cannot see a backend's files, so like those in `loose_paths`, these readings only add protection.
 """
@@ -16,15 +16,20 @@ from itertools import islice
 from typing import Final
 
 from lb.http.access.loose_paths import find_avoided_routes, find_strictly
-from lb.http.paths import decode_path, fold_case, normalise_path
+from lb.http.files.static_paths import mount_prefix
+from lb.http.paths import decode_path, fold_case, normalise_path, split_at_script
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import Match, MatchKind
+from lb.http.routes.route_patterns import front_controller_of, path_matches
 from lb.http.routes.route_tables import UNNAMED_PATH, PathTable
 from lb.http.routes.value_patterns import ValueLookup
+from lb.http.work_budget import STEP_WORK, charge
+from lb.model import PHP_INDEX
 
 # The number of segments of a path that are tried as the name of a file. A client cannot push a file
 # beyond this limit, because the segments before it must be the directories that contain it.
 FILE_NAMES_MAX: Final = 8
+_SEARCH_WORK: Final = 12  # Per byte of a path that is searched for file names.
 _INDEX_NAMES: Final = ("index.html", "index.htm", "index.php", "index.jsp")
 _SCRIPT_EXTENSIONS: Final = (".php", ".phtml", ".cgi", ".fcgi", ".pl", ".py", ".shtml", ".aspx", ".ashx")
 # A segment that has an extension, unlike `v1.2`, and that is not the last.
@@ -47,12 +52,31 @@ def find_avoided_file_routes(
     may_protect_index = any(table.names_index_file for table in tables)
     if "." not in path and not may_protect_index:
         return []
+    charge(STEP_WORK + _SEARCH_WORK * len(path))
     search = _Search(tables, method, values, match, maintenance)
     avoided = search.for_index_file(path.rstrip("/"))
-    for name in islice(_INNER_FILE_NAME.finditer(path), FILE_NAMES_MAX):
-        file = path[: name.end()]
-        avoided += search.for_path_info(file, path[name.end() :]) + search.for_index_file(file)
-    return avoided + search.for_directory(path) if may_protect_index else avoided
+    if path.find(".") < path.rfind("/"):
+        for name in islice(_INNER_FILE_NAME.finditer(path), FILE_NAMES_MAX):
+            file = path[: name.end()]
+            avoided += search.for_path_info(file, path[name.end() :]) + search.for_index_file(file)
+    avoided += search.for_page(path)
+    if may_protect_index:
+        avoided += search.for_directory(path) + search.for_page_with_script(path)
+    return avoided
+
+
+def front_controller_page(path: str, match: Match) -> tuple[str, str]:
+    """Return `split_at_script` for `index.php`, unless that is the FastCGI fallback of the route `match`."""
+    script, page = split_at_script(path, PHP_INDEX)
+    return ("", "") if page and _is_fallback(script, match) else (script, page)
+
+
+def _is_fallback(script: str, match: Match) -> bool:
+    """Whether Accord itself runs this script for all pages. `file_guards` then protects those pages."""
+    route = match.route
+    if route is None or route.fastcgi is None:
+        return False
+    return script == f"{mount_prefix(route.mount_path)}/{route.fastcgi.fallback}"
 
 
 class _Search:
@@ -82,6 +106,31 @@ class _Search:
             return self._avoided_by(file)
         # The name may be a directory's, as in `/users/j.doe/posts`, so the rule must depend on how it ends.
         return self._avoided_by(file, unless=[file + UNNAMED_PATH[1:]])
+
+    def for_page(self, path: str) -> list[Match]:
+        """Read `/index.php/admin` as `/admin`. Ignore the rules that the request's route has outranked."""
+        script, page = front_controller_page(path, self._match)
+        if not page:
+            return []
+        directory = script.rpartition("/")[0]
+        return [
+            each
+            for each in self._protection_of(page)
+            if not _covers(each, path) and not _covers_all_below(each, directory)
+        ]
+
+    def for_page_with_script(self, path: str) -> list[Match]:
+        """Read `/admin` as `/index.php/admin`, for the rules that name a page in that way."""
+        avoided: list[Match] = []
+        for script in [each for table in self._tables for each in table.front_controllers]:
+            directory = script.rpartition("/")[0]
+            if path.lower().startswith(directory + "/") and not _is_fallback(script, self._match):
+                avoided += [
+                    each
+                    for each in self._protection_of(script + path[len(directory) :])
+                    if front_controller_of(_pattern(each)) and not _covers_all_below(each, script)
+                ]
+        return avoided
 
     def for_index_file(self, file: str) -> list[Match]:
         """Read the path of an index file as its directory. Ignore the rules for all directories."""
@@ -144,6 +193,18 @@ class _Search:
 
     def _find(self, path: str) -> Match | None:
         return find_strictly(self._tables, path, self._method, self._values)[1]
+
+
+def _pattern(match: Match) -> str:
+    return "/" if match.route is None else match.route.path or "/"
+
+
+def _covers(match: Match, path: str) -> bool:
+    return path_matches(_pattern(match), path)
+
+
+def _covers_all_below(match: Match, directory: str) -> bool:
+    return _covers(match, directory + UNNAMED_PATH) and _covers(match, directory + UNNAMED_PATH * 2)
 
 
 def _split(file: str) -> tuple[str, str]:

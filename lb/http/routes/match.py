@@ -44,6 +44,8 @@ class Match:
         """
         Whether both matches are equivalent. Routes compare by name: each path has its own copy.
         """
+        if self is other:
+            return True
         one, two = (
             (each.kind, each.upstream, each.allow, each.route and each.route.name) for each in (self, other)
         )

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from lb.http.paths import decode_path, fold_case, normalise_path
+from lb.http.regex import compile_regex
 from lb.http.routes.host_readings import HOST_LENGTH_MAX
 from lb.http.routes.value_patterns import ValuePattern
-from lb.model import Route
+from lb.http.work_budget import charge_rules
+from lb.model import PHP_INDEX, Route
 
 
 def normalise_path_pattern(pattern: str | None) -> str | None:
@@ -44,6 +45,14 @@ def loose_patterns(normal: str | None) -> list[str]:
     return [folded.rstrip("/"), folded.rstrip("/") + "/"] if normal[0] == "=" else [folded]
 
 
+def front_controller_of(pattern: str) -> str:
+    """Return `/a/index.php` for a pattern of a page below it, such as `/a/index.php/admin`, or else ""."""
+    text = pattern.replace("\\", "").replace("[.]", ".").lower()
+    start, script, page = text.partition(f"/{PHP_INDEX}/")
+    _, slash, directory = start.partition("/")
+    return slash + directory + script[:-1] if page else ""
+
+
 def parent_paths(normal: str | None) -> list[str]:
     """Return the paths above a normalised exact or prefix pattern: `/a/b` gives the empty path and `/a`."""
     if normal is None or normal == "/" or normal[0] == "~":
@@ -54,6 +63,7 @@ def parent_paths(normal: str | None) -> list[str]:
 
 def path_matches(pattern: str | None, path: str) -> bool:
     """Whether a normalised path matches a route's path pattern."""
+    charge_rules(1)
     return normal_path_matches(normalise_path_pattern(pattern), path)
 
 
@@ -64,7 +74,7 @@ def normal_path_matches(normal: str | None, path: str) -> bool:
     if normal[0] == "=":
         return path == normal[1:]
     if normal[0] == "~":
-        return re.search(normal[1:], path) is not None
+        return compile_regex(normal[1:]).matches(path)
     return normal in ("/", path) or path.startswith(normal + "/")
 
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from bisect import insort
 from collections.abc import Iterator
 from typing import Final
 
 from lb.http.paths import decode_path, fold_case
+from lb.http.regex import RegexSet, compile_regex_set
 from lb.http.routes.host_readings import HOST_LENGTH_MAX
 from lb.http.routes.match import UNPROTECTED, Match, MatchKind
-from lb.http.routes.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
 from lb.http.routes.route_order import ConditionRank, rank_conditions
 from lb.http.routes.route_patterns import (
+    front_controller_of,
     header_cookie_query_patterns,
     loose_patterns,
     normalise_path_pattern,
@@ -20,9 +20,11 @@ from lb.http.routes.route_patterns import (
 )
 from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.routes.value_patterns import ValueLookup
+from lb.http.work_budget import STEP_WORK, charge, charge_rules
 from lb.model import Route
 
 UNNAMED_PATH: Final = "/%01"  # No route names this segment.
+PATTERNS_PER_SET_MAX: Final = 500  # Building a set pauses the worker.
 
 
 class RouteConditions:
@@ -70,6 +72,7 @@ class PathTable:
         "_pattern_sets",
         "_patterns",
         "_prefixes",
+        "front_controllers",
         "has_protected_routes",
         "names_index_file",
     )
@@ -79,8 +82,8 @@ class PathTable:
         self._prefixes: dict[str, _Rules] = {}
         # Iterate over the configured prefix lengths, because a path may have thousands of segments.
         self._lengths: tuple[int, ...] = ()
-        self._patterns: list[tuple[re.Pattern[str], RouteConditions]] = []
-        self._pattern_sets: list[PatternSet] = []  # Each covers the next `PATTERNS_MAX` of `_patterns`.
+        self._patterns: list[tuple[str, RouteConditions]] = []
+        self._pattern_sets: list[RegexSet] = []  # Each covers the next `PATTERNS_PER_SET_MAX` of `_patterns`.
         self._any: _Rules = []
         self._denied: PathTable | None = None
         self._denied_starts: tuple[str, ...] = ()  # Only paths with one of these starts need that lookup.
@@ -88,6 +91,7 @@ class PathTable:
         self._parents: set[str] = set()  # The paths that have an exact or a prefix route below them.
         self.has_protected_routes = False
         self.names_index_file = False  # Whether a route that may protect could be one for an index file.
+        self.front_controllers: list[str] = []  # The scripts below which such a route names a page.
 
     def add(self, rule: RouteConditions) -> None:
         self.has_protected_routes |= rule.match.is_bypassed_by(UNPROTECTED)
@@ -104,14 +108,16 @@ class PathTable:
                 self._loose = PathTable()
             self._loose._insert(rule, pattern)
             self.names_index_file |= "index" in pattern.lower()
+            script = front_controller_of(pattern)
+            if script and script not in self.front_controllers:
+                self.front_controllers.append(script)
 
     def _insert(self, rule: RouteConditions, path: str | None) -> None:
         self._parents.update(parent_paths(path))
         if path is None or path == "/":
             insort(self._any, rule, key=lambda each: (each.path is None, each.rank))
         elif path[0] == "~":
-            entry = re.compile(path[1:]), rule
-            insort(self._patterns, entry, key=lambda pair: (-len(pair[0].pattern), pair[1].rank))
+            insort(self._patterns, (path[1:], rule), key=lambda pair: (-len(pair[0]), pair[1].rank))
             self._pattern_sets = []
         elif path[0] == "=":
             insort(self._exact.setdefault(path[1:], []), rule, key=_rank_of)
@@ -121,6 +127,7 @@ class PathTable:
                 self._lengths = tuple(sorted([*self._lengths, len(path)], reverse=True))
 
     def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
+        charge(STEP_WORK)
         denied = self._denied
         if denied is not None and (path.startswith(self._denied_starts) or "%" in path):
             match = denied._find_in_either_spelling(path, method, values)
@@ -137,9 +144,8 @@ class PathTable:
                     match = _first_match(rules, method, values)
                     if match is not None:
                         return match
-        for pattern, rule in self._candidate_patterns(path):
-            if pattern.search(path) and rule.matches(method, values):
-                return rule.match
+        if self._patterns and (match := _first_match(self._pattern_rules(path), method, values)) is not None:
+            return match
         return _first_match(self._any, method, values) if self._any else None
 
     def may_have_route_below(self, prefix: str) -> bool:
@@ -155,12 +161,15 @@ class PathTable:
         loose = self._loose
         if loose is None:
             return []
+        charge(STEP_WORK + len(path))
         decoded = decode_path(path) if "%" in path else path
         rules = loose._literal_rules(fold_case(decoded))
         if loose._patterns:
             rules += loose._loose_pattern_rules(path)
             if decoded != path:
                 rules += loose._loose_pattern_rules(decoded)
+        if rules:
+            charge_rules(len(rules))
         return rules
 
     def _loose_pattern_rules(self, path: str) -> list[RouteConditions]:
@@ -178,30 +187,22 @@ class PathTable:
         match = self.find(path, method, values)
         return self.find(decode_path(path), method, values) if match is None and "%" in path else match
 
-    def index_patterns(self, built: dict[tuple[str, ...], PatternSet]) -> Iterator[None]:
-        """Build the prefilters, and yield after each. Tables share equal ones through `built`."""
-        if self._loose is not None:
-            yield from self._loose.index_patterns(built)
-        if len(self._patterns) < PATTERNS_MIN:
-            return
-        sets: list[PatternSet] = []
-        for first in range(0, len(self._patterns), PATTERNS_MAX):
-            sources = tuple([pattern.pattern for pattern, _ in self._patterns[first : first + PATTERNS_MAX]])
-            if sources not in built:
-                built[sources] = PatternSet(sources)
-            sets.append(built[sources])
+    def index_patterns(self) -> Iterator[None]:
+        """Compile the regular expressions, which the first lookup otherwise does. Yield after each set."""
+        for table in (self._denied, self._loose):
+            if table is not None:
+                yield from table.index_patterns()
+        while self._compile_next_set():
             yield None
-        self._pattern_sets = sets
 
-    def _candidate_patterns(self, path: str) -> list[tuple[re.Pattern[str], RouteConditions]]:
-        """Return the regular expressions that may match `path`, in order of precedence."""
-        if not self._pattern_sets:
-            return self._patterns
-        return [
-            self._patterns[number * PATTERNS_MAX + position]
-            for number, pattern_set in enumerate(self._pattern_sets)
-            for position in pattern_set.candidates(path)
-        ]
+    def _compile_next_set(self) -> bool:
+        """Compile one more set, or return False if the sets cover all expressions."""
+        first = len(self._pattern_sets) * PATTERNS_PER_SET_MAX
+        if first >= len(self._patterns):
+            return False
+        sources = [source for source, _ in self._patterns[first : first + PATTERNS_PER_SET_MAX]]
+        self._pattern_sets.append(compile_regex_set(tuple(sources)))
+        return True
 
     def rules_for_path(self, path: str) -> list[RouteConditions]:
         """Return all routes that match a path, except for `deny`, in order of precedence."""
@@ -215,7 +216,13 @@ class PathTable:
         return rules
 
     def _pattern_rules(self, path: str) -> list[RouteConditions]:
-        return [rule for pattern, rule in self._candidate_patterns(path) if pattern.search(path)]
+        while self._compile_next_set():
+            pass
+        return [
+            self._patterns[number * PATTERNS_PER_SET_MAX + position][1]
+            for number, pattern_set in enumerate(self._pattern_sets)
+            for position in pattern_set.matching(path)
+        ]
 
     def match_for_all_paths(self) -> Match | None:
         """Return the match that applies to every path, or None if there is none."""
@@ -291,11 +298,19 @@ class HostTable:
     def tables_for_host(self, host: str) -> list[PathTable]:
         """Return the path tables that `find` searches for a host."""
         name = host.removesuffix(".")
-        exact = self._exact.get(name) or self._exact.get(self._runtime.pattern_for(name))
-        return [each for each in (exact, *self._wildcard_tables(name), self._any) if each is not None]
+        exact = self._exact.get(name)
+        if exact is None and self._has_runtime_hosts:
+            exact = self._exact.get(self._runtime.pattern_for(name))
+        tables = [] if exact is None else [exact]
+        if self._suffixes:
+            tables.extend(self._wildcard_tables(name))
+        if self._any is not None:
+            tables.append(self._any)
+        return tables
 
     def _wildcard_tables(self, host: str) -> Iterator[PathTable]:
         """Yield the path tables of the wildcards that match `host`, longest first."""
+        charge_rules(host.count(".", 0, HOST_LENGTH_MAX))
         dot = host.find(".", 1) if len(host) <= HOST_LENGTH_MAX else -1
         while dot > 0:
             paths = self._suffixes.get(host[dot:])
@@ -305,6 +320,8 @@ class HostTable:
 
 
 def _first_match(rules: _Rules, method: str, values: ValueLookup) -> Match | None:
+    if len(rules) > 1:
+        charge_rules(len(rules))
     for rule in rules:
         if rule.unconditional or rule.matches(method, values):
             return rule.match

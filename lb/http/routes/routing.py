@@ -14,7 +14,7 @@ with its escapes decoded.
 
 "/" ranks after regular expressions because it matches every path and would shadow them. Routes are
 sorted when the router is built, so the first match wins. Exact paths and prefixes are dictionary
-lookups. Regular expressions are tried one by one; if there are many, `pattern_set` selects candidates.
+lookups. All regular expressions of a host are searched in one pass.
 
 Paths are matched in their normal form (see `paths`), so that an alternative spelling cannot bypass
 a rule. `ambiguity` checks the other ways in which a backend may read a request.
@@ -27,7 +27,6 @@ from zlib import crc32
 
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import NOT_FOUND, UNPROTECTED, Match, MatchKind
-from lb.http.routes.pattern_set import PatternSet
 from lb.http.routes.route_explanation import MatchExplanation, explain_route
 from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import (
@@ -103,14 +102,13 @@ class Router:
 
     def index_patterns(self) -> Iterator[None]:
         """
-        Speed up the search among many regular expressions, and yield after each small step.
+        Compile the regular expressions before the first request needs them, and yield after each small step.
 
         Call this after the last `add`. It does not change which route a request gets.
         """
-        built: dict[tuple[str, ...], PatternSet] = {}
         for table in self._tables.values():
             for paths in table.path_tables():
-                yield from paths.index_patterns(built)
+                yield from paths.index_patterns()
 
     @property
     def has_protection(self) -> bool:

@@ -12,29 +12,25 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from functools import lru_cache, partial
-from importlib import import_module
 from typing import Any, Final
 
 from lb.http.header_policy import HOP_BY_HOP
 from lb.http.message import header_values
 from lb.http.name_folding import FoldedFields
 from lb.http.paths import percent_decode_lines
+from lb.http.regex import compile_re2
+from lb.http.regex_syntax import check_syntax
 from lb.http.routes.match_values import Values
+from lb.http.work_budget import STEP_WORK, charge
 
 # Returns all values of a lower-case header name, of `cookie:NAME` or of `query:NAME`.
 ValueLookup = Callable[[str], Sequence[str]]
 
 SECRET_LENGTH_MIN: Final = 16  # A shorter value is guessable, so it is not treated as a secret.
-REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
-# The largest `n` in `{n}`. For `a.{n}b`, a client can make RE2 track `n` partial matches at each byte.
-REGEX_REPEAT_MAX: Final = 64
-REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
 NAMES_CACHED_MAX: Final = 256  # Compiled patterns. The names come from the config.
 SEARCHES_MAX: Final = 4  # Names that are searched for in a request before all its names are indexed.
-VARIANTS_MAX: Final = 32  # Values under other spellings of a name that are each tried as its only value.
 
 _REGEX_SYNTAX: Final = re.compile(r"[\\.^$*+?()\[\]{}|]")
-_COUNTED_REPEAT: Final = re.compile(r"(?<!\\x)\{([0-9]++)(?:,([0-9]*+))?\}")
 _TOKEN_RUN: Final = re.compile(r"[\w+/=-]+")
 _MEDIA_TYPE: Final = re.compile(r"(?:application|multipart|text)/[a-z+-]+")
 # Patterns for the bytes of a parameter name that do not stand for themselves. `(?!)` never matches.
@@ -131,23 +127,8 @@ def _compile_regex(source: str) -> Any:
     """Compile an expression that is applied to each line of its input."""
     if not {r"\A", r"\z"}.isdisjoint(re.findall(r"\\.", source)):
         raise ValueError(r"\A and \z are not supported; use ^ and $")
-    for bounds in _COUNTED_REPEAT.findall(source):
-        if any(float(each) > REGEX_REPEAT_MAX for each in bounds if each):
-            raise ValueError(f"a repetition count is above {REGEX_REPEAT_MAX}; use + or *")
-    re2 = import_module("re2")  # Only the processes that need the library pay for its memory.
-    options = re2.Options()
-    options.log_errors = False
-    options.never_capture = True
-    options.never_nl = True
-    options.max_mem = REGEX_MEMORY_MAX
-    try:
-        regex = re2.compile(b"(?m)" + source.encode(), options)
-    except re2.error as error:
-        # The rest of the message quotes the expression, which may contain a secret.
-        raise ValueError(error.args[0].decode(errors="replace").partition(":")[0]) from None
-    if regex.programsize > REGEX_SIZE_MAX:
-        raise ValueError("pattern too large")
-    return regex
+    check_syntax(source)
+    return compile_re2("(?m)" + source, within_lines=True)
 
 
 def redact_pattern_if_secret(pattern: str) -> str:
@@ -213,7 +194,7 @@ class HeaderCookieQueryLookup:
             self._names[source] = set(names)
         return self._names[source]
 
-    def alternative_interpretations(self) -> Iterator[ValueLookup | None]:
+    def alternative_interpretations(self) -> Iterator[ValueLookup]:
         """
         Yield the other ways in which a backend could see the values that have been looked up.
 
@@ -221,7 +202,8 @@ class HeaderCookieQueryLookup:
         cookies. No backend receives a header that Connection lists (RFC 9110 7.6.1). Many read other
         spellings of a name as that name (see `name_folding`).
 
-        None stands for readings that are too many to list.
+        Raises:
+            ClientError: The request's work budget is used up.
         """
         yield from self._readings_of_exact_names()
         yield from _FoldedReadings(self._block, self._target, self.get).readings(list(self._found or ()))
@@ -264,7 +246,7 @@ class _FoldedReadings:
         self._merged: dict[str, Sequence[str]] = {}
         self._variants: list[tuple[str, str]] = []  # Keys and values that only other spellings have.
 
-    def readings(self, keys: list[str]) -> Iterator[ValueLookup | None]:
+    def readings(self, keys: list[str]) -> Iterator[ValueLookup]:
         """Yield a reading with all spellings of every name, and one for each value of another spelling."""
         for key in keys:
             self._get(key)
@@ -273,10 +255,8 @@ class _FoldedReadings:
         yield self._get
         # Each backend folds in its own way, so any of these values may be the one that it uses.
         # The list grows if a reading leads to a route with further conditions.
-        for number, (key, value) in enumerate(self._variants):
-            if number == VARIANTS_MAX:
-                yield None
-                return
+        for key, value in self._variants:
+            charge(8 * STEP_WORK)
             yield partial(self._get_with_only, key, _with_decoded_cookies(key, Values([value])))
 
     def _get_with_only(self, changed: str, values: Values, key: str) -> Sequence[str]:
@@ -286,7 +266,7 @@ class _FoldedReadings:
         if key not in self._merged:
             exact = self._merged[key] = self._exact(key)
             if others := sorted(set(self._folded_values(key)).difference(exact)):
-                self._variants += [(key, value) for value in others[: VARIANTS_MAX + 1]]
+                self._variants += [(key, value) for value in others]
                 self._merged[key] = _with_decoded_cookies(key, Values([*exact, *others]))
         return self._merged[key]
 
