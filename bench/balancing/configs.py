@@ -174,8 +174,7 @@ mode http
 timeout connect 3s
 timeout client 75s
 timeout server 60s
-timeout queue 10s
-option httpchk GET /health"""
+timeout queue 10s"""
 HAPROXY_TUNING = """\
 retries 1
 option redispatch 1
@@ -203,6 +202,8 @@ def haproxy(instance: Instance) -> list[str]:
         if site.row.server == "php-fpm":
             lines.append("use-fcgi-app php")
             options += " proto fcgi"
+        else:
+            lines.append("option httpchk GET /health")
         for port, weight, limit in site.backends:
             maxconn = 0 if site.row.hot else limit
             lines.append(f"server s{port} {HOST}:{port} weight {10 * weight} maxconn {maxconn} {options}")
