@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from lb import __version__
 from lb.admin.api_types import import_peer_types
 from lb.admin.peers.peer_calls import VIEW_TIMEOUT_S
+from lb.balance.record_table import RecordTable
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership.calls import GetStatus
@@ -87,6 +88,7 @@ class AssemblyDeps:
         resources: Receives the clean-up of each component as it is opened, so that a start that fails
             halfway can be undone.
         saved: The previous controller's last config snapshot, or None at the first start.
+        loads: The workers' load records.
     """
 
     state: InstanceState
@@ -98,6 +100,7 @@ class AssemblyDeps:
     on_file_change: Callable[[], Awaitable[None]]
     resources: AsyncExitStack
     saved: ConfigSnapshot | None
+    loads: RecordTable
 
 
 async def build_components(
@@ -159,6 +162,7 @@ async def build_components(
         tls=tls,
         proxy_lists=proxy_lists,
         backends=backends,
+        loads=deps.loads,
         purges=purges,
         publisher=publisher,
         acme=acme,

@@ -8,6 +8,7 @@ from dataclasses import field
 from typing import TYPE_CHECKING
 
 from lb.admin.controller_api import WorkerStatus
+from lb.balance.record_table import RecordTable
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations.operations import ClusterOperations
@@ -140,6 +141,7 @@ class Components:
     tls: TlsComponents
     proxy_lists: ProxyListStore
     backends: BackendComponents
+    loads: RecordTable
     purges: PurgeHistory
     publisher: SnapshotPublisher
     acme: AcmeOnDemand

@@ -53,6 +53,7 @@ from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import ConfigSnapshot
+from lb.ipc.load_memory import map_load_memory
 from lb.registry.values import Actor
 from lb.support.gc_control import gc_paused
 from lb.support.linux import malloc_trim
@@ -138,7 +139,7 @@ class Controller:
         self._supervisor.on_init(init)
         if init.last_exit:
             log.warning("controller restarted: the previous controller %s", init.last_exit)
-        saved = read_saved_snapshot(fds[1:])
+        saved = read_saved_snapshot(fds[2:])
         active = (await self._initial_config(saved)).with_worker_count(init.workers)
         await asyncio.to_thread(active.precompute_part_and_hash)
         config = active.loaded.config
@@ -146,7 +147,7 @@ class Controller:
         # serving.
         serving = saved is not None and not init.taking_over
         components = await self._assemble(
-            active, saved, fds[0], disk_failed=init.disk_failed, serving=serving
+            active, saved, fds[0], fds[1], disk_failed=init.disk_failed, serving=serving
         )
         await components.backends.resolver.wait_first_lookups(FIRST_LOOKUPS_S)
         if components.storage.member.has_leader:
@@ -191,11 +192,14 @@ class Controller:
         active: ActiveConfig,
         saved: ConfigSnapshot | None,
         rules_fd: int,
+        loads_fd: int,
         *,
         disk_failed: bool,
         serving: bool,
     ) -> Components:
         """Build the components and activate the config in them."""
+        loads = map_load_memory(loads_fd, workers=0)
+        channel.close_fds([loads_fd])
         deps = AssemblyDeps(
             state=self._state,
             current=CurrentConfig(active),
@@ -206,6 +210,7 @@ class Controller:
             on_file_change=self._on_file_change,
             resources=self._resources,
             saved=saved,
+            loads=loads,
         )
         self._built = await build_components(deps, rules_fd, disk_failed=disk_failed, serving=serving)
         self._propagator.activate_config(active)

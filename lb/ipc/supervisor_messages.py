@@ -223,7 +223,7 @@ class UpgradeResult(Message):
 
 
 class InitController(Message):
-    """A controller's initial state. The descriptors are the relay rules and any config snapshot."""
+    """A controller's initial state. The descriptors are the relay rules, load records and any snapshot."""
 
     supervisor_pid: int
     uptime_s: float

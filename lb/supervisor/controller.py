@@ -237,7 +237,7 @@ class ControllerManager:
             stopping=instance.phase in (Phase.GRACE, Phase.DRAINING),
             disk_failed=self.disk_failed,
         )
-        child.channel.send(state, [instance.relay_rules, *instance.snapshot_fds])
+        child.channel.send(state, [instance.relay_rules, instance.loads, *instance.snapshot_fds])
         self._send_metrics_fds()
         self.send_worker_states()
         for slot in instance.slots:
