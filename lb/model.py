@@ -324,7 +324,7 @@ class FastCgi:
     The settings of a route whose upstreams use FastCGI.
 
     Attributes:
-        fallback: The decoded name of the script for all other paths, relative to the directory.
+        fallback: The decoded name of the script for all other paths, relative to the directory, or "".
         root: The directory as the backends see it, or "" for the real path of the route's `files`.
         scripts: Path patterns of the scripts that may run. Empty means the default.
         env: Pairs of a variable's name and value.

@@ -6,7 +6,7 @@ The first of these rules that applies wins:
 1. The first segment that ends in `.php` and names a file that may run is the script. The rest is path info.
 2. Another existing file is served.
 3. A directory runs its `index.php`, or else serves its `index.html`.
-4. Everything else runs the fallback.
+4. Everything else runs the fallback. If that is not a script, the path counts as a missing static file.
 
 A route without `files` cannot see the directory, so it applies only rules 1 and 4, to the name alone.
 """
@@ -43,11 +43,11 @@ class ScriptAction(Enum):
 
 
 class ScriptChoice:
-    """The result of a lookup."""
+    """The result of a lookup. `script` is None if neither the path nor the fallback names a script."""
 
     __slots__ = ("action", "script")
 
-    def __init__(self, action: ScriptAction, script: ScriptCall) -> None:
+    def __init__(self, action: ScriptAction, script: ScriptCall | None) -> None:
         self.action = action
         self.script = script
 
@@ -55,7 +55,7 @@ class ScriptChoice:
 class ScriptFinder:
     """The scripts of one path of a FastCGI route. `files` is None if Accord cannot see the directory."""
 
-    __slots__ = ("_env", "_fallback", "_files", "_mount", "_patterns", "_runs_any")
+    __slots__ = ("_env", "_fallback", "_files", "_is_php", "_mount", "_patterns", "_runs_any")
 
     def __init__(self, settings: FastCgi, files: Files | None, mount: Mount) -> None:
         self._files = files
@@ -63,7 +63,8 @@ class ScriptFinder:
         self._fallback = settings.fallback
         self._env = {name.encode(): value.encode() for name, value in settings.env}
         self._patterns = [decode_pattern(normalise_path_pattern(each)) or "" for each in settings.scripts]
-        self._runs_any = not settings.scripts and files is not None and settings.fallback.endswith(_PHP)
+        self._is_php = not settings.fallback or settings.fallback.endswith(_PHP)  # Otherwise it is CGI.
+        self._runs_any = not settings.scripts and files is not None and self._is_php
 
     def split_target(self, received: bytes, target: bytes) -> tuple[str, str]:
         """
@@ -96,6 +97,8 @@ class ScriptFinder:
                 break
             name, info = _split_at_script(rest, len(rest) - len(info))
         if self._files is None or rest == "*" or "%2F" in rest:
+            if not self._fallback:
+                return ScriptChoice(ScriptAction.SERVE, None)
             return ScriptChoice(ScriptAction.RUN, self._fallback_call(prefix, rest, root, locate))
         return self._find_file_or_index(prefix, rest, root, locate)
 
@@ -106,7 +109,7 @@ class ScriptFinder:
         If nothing has that name, `find` has the same result for it and for all paths below it.
         """
         first = rest[: rest.find("/", 1) + 1]
-        return "" if "%" in first or _PHP in rest or not self._fallback.endswith(_PHP) else first
+        return "" if "%" in first or _PHP in rest or not self._is_php else first
 
     def find_unchecked(self, path: bytes, root: str) -> ScriptCall:
         """Return the script for a path that the config names, without regard to the disk or to `scripts`."""
@@ -116,6 +119,9 @@ class ScriptFinder:
         name, info = _split_at_script(rest, 0)
         if name:
             return self._call(prefix, name, name, root, info)
+        if not self._fallback:
+            index = f"{_decode(rest).rstrip('/')}/{PHP_INDEX}"[1:]
+            return self._call(prefix, index, index, root, "")
         return self._fallback_call(prefix, rest, root, lambda _: "")
 
     def _find_file_or_index(self, prefix: str, rest: str, root: str, locate: Locate) -> ScriptChoice:
@@ -129,6 +135,8 @@ class ScriptFinder:
                 action = ScriptAction.RUN if rest.endswith("/") else ScriptAction.ADD_SLASH
                 return ScriptChoice(action, self._call(prefix, directory + PHP_INDEX, index, root, ""))
             is_static = bool(locate(directory + INDEX))
+        if not self._fallback:
+            return ScriptChoice(ScriptAction.SERVE, None)
         fallback = self._fallback_call(prefix, rest, root, locate)
         is_static = is_static and real != fallback.real  # A program is not a download either.
         return ScriptChoice(ScriptAction.SERVE if is_static else ScriptAction.RUN, fallback)

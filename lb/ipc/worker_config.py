@@ -122,7 +122,8 @@ def route_inputs(
         files = _build_static_files(route, config.instance, internal, withholds_php=name in beside_backends)
         fastcgi = build_fastcgi(route) if has_fastcgi and config.uses_fastcgi(route) else None
         if files is not None and name in beside_fastcgi:
-            files = replace(files, beside_fastcgi=True, fallback="" if fastcgi else files.fallback)
+            page = "" if fastcgi and fastcgi.fallback else files.fallback
+            files = replace(files, beside_fastcgi=True, fallback=page)
         shares = runtime_split_shares(name, find_runtime_split(name, route, splits), config)
         pages = tuple((int(code), known[file]["digest"]) for code, file in route.error_pages.items())
         yield route, name, files, shares, pages, fastcgi
@@ -145,7 +146,8 @@ def build_route(
 
 def build_fastcgi(route: schema.Route) -> model.FastCgi:
     """Build the settings of a route whose upstreams use FastCGI."""
-    fallback = non_hidden_file_name((route.fallback or "").encode(), "") or model.PHP_INDEX
+    script = route.fallback_script()
+    fallback = (non_hidden_file_name(script.encode(), "") or "") if script else ""
     table = route.fastcgi
     if table is None:
         return model.FastCgi(fallback)

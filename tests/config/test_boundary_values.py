@@ -120,7 +120,15 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "route.respond": {"route": {"x": {"upstream": None, "respond": {"status": 200}}}},
     **{
         f"route.{key}": {"route": {"x": {"upstream": None, "files": "."}}}
-        for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal")
+        for key in (
+            "fallback",
+            "cache_control",
+            "types",
+            "external_symlinks",
+            "allow_dotfiles",
+            "ignore_htaccess",
+            "internal",
+        )
     },
     "route.fastcgi": {"route": {"x": {"files": "."}}, "upstream": {"x": {"protocol": "fastcgi"}}},
     "route.x_accel_redirect": {"route": {"a": {"path": "/a", "files": ".", "internal": True}}},

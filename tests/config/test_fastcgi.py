@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.daemons.php_fpm import write_tree
+from lb.config.files import htaccess
 from lb.config.load import LoadedConfig, load
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.validation.privileged_settings import find_settings_requiring_token
@@ -109,21 +111,89 @@ def test_a_rollout_with_fastcgi_requires_a_token() -> None:
     assert [each.partition(",")[0] for each in found] == ["site.blog.protocol runs scripts"]
 
 
-def test_check_lists_the_directories_that_only_htaccess_closes(tmp_path: Path) -> None:
-    rules = {
-        "data": "<IfModule mod_authz_core.c>\n  Require all denied\n</IfModule>",
-        "images/deleted": "Deny from all",
-        "conf": "Require all denied",
-        "images": "<Files *.php>\nRequire all denied\n</Files>",
-        "plugin": "Require all denied\n<FilesMatch [.]css$>\nRequire all granted\n</FilesMatch>",
-    }
-    for name, text in rules.items():
-        (tmp_path / name).mkdir(parents=True, exist_ok=True)
-        (tmp_path / name / ".htaccess").write_text(text)
+@pytest.mark.parametrize("directory", ["", "/images/deleted", "/linked"])
+@pytest.mark.parametrize(
+    "rules",
+    [
+        "<IfModule mod_authz_core.c>\n  Require all denied\n</IfModule>",
+        "deny from all",
+        "<Files *.php>\r\n\tRequire all denied\r\n</Files>",
+        "RewriteEngine on\nRewriteRule ^drafts/ - [F]",
+        "RedirectMatch 404 ^/drafts/",
+        "AuthType Basic",
+        pytest.param("#" * (htaccess.HTACCESS_BYTES_MAX + 1), id="too large to judge"),
+    ],
+)
+def test_check_names_each_htaccess_file_with_rules(tmp_path: Path, directory: str, rules: str) -> None:
+    root = tmp_path / "www"
+    write_tree(tmp_path, {"www/a/.htaccess": "# Deny from all\nOptions -Indexes", "outside/a.txt": ""})
+    for name, target in ("linked", "../outside"), ("linked/back", "../outside"), ("loop", "loop"):
+        (root / name).symlink_to(target)
+    write_tree(tmp_path, {f"www{directory}/.htaccess": rules})
 
-    [warning] = load_text(tmp_path, PHP + 'deny = "/conf/"').warnings
+    [warning] = load_text(tmp_path, PHP.replace('"."', '"www"') + "external_symlinks = true").warnings
 
-    assert warning.endswith('deny: ["/data/", "/images/deleted/"]')
+    assert f"{root}{directory}/.htaccess" in warning
+    assert warning.endswith(f'ignore_htaccess: ["{directory}/.htaccess"]')
+
+
+@pytest.mark.parametrize(
+    ("setting", "named"),
+    [
+        ('deny = "/data/"', '"/.htaccess"'),
+        ("deny = '~/[.]'", '"/.htaccess", "/data/.htaccess", "/data/old/.htaccess"'),
+        ('ignore_htaccess = ["/.htaccess", "/data/.htaccess"]', '"/data/old/.htaccess"'),
+        ('ignore_htaccess = "/data/"', '"/.htaccess"'),
+    ],
+)
+def test_a_denied_or_acknowledged_htaccess_file_is_not_named(
+    tmp_path: Path, setting: str, named: str
+) -> None:
+    write_tree(tmp_path, {f"{each}.htaccess": "Deny from all" for each in ("", "data/", "data/old/")})
+
+    [warning] = load_text(tmp_path, PHP + setting).warnings
+
+    assert warning.endswith(f"[{named}]")
+
+
+def test_check_says_if_the_search_for_htaccess_files_is_incomplete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(htaccess, "SEARCHED_ENTRIES_MAX", 10)
+    write_tree(tmp_path, {f"uploads/{number}.png": "" for number in range(11)})
+
+    [warning] = load_text(tmp_path, PHP).warnings
+
+    assert "stopped in /uploads/" in warning
+    assert not load_text(tmp_path, PHP + 'ignore_htaccess = "/uploads/"').warnings
+
+
+@pytest.mark.parametrize(
+    "remedy",
+    ["external_symlinks = true", 'deny = "/storage/"', 'route.a = { path = "/storage/", files = "storage" }'],
+)
+def test_check_names_a_linked_directory_that_is_not_served(tmp_path: Path, remedy: str) -> None:
+    write_tree(tmp_path, {"public/index.php": "", "storage/a.png": ""})
+    (tmp_path / "public/storage").symlink_to("../storage")
+    text = PHP.replace('"."', '"public"')
+
+    [warning] = load_text(tmp_path, text).warnings
+
+    assert "/storage/ is a symlink" in warning
+    assert not load_text(tmp_path, text + remedy).warnings
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('protocol = "fastcgi"\nfastcgi.root = "/srv"\nfallback = "/404.html"', "only with files"),
+        ('protocol = "fastcgi"\nfastcgi.root = "/srv"\nfallback = false', "every request would get a 404"),
+        ("fallback = false", "fallback has no effect"),
+    ],
+)
+def test_a_fallback_without_a_script_must_have_an_effect(tmp_path: Path, text: str, message: str) -> None:
+    with pytest.raises(ConfigErrors, match=message):
+        load_text(tmp_path, SITE + text)
 
 
 @pytest.mark.parametrize(

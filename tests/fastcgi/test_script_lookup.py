@@ -74,6 +74,7 @@ def choose(
 
 def summary(choice: ScriptChoice) -> str:
     script = choice.script
+    assert script is not None
     return f"{choice.action.value} {script.url.decode()} {script.path_info.decode()}".strip()
 
 
@@ -104,6 +105,7 @@ def test_no_path_runs_a_file_that_must_not_run(root: Path, segments: list[str], 
     choice = choose(root, "/" + "/".join(segments), links=links)
 
     allowed = [*RUNNABLE, *["../outside/a.php"] * links]
+    assert choice.script is not None
     assert (root / choice.script.name).resolve() in [(root / name).resolve() for name in allowed]
     assert choice.script.file == b"/srv/" + choice.script.name.encode()
     assert ".." not in choice.script.name.split("/")
@@ -173,6 +175,7 @@ def test_script_name_includes_the_prefix(root: Path, fallback: str, target: str,
 def test_a_program_as_the_fallback_runs_no_php_file(root: Path) -> None:
     choice = choose(root, "/api.php", FastCgi("cgit.cgi"))
 
+    assert choice.script is not None
     assert (choice.action, choice.script.name) == (ScriptAction.SERVE, "cgit.cgi")
 
 

@@ -104,6 +104,7 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (directory / "cluster.secret").write_text("s" * 32)
     (directory / "shop.htpasswd").touch()
     (directory / "git.htpasswd").touch()
+    (directory / "wp.htpasswd").touch()
     (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
     return directory
 

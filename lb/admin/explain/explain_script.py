@@ -41,6 +41,12 @@ async def explain_script(
         status = 301 if result["method"] in ("GET", "HEAD") else 308
         reason = f"{result['reason']}; the path names a directory, so it is redirected to {result['path']}/"
         return result | NO_UPSTREAM | {"action": "respond", "status": status, "reason": reason}, False
+    if script is None:
+        reason = (
+            f"{result['reason']}, but the path names no script that may run, and no script is the fallback"
+        )
+        refusal = {"action": "refuse", "status": 404, "reason": reason}
+        return result | NO_UPSTREAM | refusal, route.files is not None
     request = RoutingInputs(result["host"], result["path"], result["method"], values.get)
     guards = table.for_scripts(result["listener"], route)
     rewritten = b"" if target == received else target

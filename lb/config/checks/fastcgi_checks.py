@@ -32,6 +32,8 @@ def find_fastcgi_errors(config: Config) -> Iterator[IneffectiveSetting]:
             found = _check_fastcgi_route(route, names, config)
         elif route.fastcgi is not None or (route.fallback and route.upstream is not None):
             found = _check_other_route(route)
+        elif route.fallback is False and not route.inherits_destination:
+            found = iter([no_effect_finding("fallback", "if it is false without FastCGI")])
         else:
             continue
         # The site reports the keys that its routes inherit.
@@ -91,9 +93,7 @@ def _check_fastcgi_route(route: Route, names: set[str], config: Config) -> Itera
             "FastCGI requires files or fastcgi.root, because each request names the script to run",
             'add the directory of the application, as in files = "/var/www/html"',
         )
-    if route.fallback and (non_hidden_file_name(route.fallback.encode(), "") or "/").endswith("/"):
-        message = f"{quote_value(route.fallback)} is not the path of a script"
-        yield IneffectiveSetting(("fallback",), message, 'write "/index.php"')
+    yield from _check_fallback(route)
     if route.upgrade and non_default_keys(route, "upgrade"):
         yield no_effect_finding("upgrade", f"{_WITH_FASTCGI}, because a script cannot take over a connection")
     for index, entry in enumerate(route.plugins):
@@ -104,6 +104,19 @@ def _check_fastcgi_route(route: Route, names: set[str], config: Config) -> Itera
                 " without the prefix",
                 "remove it: a route with its own files or fastcgi.root maps its path to that directory",
             )
+
+
+def _check_fallback(route: Route) -> Iterator[IneffectiveSetting]:
+    if route.fallback and (non_hidden_file_name(route.fallback.encode(), "") or "/").endswith("/"):
+        message = f"{quote_value(route.fallback)} is not the path of a script"
+        yield IneffectiveSetting(("fallback",), message, 'write "/index.php"')
+    if route.files is None and not route.fallback_script():
+        if route.fallback:
+            message = "an HTML page can be the fallback only with files, because Accord serves it itself"
+            yield IneffectiveSetting(("fallback",), message, "add files, or write fallback = false")
+        elif not (route.fastcgi and route.fastcgi.scripts):
+            message = "without files, fastcgi.scripts and a fallback, every request would get a 404 response"
+            yield IneffectiveSetting(("fallback",), message, "list the scripts in fastcgi.scripts")
 
 
 def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:

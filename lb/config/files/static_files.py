@@ -16,14 +16,11 @@ from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import quote_value
 from lb.http.files.php_sources import is_php_source
 from lb.http.files.static_paths import is_hidden, is_hidden_site_asset, mount_prefix
-from lb.http.rewriting import ANY_NAME
 from lb.http.routes.route_patterns import path_matches
 from lb.model import PHP_INDEX
-from lb.support.safe_open import OUTPUTS, describe_read_error, read_regular_file
+from lb.support.safe_open import OUTPUTS, describe_read_error
 
 CHECKED_ENTRIES_MAX: Final = 1_000  # directory entries that are checked for each kind of warning
-HTACCESS_BYTES_MAX: Final = 16 * 1024
-CLOSED_LISTED_MAX: Final = 20  # directories that one warning names
 WEB_ROOTS: Final = ("public", "web", "webroot", "pub", "htdocs", "public_html", "html", "www", "wordpress")
 
 
@@ -122,37 +119,40 @@ def php_source_warnings(config: Config) -> Iterator[str]:
 
 
 def script_directory_warnings(config: Config) -> Iterator[str]:
-    """Warn about FastCGI routes that deny, lack or expose their fallback, or ignore an `.htaccess` rule."""
+    """Warn about FastCGI routes that deny, lack or expose their fallback, or hide a linked directory."""
     yield from _public_fallback_warnings(config)
     for name, route in config.route.items():
         if route.inherits_destination or not config.uses_fastcgi(route):
             continue
-        prefix = mount_prefix(route.paths()[0])
-        fallback = prefix + (route.fallback or f"/{PHP_INDEX}")
-        if _is_denied(config, route, fallback):
+        prefix, script = mount_prefix(route.paths()[0]), route.fallback_script()
+        fallback = prefix + script
+        if script and is_denied(config, route, fallback):
             yield (
                 f"{route.key_path(name)}: deny covers the fallback {fallback}, so every path that names no"
                 " other file gets a 403 response; remove it from deny, or set another fallback"
             )
-        if route.files and (root := _web_root_below(route.files, route.fallback or f"/{PHP_INDEX}")):
+        if route.files and script and (root := _web_root_below(route.files, script)):
             yield (
                 f"{route.key_path(name)}.files: the fallback {fallback} does not exist, so pages get a 404"
                 " response, and clients can download the application's private files; set files to its"
                 f" subdirectory {root}, which has that script"
             )
-        closed = [f"{prefix}/{each}" for each in _closed_directories(route.files)] if route.files else []
-        if exposed := [each for each in closed if not _is_denied(config, route, each + ANY_NAME[1:])]:
-            paths = ", ".join(map(quote_value, exposed[:CLOSED_LISTED_MAX]))
-            yield (
-                f"{route.key_path(name)}.files: Accord does not read .htaccess files, so clients can reach"
-                f" the directories that these deny; add to the site's deny: [{paths}]"
-            )
+        if route.files is None or route.external_symlinks:
+            continue
+        for link in _links_to_outside_directories(route.files):
+            url = f"{prefix}/{quote(os.fsencode(link))}/"
+            if not _has_own_destination(config, route, url):
+                yield (
+                    f"{route.key_path(name)}.files: {url} is a symlink to a directory outside files, so"
+                    " Accord treats its content as missing; to serve it, set external_symlinks = true, and"
+                    " otherwise add the path to deny"
+                )
 
 
 def _public_fallback_warnings(config: Config) -> Iterator[str]:
     """Warn about each public route that runs a protected site's fallback, probably by accident."""
     for name, route in config.route.items():
-        site, fallback = config.route.get(route.site), route.fallback or f"/{PHP_INDEX}"
+        site, fallback = config.route.get(route.site), route.fallback_script()
         if site is None or not route.inherits_destination:
             continue
         is_deliberate = bool(route.fallback) and "fallback" not in route.inherited
@@ -205,7 +205,7 @@ def _web_root_below(directory: str, script: str) -> str | None:
     return next((each for each in WEB_ROOTS if os.path.isfile(f"{directory}/{each}{script}")), None)
 
 
-def _is_denied(config: Config, route: Route, url: str) -> bool:
+def is_denied(config: Config, route: Route, url: str) -> bool:
     """Whether the route's site, or a route for the same hosts, refuses every request for a path."""
     return any(
         other.responds_with_error()
@@ -216,37 +216,30 @@ def _is_denied(config: Config, route: Route, url: str) -> bool:
     )
 
 
-def _closed_directories(top: str) -> Iterator[str]:
-    """Yield the outermost directories below `top` whose `.htaccess` denies all access, with a final slash."""
-    pending, left = deque([""]), CHECKED_ENTRIES_MAX
-    while pending and left:
-        directory, left = pending.popleft(), left - 1
-        if directory and _denies_all(os.path.join(top, directory, ".htaccess")):
-            yield quote(os.fsencode(directory))
-            continue
-        try:
-            with os.scandir(os.path.join(top, directory)) as found:
-                entries = islice(found, CHECKED_ENTRIES_MAX)
-                names = [each.name for each in entries if each.is_dir(follow_symlinks=False)]
-        except OSError:  # `unreadable_file_warnings` reports this.
-            continue
-        pending += [f"{directory}{each}/" for each in sorted(names)[:left] if each[0] != "."]
-
-
-def _denies_all(path: str) -> bool:
-    """Whether an `.htaccess` file denies all requests, and not only particular files or methods."""
+def _links_to_outside_directories(directory: str) -> list[str]:
+    """Return the names in `directory` that are symlinks to a directory outside it."""
     try:
-        lines = read_regular_file(path, HTACCESS_BYTES_MAX).lower().splitlines()
-    except OSError:
-        return False  # Most directories have no such file.
-    depth, denies = 0, False
-    for words in map(bytes.split, lines):
-        line = b" ".join(words)
-        depth += line.startswith((b"<files", b"<limit")) - line.startswith((b"</files", b"</limit"))
-        if depth and line in (b"require all granted", b"allow from all"):
-            return False  # The application needs some of the files, as with WordPress's Akismet plugin.
-        denies = denies or (not depth and line in (b"require all denied", b"deny from all"))
-    return denies
+        with os.scandir(directory) as entries:
+            links = [each for each in islice(entries, CHECKED_ENTRIES_MAX) if each.is_symlink()]
+    except OSError:  # `unreadable_file_warnings` reports this.
+        return []
+    inside = _realpath(directory + "/")
+    return sorted(
+        each.name
+        for each in links
+        if each.name[0] != "." and os.path.isdir(each) and not _realpath(each.path + "/").startswith(inside)
+    )
+
+
+def _has_own_destination(config: Config, route: Route, url: str) -> bool:
+    """Whether another route of the same site or hosts serves or refuses a path."""
+    return any(
+        other is not route
+        and not other.inherits_destination
+        and (other.site, other.host) == (route.site, route.host)
+        and any(path_matches(each, url) for each in other.path if each != "/")
+        for other in config.route.values()
+    )
 
 
 def _published_php_index(config: Config, route: Route, directory: str) -> str | None:

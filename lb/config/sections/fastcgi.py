@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, Literal
 
-from lb.config.values.http_types import PathPattern
+from lb.config.values.http_types import PathPattern, UrlPath
 from lb.config.values.secrets import UnhashedSecret
 from lb.config.values.section import File, OneOrMany, Section, setting
 from lb.config.values.value_types import Text, ValueType, quote_value, value_error
@@ -32,6 +32,19 @@ class BackendDirectory(Text):
             hint = 'write the directory as the backend sees it, such as "/var/www/html"'
             raise value_error(f"{quote_value(text)} is not an absolute path", hint)
         return text.rstrip("/") or "/"
+
+
+class FallbackPath(ValueType):
+    """The value of `fallback`: the path of a page or a script, or false for neither."""
+
+    description = 'URL path, such as "/index.html", or false'
+
+    def parse(self, value: object) -> str | Literal[False]:
+        """Accept a path or false."""
+        return False if value is False else UrlPath().parse(value)
+
+    def schema(self) -> dict[str, Any]:
+        return {"anyOf": [UrlPath().schema(), {"const": False}]}
 
 
 class VariableName(ValueType):

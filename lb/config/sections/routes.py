@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     Discriminator,
@@ -14,7 +14,7 @@ from pydantic import (
     model_validator,
 )
 
-from lb.config.sections.fastcgi import FastCgi
+from lb.config.sections.fastcgi import FallbackPath, FastCgi
 from lb.config.sections.plugin_sections import GeneratedKey, PluginEntry, SectionWithInternalFields
 from lb.config.sections.runtime_hosts import RuntimeHosts
 from lb.config.values.http_types import (
@@ -27,7 +27,6 @@ from lb.config.values.http_types import (
     PathPattern,
     RequestHashKey,
     UpgradeProtocolName,
-    UrlPath,
 )
 from lb.config.values.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
 from lb.config.values.section import (
@@ -55,7 +54,7 @@ from lb.config.values.value_types import (
     value_error,
 )
 from lb.http.files.static_paths import non_hidden_file_name
-from lb.model import MAINTENANCE, NO_RESPONSE, RUNTIME_PREFIX, route_key_path
+from lb.model import MAINTENANCE, NO_RESPONSE, PHP_INDEX, RUNTIME_PREFIX, route_key_path
 
 # The internal fields that `Route.redact` adds to a dump, by their key there.
 _DUMPED_SITE_KEYS = {"site": "*site", "skip": "*skipped", "runtime_hosts": "*runtime_hosts"}
@@ -75,6 +74,15 @@ INTERNAL_SETTING = setting(
     "Serve a file from this route's `files` directory only when a backend asks for it with an"
     " X-Accel-Redirect header. Clients that request this route's path get a 404 response.",
     True,
+)
+_KEYS_NEEDING_FILES = (
+    "fallback",
+    "cache_control",
+    "types",
+    "external_symlinks",
+    "allow_dotfiles",
+    "ignore_htaccess",
+    "internal",
 )
 
 
@@ -277,11 +285,12 @@ class RouteHandling(Section):
         " route has an `upstream`, the request is forwarded there.",
         "/srv/shop/static",
     )
-    fallback: Annotated[str, UrlPath()] | None = setting(
+    fallback: Annotated[str | Literal[False], FallbackPath()] | None = setting(
         None,
         "Page in `files` to serve when the requested page does not exist, typically a single-page"
         " application's index. It is sent with Cache-Control: no-cache. A page named `404.html` is sent with"
-        " status 404. With FastCGI, this is the script for all other paths.",
+        " status 404. With FastCGI, this is the script for all other paths, an HTML page, or `false`"
+        " for a plain 404 response.",
         "/index.html",
     )
     fastcgi: FastCgi | None = setting(
@@ -304,6 +313,12 @@ class RouteHandling(Section):
         " `files`. Other patterns match at any depth. Wildcards never match sensitive names such as `.env`"
         " and `.git`.",
         [".pnpm-*", "/.vite/manifest.json"],
+    )
+    ignore_htaccess: OneOrMany[Annotated[str, PathPattern()]] = setting(
+        list,
+        "Path patterns, relative to `files`, of the `.htaccess` files that `lb check` should not warn about."
+        " Accord never applies the rules in such a file.",
+        ["/.htaccess", "/uploads/"],
     )
     x_accel_redirect: OneOrMany[NameStr] = setting(
         list,
@@ -369,6 +384,14 @@ class RouteHandling(Section):
     @classmethod
     def _false_to_none(cls, value: object) -> object:
         return None if value is False else value
+
+    def fallback_script(self) -> str:
+        """With FastCGI, return the path of the script for all other paths, or "" if none runs for them."""
+        if self.fallback is None:
+            return f"/{PHP_INDEX}"
+        if self.fallback is False or self.fallback.lower().endswith((".html", ".htm")):
+            return ""
+        return self.fallback
 
 
 class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
@@ -502,7 +525,7 @@ def _validate_static_files(route: Route) -> None:
         hint = "set it on the route that forwards requests to the application"
         raise value_error("x_accel_redirect has no effect without upstream", hint, at=("x_accel_redirect",))
     if route.files is None:
-        for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal"):
+        for key in _KEYS_NEEDING_FILES:
             # `fastcgi_checks` judges a fallback next to an upstream, because that depends on its protocol.
             if getattr(route, key) and (key != "fallback" or route.upstream is None):
                 raise value_error(f"{key} has no effect without files", "add files", at=(key,))

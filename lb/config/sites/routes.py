@@ -27,6 +27,7 @@ DESTINATION_KEYS: Final = (
     "types",
     "external_symlinks",
     "allow_dotfiles",
+    "ignore_htaccess",
 )
 # A route inherits each of these unless it sets the key itself. The values are the destinations on
 # which the key has an effect.

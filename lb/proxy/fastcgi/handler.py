@@ -25,7 +25,7 @@ from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.route_context import StaticHook
 from lb.proxy.static.file_cache import ENTRIES_MAX, RECHECK_S, STAT_INTERVAL_S, WARM_S, FileCache
 from lb.proxy.static.handler import TARGET_CACHED_MAX, StaticHandler
-from lb.proxy.static.responses import BUSY, error_reply
+from lb.proxy.static.responses import BUSY, NOT_FOUND, error_reply
 from lb.support.script_directory import ScriptDirectory
 
 _PROTECTED: Final = Reply(403, DENIED, "another route or the site's deny protects the script of this path")
@@ -145,6 +145,11 @@ class ScriptHandler:
         if choice.action is ScriptAction.ADD_SLASH and self._mount.redirects_to_slash(received, target):
             location = (("Location", add_trailing_slash(received)),)
             exchange.respond(Reply(301 if is_read else 308, "ok", "", location, ""))
+            return True
+        if choice.script is None:
+            exchange.script = None
+            if not (is_read and self._static is not None and self._static.try_serve(exchange, target)):
+                exchange.respond(NOT_FOUND)
             return True
         is_allowed = self._guards is None or self._is_allowed(self._guards, exchange, target, choice.script)
         # If the static file turns out to be hidden or missing, the request continues with this script.

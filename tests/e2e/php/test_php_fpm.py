@@ -23,6 +23,7 @@ FILES = {
     "index.php": ECHO,
     "api.php": ECHO,
     "site.css": "css",
+    "404.html": "no such page",
     "private.php": SECRET,
     "admin/index.php": SECRET,
     "wp-login.php": SECRET,
@@ -265,6 +266,23 @@ def test_a_public_route_of_a_protected_site_runs_only_the_fallback(
     paths = ("/hook/a", "/api.php/public/a", "/", "/api.php/a", "/alias.php")
 
     assert [daemon.ask(path).status for path in paths] == [200, 200, 403, 403, 403]
+
+
+@pytest.mark.parametrize("fallback", ['"/404.html"', "false"])
+def test_the_fallback_can_be_a_page_or_nothing(
+    shared: Shared, pool: PhpPool, root: Path, fallback: str
+) -> None:
+    daemon = shared(site(pool.address, f'files = "{root}"\nfallback = {fallback}\ndeny = "=/private.php"'))
+
+    assert daemon.ask("/").json()["SCRIPT_NAME"] == "/index.php"
+    assert daemon.ask("/api.php/a").json()["PATH_INFO"] == "/a"
+    assert daemon.ask("/site.css").text == "css"
+    assert daemon.ask("/alias.php").status == 403
+    for path in "/missing", "/missing/a", "/missing.php", "/uploads/a.php", "/a.php.bak", "/source.txt":
+        assert [daemon.ask(path, method).status for method in ("GET", "POST")] == [404, 404]
+        assert explain(daemon, path)[0] != "forward"
+    page = daemon.ask("/missing")
+    assert (page.status, page.text == "no such page") == (404, fallback != "false")
 
 
 def test_a_pool_with_another_root(shared: Shared, pool: PhpPool, root: Path, tmp_path: Path) -> None:

@@ -1,0 +1,137 @@
+"""
+Warnings about `.htaccess` files, whose rules protect an application only when Apache serves it.
+
+Accord recognises the names of the directives, and deliberately does not interpret their arguments.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import cache
+from itertools import islice
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from lb.config.files.static_files import is_denied
+from lb.config.sections.schema import Config, Route
+from lb.config.values.value_types import quote_value
+from lb.http.files.static_paths import is_hidden, mount_prefix
+from lb.http.routes.route_patterns import path_matches
+from lb.support.safe_open import read_regular_file
+
+HTACCESS: Final = ".htaccess"
+HTACCESS_BYTES_MAX: Final = 256 * 1024
+SEARCHED_ENTRIES_MAX: Final = 100_000  # Directory entries that are read for one route.
+_ORDINARY_NAME: Final = "any-file"  # A rule that covers this name covers the whole directory.
+# The directives that restrict access, rewrite or redirect URLs, or stop scripts from running.
+_RULE: Final = re.compile(
+    rb"^(?:\xef\xbb\xbf)?[ \t]*(?:require|deny|allow|order|satisfy|auth|sslrequire|sslverifyclient"
+    rb"|rewriterule|redirect|sethandler|removehandler|removetype|php_flag[ \t]+engine)",
+    re.IGNORECASE | re.MULTILINE,
+)
+
+
+class _Listing(NamedTuple):
+    """What the search needs to know about one directory."""
+
+    entries: int
+    subdirectories: list[str]
+    has_rules: bool
+
+
+def htaccess_warnings(config: Config) -> Iterator[str]:
+    """Name each `.htaccess` file with rules that `deny` does not replace, unless it is acknowledged."""
+    list_directory = cache(_list_directory)  # Many sites can serve the same directory.
+    for name, route in config.route.items():
+        if route.files is None or route.internal or "files" in route.inherited:
+            continue
+        found, unsearched = _search(config, route, list_directory)
+        if found:
+            yield (
+                f"{route.key_path(name)}.files: Accord does not apply the access or rewrite rules in"
+                f" {', '.join(os.path.normpath(route.files) + each for each in found)}, so clients may reach"
+                " files that these rules protect; repeat the rules with deny or a route, and then add to"
+                f" ignore_htaccess: [{', '.join(map(quote_value, found))}]"
+            )
+        if unsearched:
+            yield (
+                f"{route.key_path(name)}.files: the search for {HTACCESS} files stopped in {unsearched} after"
+                f" {SEARCHED_ENTRIES_MAX:,} names, so Accord may ignore rules without a warning; check the"
+                ' large directories yourself, and list them in ignore_htaccess, as in ["/uploads/"]'
+            )
+
+
+def _is_closed(config: Config, route: Route, directory: str) -> bool:
+    """Whether the config denies all of a directory, such as "/data/"."""
+    urls = (mount_prefix(path) + directory + _ORDINARY_NAME for path in route.paths())
+    return all(is_denied(config, route, url) for url in urls)
+
+
+def _is_acknowledged(route: Route, path: str) -> bool:
+    return any(path_matches(pattern, path) for pattern in route.ignore_htaccess)
+
+
+def _search(config: Config, route: Route, list_directory: Callable[[str], _Listing]) -> tuple[list[str], str]:
+    """
+    Search the directories that a route serves, breadth first.
+
+    Returns:
+        The unacknowledged files with rules, and the directory in which the search reached its limit, or "".
+        Both are URL paths relative to the route's directory.
+    """
+    top = os.path.realpath(route.files or "")
+    pending, linked = deque([("/", top)]), {top}
+    found: list[str] = []
+    entries = 0
+    while pending:
+        directory, real = pending.popleft()
+        url = quote(os.fsencode(directory))
+        if _is_acknowledged(route, url + _ORDINARY_NAME):
+            continue
+        listing = list_directory(real)
+        if listing.has_rules and not _is_acknowledged(route, url + HTACCESS):
+            if _is_closed(config, route, url):
+                continue
+            found.append(url + HTACCESS)
+        entries += listing.entries
+        if entries > SEARCHED_ENTRIES_MAX:
+            return found, url
+        for name in listing.subdirectories:
+            child = os.path.join(real, name)
+            if is_hidden(directory[1:] + name + "/", route.allow_dotfiles):
+                continue
+            if os.path.islink(child):
+                child = os.path.realpath(child)
+                # A target inside the route's directory is searched under its own name.
+                if not route.external_symlinks or child in linked or child.startswith(top + "/"):
+                    continue
+                linked.add(child)
+            pending.append((f"{directory}{name}/", child))
+    return found, ""
+
+
+def _list_directory(path: str) -> _Listing:
+    has_rules = _has_rules(os.path.join(path, HTACCESS))
+    try:
+        with os.scandir(path) as found:
+            entries = list(islice(found, SEARCHED_ENTRIES_MAX + 1))
+    except OSError:  # `unreadable_file_warnings` reports this.
+        return _Listing(0, [], has_rules)
+    return _Listing(len(entries), sorted(each.name for each in entries if _is_directory(each)), has_rules)
+
+
+def _is_directory(entry: os.DirEntry[str]) -> bool:
+    # Unlike `entry.is_dir`, `os.path.isdir` raises no error for a symlink that leads to itself.
+    return os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+
+
+def _has_rules(path: str) -> bool:
+    """Whether a file has rules. A file that cannot be read to its end may have some, so it counts too."""
+    try:
+        content = read_regular_file(path, HTACCESS_BYTES_MAX)
+    except OSError:
+        return os.path.exists(path)
+    return len(content) > HTACCESS_BYTES_MAX or _RULE.search(content) is not None
