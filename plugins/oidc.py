@@ -90,7 +90,7 @@ from lb.support.wall_clock import wall_time
 
 SECRET_MIN: Final = 16
 CONCURRENT_MAX: Final = 100  # Logins that wait for the provider, per worker.
-TIMEOUT_MAX_S: Final = 10.0  # A login makes up to three requests, and a hook may take 30 s.
+TIMEOUT_MAX_S: Final = 10.0  # A login makes three requests that can be slow, and a hook may take 30 s.
 QUERY_FIELDS_MAX: Final = 32  # A provider's redirect has about five.
 TARGET_BYTES_MAX: Final = 1_000  # The compressed address in a `state`, whose length providers limit.
 TARGET_CHARS_MAX: Final = 8_192  # A longer address is not compressed at all.
@@ -165,6 +165,9 @@ class Oidc(Plugin["Oidc.Config"]):
         allow: ClaimValues = option(
             "Required claim values. A user must have one of the listed values for each claim.", {}
         )
+        allow_any_account: bool = option(
+            "Admit every account of the provider, wherever no `authorize` rule applies.", False
+        )
         accept_unverified_email: bool = option(
             "Use an email address even if the provider marks it as unverified.", False
         )
@@ -185,6 +188,8 @@ class Oidc(Plugin["Oidc.Config"]):
                 )
             if any(len(each) < SECRET_MIN for each in self.cookie_secret):
                 raise ValueError(f"a cookie_secret must have at least {SECRET_MIN} characters")
+            if self.allow and self.allow_any_account:
+                raise ValueError("allow_any_account has no effect with allow; remove one of them")
             if "openid" not in self.scopes:
                 raise ValueError('scopes must include "openid"')
             if self.session_ttl < 1:

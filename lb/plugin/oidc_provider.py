@@ -50,6 +50,7 @@ class Endpoints(NamedTuple):
     token: str
     userinfo: str
     accepts_basic_auth: bool
+    accepts_form_auth: bool
 
 
 class Provider:
@@ -99,16 +100,7 @@ class Provider:
             is_complete: Whether the token's claims suffice. If not, the UserInfo endpoint adds more.
         """
         client, endpoints = self._client, self.endpoints or await self.discover()
-        form = {"grant_type": "authorization_code", **grant}
-        headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        if client.client_secret and endpoints.accepts_basic_auth:
-            credentials = f"{quote_plus(client.client_id)}:{quote_plus(client.client_secret)}"
-            headers["Authorization"] = f"Basic {b64encode(credentials.encode()).decode()}"
-        else:
-            form["client_id"] = client.client_id
-            if client.client_secret:
-                form["client_secret"] = client.client_secret
-        response = await self._fetch_json(endpoints.token, headers, urlencode(form))
+        response = await self._request_tokens(endpoints, {"grant_type": "authorization_code", **grant})
         id_token = str(response.get("id_token"))
         claims = _decode_id_token(id_token)
         _validate_id_token(claims, client, nonce, wall_time())
@@ -117,6 +109,28 @@ class Provider:
             if more.get("sub", "") == claims.get("sub"):  # Required by OIDC Core 5.3.2.
                 claims = more | claims
         return claims, id_token
+
+    async def _request_tokens(self, endpoints: Endpoints, form: dict[str, str]) -> Claims:
+        """
+        Call the token endpoint with the client's credentials (RFC 6749 2.3.1).
+
+        A provider that offers both methods may refuse Basic authentication from this client, or fail to
+        decode its secret, as Glewlwyd and LemonLDAP::NG do. The credentials are then sent in the form.
+        """
+        client = self._client
+        headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        if client.client_secret and endpoints.accepts_basic_auth:
+            credentials = f"{quote_plus(client.client_id)}:{quote_plus(client.client_secret)}"
+            basic = {"Authorization": f"Basic {b64encode(credentials.encode()).decode()}"}
+            try:
+                return await self._fetch_json(endpoints.token, headers | basic, urlencode(form))
+            except RefusedError as error:
+                if not endpoints.accepts_form_auth or "invalid_grant" in str(error):
+                    raise
+        form = form | {"client_id": client.client_id}
+        if client.client_secret:
+            form["client_secret"] = client.client_secret
+        return await self._fetch_json(endpoints.token, headers, urlencode(form))
 
     async def _fetch_userinfo(self, url: str, access_token: object) -> Claims:
         """
@@ -193,12 +207,14 @@ def parse_discovery(document: Claims, client: ClientSettings) -> Endpoints:
         raise ValueError(f"{name} in the discovery document is invalid, or less secure than the issuer URL")
 
     methods = document.get("token_endpoint_auth_methods_supported", "client_secret_basic")
+    offered = methods if isinstance(methods, list) else [methods]
     return Endpoints(
         authorization=endpoint("authorization_endpoint", for_browser=True, required=True),
         end_session=endpoint("end_session_endpoint", for_browser=True, required=False),
         token=endpoint("token_endpoint", for_browser=False, required=True),
         userinfo=endpoint("userinfo_endpoint", for_browser=False, required=False),
-        accepts_basic_auth="client_secret_basic" in (methods if isinstance(methods, list) else [methods]),
+        accepts_basic_auth="client_secret_basic" in offered,
+        accepts_form_auth="client_secret_post" in offered,
     )
 
 

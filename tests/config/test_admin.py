@@ -106,8 +106,9 @@ def test_token_from_a_file_and_from_the_environment(workdir: ConfigDir) -> None:
             ['2:64 "o" is listed twice'],
         ),
         (
-            '[{ name = "o", token = "x", role = "read" }, { name = "p", token = "x", role = "read" }]',
-            ['2:55 "p" has the same token as "o"'],
+            '[{ name = "o", token = "0123456789abcdef", role = "read" },'
+            ' { name = "p", token = "0123456789abcdef", role = "read" }]',
+            ['2:70 "p" has the same token as "o"'],
         ),
         (
             '{ name = "o", token = "a b", role = "read" }',
@@ -136,14 +137,30 @@ def test_invalid_tokens_are_rejected(workdir: ConfigDir, tokens: str, messages: 
 def test_questionable_tokens_cause_warnings(workdir: ConfigDir, role: str, action: str) -> None:
     text = f"""{SMALLEST}
     [admin]
-    tokens = [{{ name = "o", token = "short", role = "{role}", upstreams = ["elsewhere"] }}]
+    tokens = [{{ name = "o", token = "{"t" * 16}", role = "{role}", upstreams = ["elsewhere"] }}]
     """
     assert workdir.load(text).warnings == (
         f"admin.tokens: o may {action} upstream elsewhere, which is not defined",
         "admin.tokens: o has no networks, so it can publish almost any server that Accord can reach;"
         ' limit it to its own machines, for example with networks = ["10.2.0.0/16"]',
-        "admin.tokens o is shorter than 16 characters and could be guessed",
     )
+
+
+@pytest.mark.parametrize("secret", [' = "fifteen-letters"', '_file = "short"'])
+@pytest.mark.parametrize(
+    "table",
+    [
+        '[[admin.tokens]]\nname = "o"\nrole = "read"\ntoken',
+        '[instance]\nname = "a"\n[cluster]\naddress = ":7000"\nmembers.a = "10.0.0.1:7000"\nsecret',
+    ],
+)
+def test_a_short_token_or_cluster_secret_is_an_error(workdir: ConfigDir, table: str, secret: str) -> None:
+    (workdir.path / "short").write_text("fifteen-letters\n")
+
+    [error] = workdir.errors(f"{SMALLEST}\n{table}{secret}")
+
+    assert "shorter than 16 characters" in error.message
+    assert "fifteen-letters" not in repr(error)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:9900", ":9900", "10.0.0.1:9900", "[2001:db8::1]:9900"])

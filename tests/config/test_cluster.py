@@ -162,7 +162,6 @@ def test_local_cluster_needs_authentication_unless_local_users_are_trusted(
 @pytest.mark.parametrize(
     ("text", "warning"),
     [
-        ('secret = "short"', "cluster.secret is shorter than 16 characters"),
         (f'{TLS}secret = "{LONG}"', "cluster.secret is not used, because cluster.tls is set"),
         (
             f'secret = "{LONG}"\nstore_password = "x"',

@@ -16,7 +16,7 @@ FIXED = "route.f.path = '/f'; route.f.respond.status = 404; "
 UNIX = "listener.web.address = 'unix:/run/a.sock'; "
 CLUSTER = f"cluster.address = '127.0.0.1:9901'; cluster.secret = '{'0f' * 16}'; "
 SECRET = f"'{'s' * 32}'"
-OIDC = f"use = 'oidc', issuer = 'https://a.example', client_id = 'a', cookie_secret = {SECRET}"
+OIDC = f"use = 'oidc', allow.a = 'b', issuer = 'https://a.example', client_id = 'a', cookie_secret = {SECRET}"
 STRIP = "route.r.plugins = { use = 'rewrite', strip_prefix = '/api/' }; route.r.path = "
 JWT = f"use = 'jwt', algorithms = 'HS256', secret = {SECRET}"
 

@@ -6,7 +6,7 @@ import pytest
 
 from config.harness import ConfigDir
 
-OIDC = 'use = "oidc", client_id = "a", issuer = "https://login.example.com/sso"'
+OIDC = 'use = "oidc", allow.sub = "u1", client_id = "a", issuer = "https://login.example.com/sso"'
 JWT = 'use = "jwt", algorithms = "RS256", jwks_url = "https://login.example.com/sso/keys"'
 LOGIN = '[site.login]\nhost = "login.example.com"\n'
 PROVIDER = f'{LOGIN}upstream = "login"\n'

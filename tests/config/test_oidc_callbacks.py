@@ -13,7 +13,7 @@ ADMIN = '[site.wiki.route.admin]\npath = "/admin/"\nskip = "oidc"\n'
 
 
 def oidc(*settings: str, client: str = "a") -> str:
-    common = f'use = "oidc", issuer = "https://login.example.net", client_id = "{client}"'
+    common = f'use = "oidc", allow.sub = "a", issuer = "https://login.example.net", client_id = "{client}"'
     return f"plugins = [{{ {', '.join((common, *settings))} }}]\n"
 
 

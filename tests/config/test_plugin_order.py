@@ -8,7 +8,8 @@ from config.harness import ConfigDir
 from lb.discovery.guards.endpoint_claims import upstream_exposures
 
 SHOP = '[site.shop]\nhost = "example.com"\nbackends = "127.0.0.1:8000"\n'
-OIDC = f'{{ use = "oidc", issuer = "https://a.example", client_id = "a", cookie_secret = "{"s" * 32}" }}'
+OIDC = '{ use = "oidc", allow_any_account = true, issuer = "https://a.example", client_id = "a" }'
+WITHOUT_RULE = OIDC.replace("allow_any_account = true, ", "")
 BASIC = f'{{ use = "basic_auth", users.a = "$apr1$a${"a" * 22}" }}'
 FORWARD = '{ use = "forward_auth", url = "http://127.0.0.1:9/" }'
 BY_UPSTREAM = '{ use = "forward_auth", upstream = "auth", path = "/" }'
@@ -17,6 +18,13 @@ RULE = '{ use = "authorize", allow.groups = "admins" }'
 LOGIN = f"{SHOP}plugins = {OIDC}\n"
 ADMIN = f'route.admin = {{ path = "/admin/", plugins = {RULE} }}'
 ERRORS = [
+    (f"{SHOP}plugins = {WITHOUT_RULE} #!\n{ADMIN}", "oidc has no rule in site.shop,"),
+    (f"plugins.use = {WITHOUT_RULE} #!\n{SHOP}", "oidc has no rule in listener"),
+    (
+        f"{SHOP}plugins = [{WITHOUT_RULE}, {RULE}] #!\nroute.a = {{ path = '/a/', skip = 'authorize' }}",
+        "oidc has no rule in site.shop.route.a",
+    ),
+    (f"{SHOP}plugins = {OIDC[:-1]}, allow.groups = 'a' }} #!", "allow_any_account has no effect"),
     (f"{SHOP}{ADMIN} #!", "no authentication plugin runs before authorize"),
     (f"{LOGIN}{ADMIN[:-1]}, skip = 'oidc' }} #!", "no authentication plugin runs before authorize"),
     (

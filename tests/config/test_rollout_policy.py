@@ -274,7 +274,7 @@ async def test_a_dry_run_cannot_read_a_file_that_became_a_link_to_a_secret(insta
         'upstream.other = { backends = "a:1", health = { type = "redis", password_file = "FILE" } }',
         'upstream.other = { backends = "a:1", health = { path = "/", headers_file = "FILE" } }',
         'plugins.use = { use = "headers", request.set_file = "FILE" }',
-        'plugins.use = { use = "oidc", issuer = "https://a.example", client_id = "a", '
+        'plugins.use = { use = "oidc", allow.sub = "u1", issuer = "https://a.example", client_id = "a", '
         f'cookie_secret = "{"c" * 32}", client_secret_file = "FILE" }}',
         'plugins.use = { use = "maintenance", page = "FILE" }',
     ],

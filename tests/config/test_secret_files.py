@@ -27,7 +27,7 @@ from lb.testing import make
 
 OLD, NEW = "old-marker-" + "a" * 30, "new-marker-" + "b" * 30
 HASH = "$2b$10$qQIW9C8dSsDyETaH9q9d6OK6QB3aHiwJNRuh3HmnA6qy5mnH8zOGi"
-OIDC = 'use = "oidc", issuer = "https://login.example.com", client_id = "a"'
+OIDC = 'use = "oidc", allow.sub = "u1", issuer = "https://login.example.com", client_id = "a"'
 STICKY = 'use = "sticky", secret_file = "key"'
 
 

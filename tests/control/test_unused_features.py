@@ -35,7 +35,7 @@ directory = "https://127.0.0.1:1/directory"
 """
 OIDC = """
 [plugins]
-use = [{ use = "oidc", issuer = "https://127.0.0.1:1", client_id = "app" }]
+use = [{ use = "oidc", allow.sub = "u1", issuer = "https://127.0.0.1:1", client_id = "app" }]
 """
 RUN_LB = "from lb.cli import main\nsys.argv[1:] = {}\nwith suppress(SystemExit): main()"
 RUN_PARSER = """

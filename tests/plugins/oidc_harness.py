@@ -41,6 +41,7 @@ class Provider:
         self.about: dict[str, Any] = {}
         self.url = ""
         self.up = True
+        self.refuses_basic_auth = False
         self.id_token = ""  # The last one that it has issued.
         self.codes: dict[str, dict[str, str]] = {}
         self.lies: tuple[int, bytes] | None = None  # Overrides the token response.
@@ -75,12 +76,17 @@ class Provider:
             found = self.userinfo
             return found if isinstance(found, web.Response) else web.json_response(found)
         assert (request.path, request.method) == ("/token", "POST")
+        return await self._issue_tokens(request)
+
+    async def _issue_tokens(self, request: web.Request) -> web.StreamResponse:
         if self.lies is not None:
             return web.Response(status=self.lies[0], body=self.lies[1])
         form = await request.post()
         if "Authorization" in request.headers:
             both = base64.b64decode(request.headers["Authorization"].removeprefix("Basic "))
             assert both == b"shop:s%2B+cret"
+            if self.refuses_basic_auth:
+                return web.json_response({"error": "invalid_client"}, status=401)
         else:
             assert (form["client_id"], form["client_secret"]) == ("shop", "s+ cret")
         asked = self.codes.pop(str(form["code"]), None)

@@ -138,6 +138,29 @@ async def test_missing_claims_are_fetched_from_userinfo() -> None:
         assert page.sent.headers.get("x-user") is None, "the claims were about another user"
 
 
+@pytest.mark.parametrize(("other_method", "status"), [("client_secret_post", 302), ("private_key_jwt", 502)])
+async def test_refused_credentials_are_sent_in_the_form_if_that_is_offered(
+    other_method: str, status: int
+) -> None:
+    provider = Provider()
+    provider.refuses_basic_auth = True
+    provider.about = {"token_endpoint_auth_methods_supported": ["client_secret_basic", other_method]}
+    async with browsing(provider) as browser:
+        assert (await browser.log_in(provider)).received.status == status
+
+
+async def test_a_login_in_another_tab_does_not_invalidate_the_first() -> None:
+    provider = Provider()
+    async with browsing(provider) as browser:
+        first = await browser.ask(PAGE)
+        await browser.ask(PAGE)
+        query = provider.authorize(first.received.headers.get("location") or "")
+
+        back = await browser.ask(f"GET /-/login?{query}\nHost: shop.example")
+
+        assert back.received.headers.get("location") == "https://shop.example/orders?page=2"
+
+
 async def test_client_credentials_can_be_sent_in_the_form_body() -> None:
     provider = Provider()
     provider.about = {"token_endpoint_auth_methods_supported": ["client_secret_post"]}

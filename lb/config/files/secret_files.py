@@ -27,8 +27,8 @@ from lb.config.values.secrets import (
     BearerToken,
     SharedSecrets,
     UnhashedSecret,
+    is_guessable,
     read_secret_file,
-    weak_secret_warnings,
 )
 from lb.config.values.section import Section
 from lb.config.values.value_types import ValueType
@@ -86,7 +86,7 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
     if routes := reader.load_fastcgi_variables():
         update["route"] = config.route | routes
     resolved = config.model_copy(update=update)
-    warnings = reader.warnings + list(weak_secret_warnings(tree, reader.texts))
+    warnings = reader.warnings + reader.short_secret_warnings()
     return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], reader.texts)
 
 
@@ -149,6 +149,7 @@ class _SecretReader(SecretFileReader):
     def load_cluster_secrets(self, cluster: Cluster) -> Cluster:
         path: Path = ("cluster",)
         cluster = self._fill_from_file(cluster, (*path, "secret_file"), SharedSecrets(), "secret")
+        self._refuse_short_secret((*path, "secret"), "cluster.secret_file", "join the cluster")
         return self._fill_from_file(cluster, (*path, "store_password_file"), UnhashedSecret(), "password")
 
     def load_acme_secrets(self) -> Acme:
@@ -249,6 +250,7 @@ class _SecretReader(SecretFileReader):
                 self._add_finding(path, f'"{token.name}" has the same token as "{seen[resolved.token]}"')
             seen[resolved.token] = token.name
             tokens.append(resolved)
+            self._refuse_short_secret((*path, "token"), f"admin.tokens {token.name}", "use the admin API")
         return admin.model_copy(update={"tokens": tokens})
 
     def _resolve_token(self, token: Token, path: Path) -> Token:
@@ -259,6 +261,41 @@ class _SecretReader(SecretFileReader):
             return token
         label = f"admin.tokens {token.name}"
         return self._fill_from_file(token, (*path, "token_file"), BearerToken(), "token", label)
+
+    def _refuse_short_secret(self, path: Path, label: str, consequence: str) -> None:
+        """Check the secret at `path`, or the content of the file that was read for it as `label`."""
+        *table, key = path
+        file_path = (*table, f"{key}_file")
+        is_reported = any(each.path == file_path for each in self.findings)
+        if is_reported or not is_guessable(self.texts.get(label) or self._as_written(path)):
+            return
+        self.findings.append(
+            ConfigErrorAtKey(
+                file_path if label in self.texts else path,
+                f"this {key} is shorter than {WEAK_LENGTH} characters, so an attacker could guess it and"
+                f" {consequence}",
+                "generate one with `openssl rand -hex 32`",
+                secret=label not in self.texts,
+            )
+        )
+
+    def short_secret_warnings(self) -> list[str]:
+        """Warn about the other short secrets, whose length another system may dictate."""
+        texts = self.texts | {"acme.secret": self._as_written(("acme", "secret"))}
+        return [
+            f"{label} is shorter than {WEAK_LENGTH} characters and could be guessed"
+            for label, text in texts.items()
+            if is_guessable(text)
+        ]
+
+    def _as_written(self, path: Path) -> str:
+        """Return the inline secret at `path`, or "". The validated config has only its digest."""
+        value: Any = self._tree
+        for key in path:
+            value = value[key] if isinstance(key, int) else value.get(key, {})
+        if isinstance(value, list):
+            return "\n".join(value)
+        return value if isinstance(value, str) else ""
 
     def _fill_from_file(self, section: S, path: Path, kind: ValueType, noun: str, label: str = "") -> S:
         """Return `section` with KEY read from `KEY_file`, or unchanged if that is unset."""

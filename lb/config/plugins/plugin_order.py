@@ -73,12 +73,26 @@ def _check_entry(
             " uses, and a login cannot finish",
             "list oidc before rewrite",
         )
+    elif entry.use == "oidc" and not _says_who_may_enter(entry, chain):
+        yield ConfigErrorAtKey(
+            (*path, "use"),
+            f"oidc has no rule in {where}, so every account of the provider could enter, which at a public"
+            " provider is anyone",
+            'add a rule such as allow.groups = "staff" or allow.email = "*@example.com"; if every account'
+            " may enter, set allow_any_account = true",
+        )
     if entry.use == "oidc" and entry.settings.get("cookie_domain") and entry.on_error == "open":
         message = 'with on_error = "open", a failure of oidc would pass the shared session to the backend'
         yield ConfigErrorAtKey((*path, "on_error"), message, "remove on_error")
     elif entry.use == "oidc" and entry.settings.get("allow") and entry.on_error == "open":
         message = 'with on_error = "open", a failure of oidc would allow every client despite allow'
         yield ConfigErrorAtKey((*path, "on_error"), message, "remove on_error")
+
+
+def _says_who_may_enter(oidc: PluginEntry, chain: Sequence[_Placed]) -> bool:
+    if oidc.settings.get("allow") or oidc.settings.get("allow_any_account"):
+        return True
+    return any(each.entry.use == "authorize" for each in chain)
 
 
 def _check_rule(

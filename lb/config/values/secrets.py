@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Iterator, Mapping
 from hashlib import blake2b, sha256
 from typing import Any, Final
 
@@ -27,7 +26,7 @@ SECRETS_MAX: Final = 2  # lines per secret: the active one, and the previous or 
 SECRET_LENGTH_MAX: Final = 1024
 FILE_BYTES_MAX: Final = SECRETS_MAX * (SECRET_LENGTH_MAX + 2)
 MATCH_CHARS_MIN: Final = 8  # A shorter match with a secret is treated as coincidence.
-WEAK_LENGTH: Final = 16  # Shorter secrets cause a warning.
+WEAK_LENGTH: Final = 16  # A shorter token or cluster secret is an error.
 DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 _MARK = re.compile(re.escape(REDACTED) + r"[0-9a-f]{16}")
@@ -234,20 +233,9 @@ def redact_passwords(value: Any, *, marked: bool = False) -> Any:
             return value
 
 
-def weak_secret_warnings(tree: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
-    """Warn about guessable secrets. `texts` holds the secrets that were read from files."""
-    by_label, admin = dict(texts), tree.get("admin")
-    for name in ("cluster", "acme"):
-        table = tree.get(name)
-        if isinstance(table, dict) and isinstance(table.get("secret"), str):
-            by_label[f"{name}.secret"] = table["secret"]
-    tokens = admin.get("tokens") if isinstance(admin, dict) else None
-    for each in tokens if isinstance(tokens, list) else [tokens]:
-        if isinstance(each, dict) and isinstance(each.get("token"), str):
-            by_label[f"admin.tokens {each.get('name', '')}"] = each["token"]
-    for label, text in by_label.items():
-        if any(0 < len(line.strip()) < WEAK_LENGTH for line in text.splitlines()):
-            yield f"{label} is shorter than {WEAK_LENGTH} characters and could be guessed"
+def is_guessable(text: str) -> bool:
+    """Whether a secret is too short. During a rotation, `text` has one secret on each line."""
+    return any(0 < len(line.strip()) < WEAK_LENGTH for line in text.splitlines())
 
 
 def read_secret_file(

@@ -32,7 +32,7 @@ address = "127.0.0.1:{{port}}"
 host = "{HOST}"
 tls = false
 backends = "{backend.address}"
-plugins = {{ use = "oidc", issuer = "{issuer}", client_id = "wiki"{settings} }}
+plugins = {{ use = "oidc", allow.sub = "u1", issuer = "{issuer}", client_id = "wiki"{settings} }}
 """
 
 

@@ -65,6 +65,8 @@ def wiki(app: str, login: str, rule: str = ADMINS, more: str = "") -> str:
 
 
 def oidc(provider: Provider, more: str = 'allow.groups = "staff"') -> str:
+    if "allow" not in more:
+        more += ", allow_any_account = true"
     return f'use = "oidc", issuer = "{provider.url}", client_id = "wiki", cookie_secret = "{SECRET}", {more}'
 
 

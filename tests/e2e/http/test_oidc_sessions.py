@@ -25,6 +25,8 @@ class Sites:
 
     def oidc(self, *settings: str, client: str = "app") -> str:
         common = f'use = "oidc", issuer = "{self.provider.url}", client_id = "{client}"'
+        if not any("allow" in each for each in settings):
+            common += ", allow_any_account = true"
         return f"plugins = {{ {', '.join((common, *settings))} }}\n"
 
     def config(self, **sites: str) -> str:
