@@ -25,6 +25,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+          fetch-depth: 0 # The upgrade tests take earlier versions from the history.
       - run: make -f tools/Makefile audit
 
   oldest:
@@ -42,4 +43,5 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+          fetch-depth: 0 # The upgrade tests take earlier versions from the history.
       - run: make -f tools/Makefile oldest

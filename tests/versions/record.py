@@ -1,10 +1,11 @@
 """
-Record this version and its data, so that later versions can be tested against them.
+Record this version's data and commit, so that later versions can be tested against them.
 
-The archive contains the program and, from an instance that has used every feature, the data_dir,
-the config, a backup and its API responses. Run `PYTHONPATH=tests python -m versions.record` before
-tagging a version. A release's archive is never overwritten. A development version promises no
-compatibility, so its archive can be recorded again, and the tests do not use it.
+`VERSION.tar.xz` contains the data_dir, the config, a backup and the API responses of an instance that has
+used every feature. `VERSION.commit` names the commit from which the tests take the program.
+Run `PYTHONPATH=tests python -m versions.record` before tagging a version. A release's archive is never
+overwritten. A development version promises no compatibility, so its archive can be recorded again, and
+only the day in production uses it.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import io
 import json
 import lzma
+import os
 import re
 import shutil
 import signal
@@ -30,8 +32,7 @@ from lb import __version__
 
 HERE: Final = Path(__file__).parent
 SECOND_BUILD: Final = f"{__version__}+second"
-# The archive must work on any machine, so it omits bytecode and a locally built HTTP/3 binding.
-BUILD_OUTPUT_SUFFIXES: Final = ("__pycache__", ".so", ".libs")
+PROGRAM_DIRECTORIES: Final = ("lb", "conf", "plugins")
 CONFIG: Final = """
 [listener.web]
 address = "127.0.0.1:{port}"
@@ -89,12 +90,35 @@ def versions() -> list[ParameterSet]:
 
 def program_of(version: Path | None, directory: Path) -> Path:
     """Put the program of one of `versions` below `directory`, and return its import path."""
-    if version is not None:
-        return unpacked(version, directory) / "program"
-    program = copy_of_package(directory / "program")
+    program = directory / "program"
+    if version is None:
+        copy_of_package(program)
+    else:
+        _extract(_source_at(commit_file(version).read_text().strip()), program)
+    name = SECOND_BUILD if version is None else version.name.removesuffix(".tar.xz")
     package = program / "lb" / "__init__.py"
-    package.write_text(package.read_text().replace(__version__, SECOND_BUILD))
+    package.write_text(re.sub(r'(?<=__version__ = ")[^"]+', name, package.read_text()))
     return program
+
+
+def commit_file(archive: Path) -> Path:
+    """Return the file that names the commit whose program wrote the data in `archive`."""
+    return archive.with_name(archive.name.removesuffix(".tar.xz") + ".commit")
+
+
+def _source_at(commit: str) -> bytes:
+    """Return the program of a commit as a tar archive. Without the history, skip the test, or fail in CI."""
+    try:
+        return _git("archive", commit, *PROGRAM_DIRECTORIES)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        reason = f"commit {commit} is missing, so its program cannot be tested; use a complete Git clone"
+    if os.environ.get("CI"):
+        pytest.fail(reason)
+    pytest.skip(reason)
+
+
+def _git(*arguments: str) -> bytes:
+    return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
 
 
 def data_of(version: Path | None, directory: Path) -> Path:
@@ -108,11 +132,15 @@ def data_of(version: Path | None, directory: Path) -> Path:
 
 def unpacked(archive: Path, directory: Path) -> Path:
     """Extract an archive into `directory` and return the directory."""
+    _extract(lzma.decompress(archive.read_bytes()), directory)
+    return directory
+
+
+def _extract(tar: bytes, directory: Path) -> None:
     directory.mkdir(parents=True)
     # Debian 12's tarfile has no extraction filters, and newer versions warn if none is given.
     words = ["tar", "--extract", "--no-same-owner", "--directory", str(directory)]
-    subprocess.run(words, input=lzma.decompress(archive.read_bytes()), check=True)
-    return directory
+    subprocess.run(words, input=tar, check=True)
 
 
 def seen_by(one: Daemon) -> dict[str, Any]:
@@ -169,22 +197,23 @@ def main() -> None:
     """Write this version's archive."""
     path = HERE / f"{__version__}.tar.xz"
     if path.exists() and ".dev" not in __version__:
-        sys.exit(f"{path} is there, and stays as it is")
+        sys.exit(f"{path} already exists, and a release is recorded only once.")
+    if _git("status", "--porcelain", *PROGRAM_DIRECTORIES):
+        sys.exit(
+            "The program has uncommitted changes, which the tests could not reproduce. Commit them first."
+        )
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         record_data(directory)
-        program = copy_of_package(directory / "program")
-        shutil.copytree(ROOT / "plugins", program / "plugins")  # Even the default HTTPS redirect needs one.
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as archive:
-            archive.add(directory, ".", filter=_alike)
+            archive.add(directory, ".", filter=_without_owner_and_time)
         path.write_bytes(lzma.compress(packed.getvalue(), preset=9 | lzma.PRESET_EXTREME))
+    commit_file(path).write_bytes(_git("rev-parse", "HEAD"))
     print(f"{path.relative_to(ROOT)}: {path.stat().st_size / 1e3:.0f} kB")
 
 
-def _alike(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    if info.name.endswith(BUILD_OUTPUT_SUFFIXES):
-        return None
+def _without_owner_and_time(info: tarfile.TarInfo) -> tarfile.TarInfo:
     info.uid = info.gid = info.mtime = 0
     info.uname = info.gname = ""
     return info

@@ -1,7 +1,8 @@
-"""The choice of the version from which the day in production upgrades."""
+"""The recorded versions, and the choice of the one from which the day in production upgrades."""
 
 from __future__ import annotations
 
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -31,3 +32,22 @@ def test_previous_version(
 
 def test_an_earlier_build_is_recorded() -> None:
     assert record.previous_archive().parent == record.HERE
+
+
+@pytest.mark.parametrize("path", sorted(record.HERE.rglob("*.tar.xz")), ids=lambda each: each.name)
+def test_no_archive_contains_code(path: Path) -> None:
+    with tarfile.open(path) as archive:
+        assert not [name for name in archive.getnames() if name.endswith((".py", ".pyc", ".so"))]
+
+
+@pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])
+def test_a_missing_commit_fails_only_in_ci(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: type[BaseException]
+) -> None:
+    monkeypatch.setenv("CI", ci)
+    (tmp_path / "1.0.0.commit").write_text("1" * 40)
+
+    with pytest.raises((pytest.skip.Exception, pytest.fail.Exception)) as caught:
+        record.program_of(tmp_path / "1.0.0.tar.xz", tmp_path)
+
+    assert caught.type is outcome

@@ -15,15 +15,16 @@ from harness.daemons.programs import lb
 from harness.tested_build import IMPORT_PATH
 from lb.storage.data_dir import lock_data_dir
 from lb.storage.data_format import UnsupportedFormatError
-from versions.record import HERE, seen_by, unpacked
+from versions.record import HERE, program_of, seen_by, unpacked
 
+ARCHIVE = HERE / "unsupported/1.0.0rc7.tar.xz"
 ADVICE = "make a backup with 1.0.0rc7"
 
 
 @pytest.fixture
 def candidate(tmp_path: Path) -> Path:
-    """Return a directory with the candidate's program, data_dir, config and backup."""
-    return unpacked(HERE / "unsupported/1.0.0rc7.tar.xz", tmp_path / "candidate")
+    """Return a directory with the candidate's data_dir, config and backup."""
+    return unpacked(ARCHIVE, tmp_path / "candidate")
 
 
 def contents(directory: Path) -> dict[Path, bytes | None]:
@@ -68,7 +69,7 @@ def test_backup_is_restored(daemon: Make, candidate: Path) -> None:
 
 
 def test_upgrade_fails_and_the_advice_works(daemon: Make, candidate: Path) -> None:
-    program, config = candidate / "program", (candidate / "lb.toml").read_text()
+    program, config = program_of(ARCHIVE, candidate), (candidate / "lb.toml").read_text()
     instance = daemon(config, name="a", token=TOKEN, workers=1, environ={"PYTHONPATH": str(program)}).start()
     assert instance.admin("/v1/upstreams/app/backends/10.0.0.9:80", "PUT", body={}).status == 201
     before, backup = seen_by(instance), str(candidate / "new-backup")
@@ -91,7 +92,7 @@ def test_upgrade_fails_and_the_advice_works(daemon: Make, candidate: Path) -> No
 def test_cluster_is_not_joined(group: MakeGroup, plain: str, candidate: Path) -> None:
     three = group(plain)
     old, new = three["a"], three["b"]
-    old.environ = {"PYTHONPATH": str(candidate / "program")}
+    old.environ = {"PYTHONPATH": str(program_of(ARCHIVE, candidate))}
     old.trust_local_users = False  # The candidate trusts them without this key, which it does not know.
     old.write(old.config)
 
