@@ -150,6 +150,9 @@ class Headers:
         else:
             self._append_line(field, line)
 
+    def __setitem__(self, name: str, value: object) -> None:
+        raise TypeError("a header can have several values, so use .set(name, value) or .append(name, value)")
+
     def append(self, name: str, value: str) -> None:
         """Add a header at the end, keeping any existing values."""
         field = self._prepare_name_for_write(name)

@@ -10,6 +10,7 @@ import pytest
 from config.harness import ConfigDir
 from lb.balance import POLICIES
 from lb.config.sections.schema import Config
+from lb.config.source.diagnostics import ConfigErrors
 from lb.config.validation.migration_hints import BALANCE_HINTS, KEY_HINTS, TABLE_EXAMPLES
 from lb.config.values.section import Section, config_keys, find_section_type
 
@@ -128,6 +129,22 @@ def test_backend_tls_is_reported_under_its_own_name(workdir: ConfigDir, table: s
 )
 def test_a_likely_guess_gets_the_real_key(workdir: ConfigDir, text: str, hint: str) -> None:
     assert hint in [problem.hint for problem in workdir.errors(text)]
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ('headers = { X-Frame-Options = "DENY" }', 'use = "headers"'),
+        ('redirect = "www.example.com"', "redirect_from"),
+        ('max_body_size = "1MB"', "write body_max"),
+        ('max_body_size = "1MB"', "are shown as asterisks"),
+        ("php = true", 'protocol = "fastcgi"'),
+        ('php = true\nbalance = "leastconn"', "least_requests"),
+        ('plugins = "tenant"', "plugins/tenant.py, set plugins.dirs"),
+    ],
+)
+def test_a_mistake_in_a_site_gets_advice(workdir: ConfigDir, text: str, advice: str) -> None:
+    assert advice in ConfigErrors(workdir.errors(SITE + text)).message
 
 
 def test_a_guess_is_not_given_for_a_plugin_without_that_setting(workdir: ConfigDir) -> None:

@@ -341,7 +341,7 @@ from lb.plugin import Plugin, Reply, Request, Response, option, reply
 
 
 class CLASS(Plugin["CLASS.Config"]):
-    """Reject requests for blocked paths, and add a header to responses."""
+    """Answer one path with a greeting, and add a header to responses."""
 
     name = "NAME"
 
@@ -349,13 +349,13 @@ class CLASS(Plugin["CLASS.Config"]):
     class Config:
         """Settings that the config file can specify next to `use = "NAME"`."""
 
-        blocked: list[str] = option("Request paths to reject with 403.", [])
+        path: str = option("Request path to answer with a greeting.", "/hello")
         header: str = option("Name of the header to add to responses.", "X-CLASS")
 
     def on_request(self, req: Request) -> Reply | None:
-        """Return a reply to reject the request, or None to forward it."""
-        if req.path in self.config.blocked:
-            return reply(403)
+        """Return a reply to answer the request, or None to forward it."""
+        if req.path == self.config.path:
+            return reply(200, "Hello")
         return None
 
     def on_response(self, req: Request, res: Response) -> None:
@@ -372,10 +372,10 @@ from lb.testing import call
 PLUGIN = Path(__file__).with_name("STEM.py")
 
 
-def test_blocked_path_is_rejected() -> None:
-    outcome = call(PLUGIN, "GET /secret", config={"blocked": ["/secret"]})
+def test_the_path_gets_a_greeting() -> None:
+    outcome = call(PLUGIN, "GET /hi", config={"path": "/hi"})
 
-    assert outcome.received.status == 403
+    assert outcome.received.body == b"Hello"
     assert outcome.sent is None
 
 

@@ -220,21 +220,43 @@ def validate_plugins_of_invalid_config(tree: Mapping[str, Any], directory: str) 
     except (TypeError, ValidationError):
         return PluginValidationResult(Config())  # It is not known which plugins exist.
     lists: list[tuple[KeyPath, object]] = [(("plugins", "use"), table.get("use", []))]
-    for kind in ("listener", "route"):
-        named = tree[kind].items() if isinstance(tree.get(kind), dict) else ()
-        lists += [
-            ((kind, name, "plugins"), each.get("plugins", []))
-            for name, each in named
-            if isinstance(each, dict)
-        ]
+    tables = list(_named_tables(tree, (), "listener", "route", "upstream", "site"))
+    lists += [
+        ((*path, "plugins"), each.get("plugins", []))
+        for path, each in tables
+        if path[0] in ("listener", "route")
+    ]
+    balancers = {
+        (*path, "balance"): name
+        for path, each in tables
+        if isinstance(name := each.get("balance"), str) and name not in POLICIES
+    }
     uses = []
     for key_path, written in lists:
         for index, each in enumerate(written if isinstance(written, list) else [written]):
             with suppress(ValidationError):  # The schema reports a malformed entry.
                 uses.append(((*key_path, index), PluginEntry.model_validate(each, context=context)))
-    if not uses:
+    if not uses and not balancers:
         return PluginValidationResult(Config())
-    return _validate_entries(Config(), discover_plugins(plugins.dirs, plugins.enable), uses, directory, None)
+    known = discover_plugins(plugins.dirs, plugins.enable)
+    result = _validate_entries(Config(), known, uses, directory, None)
+    result.findings += [
+        _unknown_name_finding(path, name, known.names("balancer"), "balancer")
+        for path, name in balancers.items()
+        if name.isidentifier() and known.get_load_spec("balancer", name) is None
+    ]
+    return result
+
+
+def _named_tables(
+    tree: Mapping[str, Any], path: KeyPath, *kinds: str
+) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
+    """Yield the well-formed tables of these kinds, such as `[site.NAME]`, and their nested routes."""
+    for kind in kinds:
+        for name, table in tree[kind].items() if isinstance(tree.get(kind), dict) else ():
+            if isinstance(table, dict):
+                yield (*path, kind, name), table
+                yield from _named_tables(table, (*path, kind, name), "route")
 
 
 def _validate_entries(
@@ -299,7 +321,10 @@ def _unknown_name_finding(key_path: KeyPath, name: str, names: list[str], noun: 
     if noun == "balancer":
         names = [*POLICIES, *names]
     known = BALANCE_HINTS.get(name, "") if noun == "balancer" else ""
-    hint = known or did_you_mean(name, names) or f"available: {', '.join(names)}"
+    available = f"available: {', '.join(names)}"
+    if noun == "plugin":
+        available += f'; to load a file such as plugins/{name}.py, set plugins.dirs = ["plugins"]'
+    hint = known or did_you_mean(name, names) or available
     return ConfigErrorAtKey(key_path, f"unknown {noun} {quote_value(name)}", hint)
 
 

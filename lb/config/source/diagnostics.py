@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -82,11 +82,13 @@ class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all
         }
 
 
-def format_problems(problems: Iterable[Problem], count: int) -> str:
+def format_problems(problems: Sequence[Problem], count: int) -> str:
     """Format the errors one after another, followed by the total count."""
     lines = [str(problem) for problem in problems]
     if count > len(lines):
         lines.append(f"... and {count - len(lines)} more")
+    if any("**" in problem.source_line for problem in problems):
+        lines.append("Values that could be secrets are shown as asterisks.")
     lines.append(f"{count} error{'' if count == 1 else 's'}; nothing was changed")
     return "\n".join(lines)
 

@@ -57,8 +57,8 @@ _PLUGINS: Final[Mapping[str, str]] = {
     **{
         name: name
         for name in (
-            "basic_auth", "compress", "cors", "forward_auth", "ip_filter", "jwt", "maintenance",
-            "mirror", "rate_limit", "rewrite", "sticky",
+            "basic_auth", "compress", "cors", "forward_auth", "headers", "ip_filter", "jwt",
+            "maintenance", "mirror", "oidc", "rate_limit", "rewrite", "sticky",
         )
     },
 }  # fmt: skip
@@ -102,14 +102,15 @@ _ROUTE_HINTS: Final[Mapping[str, str]] = {
     "service": "write upstream",
     "return": 'write respond = { status = 308, location = "https://..." }',
     "redirect": 'write respond = { status = 308, location = "https://..." }',
-    "client_max_body_size": "write body_max",
+    **dict.fromkeys(("client_max_body_size", "max_body_size", "max_body"), "write body_max"),
     "middlewares": "write plugins",
     "entryPoints": "write listener",
     "priority": "remove it: the most specific route wins, regardless of order",
     "root": ('write files and path = "/": the rest of the request path is looked up in that directory'),
     "alias": "write files",
     **dict.fromkeys(
-        ("fastcgi_pass", "php_fastcgi", "use-fcgi-app"), 'set protocol = "fastcgi" next to the backends'
+        ("fastcgi_pass", "php", "php_fastcgi", "php_fpm", "use-fcgi-app"),
+        'set protocol = "fastcgi" next to the backends',
     ),
     "fastcgi_param": 'write fastcgi.env = { APP_ENV = "production" }; Accord sets the standard variables',
     "fastcgi_index": "remove it: index.php is always the script of a directory",
@@ -136,6 +137,7 @@ _ROUTE_HINTS: Final[Mapping[str, str]] = {
     "workers": "set it in [instance]",
     "websocket": "remove it: WebSockets are proxied by default",
     **_PLUGIN_HINTS,
+    "headers": f"to match a header, write header; to change one, {_PLUGIN_HINTS['headers']}",
 }
 
 _UPSTREAM_HINTS: Final[Mapping[str, str]] = {
@@ -242,6 +244,11 @@ _SITE_HINTS: Final[Mapping[str, str]] = {
         ("rule", "header_regexp", "args", "query_parameters"), "put conditions in [site.NAME.route.NAME]"
     ),
     "root": "write files",
+    "headers": _PLUGIN_HINTS["headers"],
+    "redirect": (
+        'to redirect another name to this site, write redirect_from = "www.example.com"; to redirect the'
+        f" site itself, {_ROUTE_HINTS['redirect']}"
+    ),
     **_MISPLACED_PROXY_TRUST_HINTS,
     "http3_port": "set http3_port in [listener.NAME], together with address and tls = true",
 }

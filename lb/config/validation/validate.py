@@ -54,7 +54,7 @@ def validate_config(
     `find_more` adds the errors that the caller would otherwise find only in a later run. `tables` and
     `sites` spare validating what an earlier call has validated.
     """
-    expansion = _expand_sites(files, directory, sites)
+    expansion = _expand_sites(files, directory, sites, find_more)
     findings = [*expansion.errors, *find_undefined_names(files.tree)]
     config: Config | None = None
     rest: Config | None = None
@@ -88,7 +88,12 @@ def validate_sections(files: ConfigFiles, sections: dict[str, Any], directory: s
     raise build_config_errors(files, list(_convert_errors(sections, details[:FINDINGS_MAX])))
 
 
-def _expand_sites(files: ConfigFiles, directory: str, cache: TableCache | None) -> Expansion:
+def _expand_sites(
+    files: ConfigFiles,
+    directory: str,
+    cache: TableCache | None,
+    find_more: Callable[[], list[ConfigErrorAtKey]],
+) -> Expansion:
     """Replace the sites in `files.tree` with flat tables. Raises ConfigErrors if a site is malformed."""
     if "site" not in files.tree:
         return Expansion(files.tree)
@@ -110,7 +115,7 @@ def _expand_sites(files: ConfigFiles, directory: str, cache: TableCache | None) 
     except ValidationError as error:
         details += error.errors(include_url=False, include_input=False)
     findings = list(_convert_errors(files.tree, details[:FINDINGS_MAX]))
-    raise build_config_errors(files, findings, max(0, len(details) - FINDINGS_MAX))
+    raise build_config_errors(files, findings + find_more(), max(0, len(details) - FINDINGS_MAX))
 
 
 def _to_problem(files: ConfigFiles, finding: ConfigErrorAtKey) -> Problem:
