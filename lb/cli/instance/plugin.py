@@ -355,7 +355,7 @@ class CLASS(Plugin["CLASS.Config"]):
     def on_request(self, req: Request) -> Reply | None:
         """Return a reply to answer the request, or None to forward it."""
         if req.path == self.config.path:
-            return reply(200, "Hello")
+            return reply(200, body="Hello")
         return None
 
     def on_response(self, req: Request, res: Response) -> None:
