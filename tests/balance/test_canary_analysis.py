@@ -81,6 +81,17 @@ FEW_CLIENTS = {
     "another is idle": ({1: (GOOD, FAILED), 2: (GOOD, NONE)}, GROUPS, "after the step time"),
     "another has yet to move": ({1: (GOOD, FAILED), 99: (GOOD, GOOD)}, 26, None),
     "two get 4xx": ({1: (GOOD, REJECTED), 2: (GOOD, REJECTED), 99: (GOOD, GOOD)}, 26, "during the step"),
+    "both known clients get 4xx, and only a new one succeeds": (
+        {1: (GOOD, REJECTED), 2: (GOOD, REJECTED), 3: (NONE, GOOD)},
+        GROUPS,
+        "during the step",
+    ),
+    "the first old group fails too": ({1: (GOOD, FAILED), 26: (GOOD, FAILED)}, 26, None),
+    "the first old group is no second witness": (
+        {1: (GOOD, REJECTED), 26: (GOOD, REJECTED)} | dict.fromkeys(range(30, 40), (GOOD, GOOD)),
+        26,
+        None,
+    ),
     "both versions fail": ({1: (GOOD, FAILED), 99: (GOOD, FAILED)}, 26, None),
     "a new client fails": ({1: (NONE, FAILED)}, GROUPS, "after the step time"),
     "a new client fails in an early step": ({1: (NONE, FAILED)}, 26, None),

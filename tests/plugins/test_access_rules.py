@@ -84,3 +84,11 @@ def test_reduced_claims_give_the_same_results_and_never_more_access(
 
     assert [bool(each.failure(reduced)) for each in rules] == [bool(each.failure(whole)) for each in rules]
     assert AccessRule(later).failure(reduced) or not AccessRule(later).failure(whole)
+
+
+@pytest.mark.parametrize("wrong", [{"user": 1}, {"display_name": None}, {"logout_url": b"/"}, {"claims": []}])
+def test_an_identity_refuses_a_field_of_the_wrong_type(wrong: dict[str, Any]) -> None:
+    fields: dict[str, Any] = {"user": "ann", **wrong}
+
+    with pytest.raises(TypeError, match="an identity's claims"):
+        Identity(**fields)

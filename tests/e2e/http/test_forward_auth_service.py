@@ -202,6 +202,7 @@ def test_a_check_of_an_upstream_times_out(shared: Shared, app: str) -> None:
 
         assert Browser(daemon.port).get("/").status == 503
         until(lambda: "timed out after 0.1 s" in daemon.log(), "the log line")
+        assert "no decision from upstream auth" in daemon.log()
 
 
 def test_a_timeout_after_a_wait_in_the_queue_is_no_outage(shared: Shared, app: str) -> None:
