@@ -37,7 +37,7 @@ def test_commands_suggested_for_a_new_plugin_succeed() -> None:
     assert (report["ok"], report["plugins"][0]["file"]) == (True, "plugins/my_filter.py")
     assert CliRunner().invoke(lb, "plugin test --settings a=1").exit_code == 2
     plugin = Path("plugins/my_filter.py")
-    plugin.write_text(plugin.read_text().replace("reply(200)", "reply(404)"))
+    plugin.write_text(plugin.read_text().replace("reply(200", "reply(404"))
     broken = CliRunner().invoke(lb, ["plugin", "test"])
     assert broken.exit_code == 1
     assert "assert outcome.received.status == 200" in broken.stdout

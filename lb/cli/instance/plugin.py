@@ -375,6 +375,7 @@ PLUGIN = Path(__file__).with_name("STEM.py")
 def test_the_path_gets_a_greeting() -> None:
     outcome = call(PLUGIN, "GET /hi", config={"path": "/hi"})
 
+    assert outcome.received.status == 200
     assert outcome.received.body == b"Hello"
     assert outcome.sent is None
 
