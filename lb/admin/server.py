@@ -112,6 +112,7 @@ class AdminServer(Server):
         self.overview = OverviewHandlers(instance, self.figures, self.alarms)
         self.requests = RecentRequestHandlers(instance)
         self.request_lists = RequestListHandlers(instance, self.figures.selection)
+        self.probes = ProbeAndMetricsHandlers(instance, self.alarms, self._recent)
         writes = RegistryWriter(instance, self._recent)
         self.clients = ClientHandlers(instance, writes)
         self._samplers: RestartingTasks | None = None
@@ -161,7 +162,7 @@ class AdminServer(Server):
             self.request_lists,
             ReadHandlers(instance, self.figures.fresh_stats, self.alarms),
             BackendHandlers(instance, writes),
-            ActionHandlers(instance),
+            ActionHandlers(instance, self._recent),
             CacheHandlers(instance, writes),
             AgentHandlers(instance),
             MaintenanceHandlers(instance, writes),
@@ -172,7 +173,7 @@ class AdminServer(Server):
             CertificateBackupHandlers(instance),
             RolloutHandlers(instance),
             SplitHandlers(instance, writes),
-            ProbeAndMetricsHandlers(instance, self.alarms),
+            self.probes,
             OpenApiHandler(),
             Dashboard(),
         )
@@ -183,9 +184,9 @@ class AdminServer(Server):
 class ProbeAndMetricsServer(Server):
     """`admin.probe_address`: plain HTTP without tokens, only for probes and metrics."""
 
-    def __init__(self, instance: ControllerApi, alarms: AlarmMonitor) -> None:
+    def __init__(self, handlers: ProbeAndMetricsHandlers) -> None:
         app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[error_middleware])
-        app.add_routes(collect_routes(ProbeAndMetricsHandlers(instance, alarms)))
+        app.add_routes(collect_routes(handlers))
         super().__init__(app, no_tls)
 
 

@@ -245,9 +245,20 @@ def upstream_dict(
         "own_backends": name in instance.snapshot.host_rules.divided,
         "panic": stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
         "primary": primary_dict(instance, name),
-        "backends": [backend_dict(instance, stats, name, backend) for backend in entry.backends.values()],
+        "backends": [
+            backend_dict_with_share(instance, stats, name, backend) for backend in entry.backends.values()
+        ],
         "leaving": list(removed_backends_in_flight(stats.figures.totals, name, entry)),
     }
+
+
+def backend_dict_with_share(
+    instance: ControllerApi, stats: TrafficStats, upstream: str, backend: BackendEntry
+) -> api.Backend:
+    """Like `backend_dict`, with the share. That depends on all backends, so it is too slow for a write."""
+    data = backend_dict(instance, stats, upstream, backend)
+    data["share"] = stats.shares(instance).of(upstream).get(backend.key)
+    return data
 
 
 def backend_dict(

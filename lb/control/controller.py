@@ -224,7 +224,7 @@ class Controller:
             instance, lambda: components.tls.certificates.admin_tls_context(components.config)
         )
         components.storage.member.subscribe_applied(admin.events.on_applied)
-        for server, sock in zip((admin, ProbeAndMetricsServer(instance, admin.alarms)), socks, strict=False):
+        for server, sock in zip((admin, ProbeAndMetricsServer(admin.probes)), socks, strict=False):
             self._resources.push_async_callback(server.stop)
             await server.start(sock)
         if local is not None:

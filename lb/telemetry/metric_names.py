@@ -109,6 +109,19 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_backend_ejected": _gauge(
         BACKEND, "1 while the backend is ejected by passive health checks (outlier detection)."
     ),
+    "lb_backend_share_ratio": _gauge(
+        BACKEND,
+        "The backend's fraction of its upstream's requests in about the last 30 seconds. It is absent if the"
+        " upstream had none.",
+    ),
+    "lb_backend_configured_share_ratio": _gauge(
+        BACKEND, "The value of `lb_backend_share_ratio` that the backend's weight alone would give."
+    ),
+    "lb_backend_share_differs": _gauge(
+        f"{BACKEND} reason",
+        "1 while the two shares differ clearly. The `reason` is unusable, backup, deploy, ejected, failing,"
+        " hung, slow, changed, busy, affinity or others.",
+    ),
     "lb_backend_forced": _gauge(
         f"{BACKEND} to", "1 while an operator forces the backend up or down on this instance."
     ),

@@ -95,6 +95,11 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonD
 
 def upstream(name: str, backends: list[JsonDict], **more: Any) -> JsonDict:
     """One upstream, with the totals of its backends."""
+    total = sum(each["requests_per_s"] for each in backends) or 1
+    weights = [each["weight"] * (each["state"] == "active" and not each["backup"]) for each in backends]
+    for each, weight in zip(backends, weights, strict=True):
+        share = {"actual": each["requests_per_s"] / total, "configured": weight / (sum(weights) or 1)}
+        each.setdefault("share", share | {"cause": "", "reason": ""})
     return {
         "name": name,
         "revision": 31,

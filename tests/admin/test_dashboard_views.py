@@ -213,6 +213,7 @@ def test_outlier_backend_is_highlighted(view: View) -> None:
     view.expect_text(view.row("10.0.1.23:9000"), "responds in 46 ms (upstream median: 11 ms)")
 
     expect(view.tab.locator("td.odd")).to_have_text(["46 ms"])
+    expect(view.row("10.0.1.23:9000").locator("[data-title=Share]")).to_contain_text(" %of ")
 
 
 def test_routes_cache_and_status_classes_are_shown(view: View) -> None:

@@ -45,7 +45,7 @@ class TlsAdminApi(AdminHarness):
         self.admin = AdminServer(
             self.instance, lambda: self.certificates.admin_tls_context(self.instance.config)
         )
-        self._probe = ProbeAndMetricsServer(self.instance, self.admin.alarms)
+        self._probe = ProbeAndMetricsServer(self.admin.probes)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
 

@@ -564,7 +564,7 @@ class AdminHarness:
         if self._trust_local_users:
             trusting = {"trust_local_users": True}
             self.admin._access._settings = lambda: self.instance.config.admin.model_copy(update=trusting)
-        self._probe = ProbeAndMetricsServer(self.instance, self.admin.alarms)
+        self._probe = ProbeAndMetricsServer(self.admin.probes)
         self.instance.memory_store.on_applied.append(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)

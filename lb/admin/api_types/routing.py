@@ -4,7 +4,7 @@ from typing import NotRequired
 
 from typing_extensions import TypedDict
 
-from lb.admin.api_types.registry import BackendHealth, BackendRole, BackendState
+from lb.admin.api_types.registry import BackendHealth, BackendRole, BackendState, TrafficShare
 from lb.ipc.worker_reports import PathTime, TimedRecord, WorkerCacheState
 from lb.support.json_types import JsonDict
 
@@ -30,6 +30,7 @@ class Candidate(TypedDict):
     eligible: bool
     reason: str
     outcome: NotRequired[str | None]
+    share: NotRequired[TrafficShare | None]
 
 
 class PluginResult(TypedDict):

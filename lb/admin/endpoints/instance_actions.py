@@ -14,7 +14,7 @@ from lb.admin import api_types as api
 from lb.admin.api_types import request_bodies
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.access import caller_name, caller_source
-from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.explain.explain import (
     DecodedSnapshot,
     add_plugin_results,
@@ -39,6 +39,7 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import BACKEND, Operation, Permission
 from lb.admin.stats.backend_status import add_candidate_roles
+from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.views import confirmation_dict, require_backend_key, require_upstream, upstream_entry
 from lb.admin.writes import request_actor
 
@@ -50,8 +51,9 @@ WAITING_MAX: Final = 8  # Maximum number of explain requests running or queued t
 class ActionHandlers:
     """Handlers for POST operations other than ordinary registry writes."""
 
-    def __init__(self, instance: ControllerApi) -> None:
+    def __init__(self, instance: ControllerApi, recent: RecentStats) -> None:
         self._instance = instance
+        self._recent = recent
         self._decoded: tuple[int, DecodedSnapshot] | None = None  # Cached by snapshot number.
         self._plugin_lock = asyncio.Lock()  # Allows one plugin subprocess at a time.
         self._waiting = 0  # Requests that hold or wait for `_plugin_lock`.
@@ -84,6 +86,7 @@ class ActionHandlers:
         result |= describe_inheritance(result["route"], self._instance.config)
         if result.get("candidates"):
             add_candidate_roles(self._instance, result["upstream"], result["candidates"])
+            await self._add_shares(result["upstream"], result["candidates"])
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):
             config = self._instance.config
@@ -103,6 +106,13 @@ class ActionHandlers:
             entries = await self._instance.query_workers(cache_query)
             result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))
         return respond(cast("api.Explanation", result))
+
+    async def _add_shares(self, upstream: str, candidates: list[api.Candidate]) -> None:
+        shares = await compute_from_counters_in_thread(
+            lambda reading: self._recent.stats(reading).shares(self._instance).of(upstream), self._instance
+        )
+        for each in candidates:
+            each["share"] = shares.get(each["backend"])
 
     @Operation("POST", BACKEND + "/override", Permission.WRITE, body="Force", params="note")
     async def force(self, request: web.Request) -> JsonResponse[api.ForceResult]:

@@ -21,6 +21,8 @@ from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.stats.alarms import ALARMS, AlarmMonitor
 from lb.admin.stats.backend_status import BackendStatus, StatusReader
 from lb.admin.stats.host_status import HostSummarizer
+from lb.admin.stats.recent_stats import RecentStats
+from lb.admin.stats.traffic_shares import ShareReader
 from lb.admin.views import upstream_entry
 from lb.cluster.log.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
@@ -228,11 +230,29 @@ def backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
     )
 
 
+def share_metrics(reader: ShareReader) -> Iterator[RenderedFamily]:
+    """Yield the backends' shares of the traffic, for the upstreams that have had recent requests."""
+    rows = [
+        ({"upstream": upstream, "backend": key}, share)
+        for upstream in sorted(reader.upstreams_with_traffic)
+        for key, share in reader.of(upstream).items()
+    ]
+    yield make_family("lb_backend_share_ratio", [(labels, each["actual"] or 0) for labels, each in rows])
+    yield make_family(
+        "lb_backend_configured_share_ratio", [(labels, each["configured"]) for labels, each in rows]
+    )
+    yield make_family(
+        "lb_backend_share_differs",
+        [(labels | {"reason": each["cause"]}, 1) for labels, each in rows if each["cause"]],
+    )
+
+
 class ProbeAndMetricsHandlers:
     """The probe and metrics handlers. They are the only ones served on `admin.probe_address`."""
 
-    def __init__(self, instance: ControllerApi, alarms: AlarmMonitor) -> None:
+    def __init__(self, instance: ControllerApi, alarms: AlarmMonitor, recent: RecentStats) -> None:
         self._instance = instance
+        self._recent = recent
         self._alarms = alarms
         self._hosts = HostSummarizer(instance)
         # Scrapes in progress, keyed by whether they use the OpenMetrics format.
@@ -288,6 +308,7 @@ class ProbeAndMetricsHandlers:
 
         def render(reading: MetricsSnapshot) -> tuple[bytes, str]:
             own = chain(controller_metrics(instance, cluster), self._alarm_metrics(cluster, reading))
-            return render_metrics(reading, chain(own, hosts, backend_metrics(instance)), accept)
+            shares = share_metrics(self._recent.stats(reading).shares(instance))
+            return render_metrics(reading, chain(own, hosts, backend_metrics(instance), shares), accept)
 
         return await compute_from_counters_in_thread(render, instance)

@@ -360,6 +360,7 @@ class _UpstreamRowBuilder:
             "revision": backend.revision,
             "forced": self._instance.forced().get(upstream, {}).get(key),
             **state.to_dict(),
+            "share": self._stats.shares(self._instance).of(upstream).get(key),
             "anomalies": dict(self._stats.anomalies(self._instance).get(upstream, {}).get(key, {})),
             "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
             "failures_per_s": round(self._failing.get(row_key, 0.0), 2),

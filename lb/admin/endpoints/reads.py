@@ -29,7 +29,7 @@ from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.views import (
     CHANGES_MAX,
     BackendViews,
-    backend_dict,
+    backend_dict_with_share,
     cluster_summary_dict,
     instance_status_dict,
     linearize_read,
@@ -148,7 +148,9 @@ class ReadHandlers:
         instance, stats = self._instance, await self._figures(request)
         entry = upstream_entry(instance, require_upstream(instance, name))
         key = require_backend_key(name, entry, request.match_info["backend"])
-        data = await run_in_thread(lambda: backend_dict(instance, stats, name, entry.backends[key]))
+        data = await run_in_thread(
+            lambda: backend_dict_with_share(instance, stats, name, entry.backends[key])
+        )
         if "instance" in request.query:
             data["coverage"] = stats.coverage()
         if views is not None:

@@ -48,6 +48,7 @@ COUNTERS: Final = (
     "lb_http3_streams_total",
     "lb_backend_requests_total",
     "lb_backend_errors_total",
+    "lb_ejections_total",
     "lb_failures_total",
     "lb_cache_requests_total",
     "lb_limit_rejections_total",

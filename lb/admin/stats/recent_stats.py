@@ -15,6 +15,7 @@ from lb.admin.stats.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.stats.figures import BACKEND, CounterSample, Figures
 from lb.admin.stats.slowdowns import NO_UPSTREAMS, full_queues, slow_backends, slow_instances
+from lb.admin.stats.traffic_shares import ShareReader
 from lb.cluster.transport.rpc import Replies
 from lb.health.ejections import CAUSES
 from lb.registry.state import Registry
@@ -107,6 +108,7 @@ class TrafficStats:
         self._attempts: Attempts | None = None
         self._problems: Mapping[BackendKey, str] | None = None
         self._anomalies: Anomalies | None = None
+        self._shares: ShareReader | None = None
         self._slowdowns: list[str] | None = None
 
     def coverage(self) -> api.Coverage:
@@ -141,6 +143,12 @@ class TrafficStats:
         if self._anomalies is None:
             self._anomalies = _find_anomalies(instance, self.figures, self._backend_attempts())
         return self._anomalies
+
+    def shares(self, instance: ControllerApi) -> ShareReader:
+        """Return the backends' actual and configured shares of the traffic."""
+        if self._shares is None:
+            self._shares = ShareReader(instance, self.figures)
+        return self._shares
 
     def untrusted_proxy_listeners(self) -> dict[str, float]:
         """

@@ -138,6 +138,12 @@ function columnsOf(upstream) {
     },
     { title: "Health", className: "reason", fill: wordCell(health) },
     { title: "Weight", number: true, show: (backend) => backend.weight },
+    {
+      title: "Share",
+      number: true,
+      hint: "Share of the requests in about the last 30 seconds and, below it, the share that the weight gives",
+      fill: shareCell,
+    },
     measured("Requests/s", "requests_per_s", (backend) => number(backend.requests_per_s)),
     { title: "In flight", number: true, less: true, show: (backend) => count(backend.in_flight) },
     {
@@ -178,6 +184,24 @@ function columnsOf(upstream) {
       },
     },
   ];
+}
+
+function shareCell(cell) {
+  const actual = make("div");
+  const configured = make("small", "faint");
+  const percent = (fraction) => `${(100 * fraction).toFixed(fraction && fraction < 0.01 ? 2 : 0)} %`;
+  cell.append(actual, configured);
+  return ({ share }) => {
+    setText(actual, typeof share?.actual === "number" ? percent(share.actual) : "–");
+    setText(configured, share ? `of ${percent(share.configured)}` : "");
+    actual.className = shareReason(share) ? "warn" : "";
+    cell.title = share?.reason ?? "";
+  };
+}
+
+// The other causes are evident from the backend's health, or from the row of another backend.
+function shareReason(share) {
+  return share && !["unusable", "others"].includes(share.cause) ? share.reason : "";
 }
 
 function responsesCell(cell) {
@@ -221,7 +245,7 @@ function stateMore(backend) {
 }
 
 function health(backend) {
-  const why = backend.reason || Object.values(backend.anomalies).join("; ");
+  const why = backend.reason || [shareReason(backend.share), ...Object.values(backend.anomalies)].filter(Boolean).join("; ");
   if (backend.forced) return [`forced ${backend.forced}`, "warn", why];
   if (backend.replaced) return [backend.health, "faint", ""];
   if (backend.ejected && backend.health !== "unhealthy") return ["ejected", "bad", why];

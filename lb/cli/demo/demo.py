@@ -20,7 +20,7 @@ import socket
 import sys
 import tempfile
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import cycle
@@ -28,7 +28,7 @@ from pathlib import Path
 
 from lb import supervisor
 from lb.admin import api_types as api
-from lb.cli.demo.demo_backend import BROKEN_BACKEND
+from lb.cli.demo.demo_backend import BROKEN_BACKEND, SLOW_FOR_S
 from lb.errors import StartError
 from lb.supervisor.children import child_environment
 from lb.support.linux import set_parent_death_signal
@@ -42,6 +42,8 @@ START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
 REQUEST_INTERVAL_S = 0.25
 LEADER_POLL_S = 0.5
+SHARE_POLL_S = 2.0
+RETURNED_FRACTION = 0.9  # The part of its configured share at which a backend counts as back.
 RESPONSE_TIMEOUT_S = 5.0
 PORTS_TRIED_MAX = 100
 SECURE_PORT_OFFSET = 363  # From the proxy's port to its HTTPS port, as from 8080 to 8443.
@@ -128,6 +130,10 @@ BANNER = """
     {lb} backend enable demo b{first}
     {lb} explain GET {proxy}{first}
     kill {toy}   # stops backend c, which restarts after {rest:.0f} s
+
+  Make backend a slow for {slow_for:.0f} s, and watch here how its traffic leaves and returns:
+
+    curl http://127.0.0.1:{slow}/slow
 
   A second site, shop, caches /assets/ and has a password on /admin/:
 
@@ -330,6 +336,7 @@ class DemoSupervisor:
                 ]
                 work += [self._send_traffic(each) for each in self._nodes.values()]
                 work += [self._send_shop_traffic(each) for each in self._nodes.values()]
+                work.append(self._watch_shares())
                 tasks = [group.create_task(each) for each in (*work, self._watch_leader())]
                 await self._stop.wait()
                 for task in tasks:
@@ -375,6 +382,17 @@ class DemoSupervisor:
         for path in cycle(SHOP_PATHS):
             await http_get(node.proxy, path, SHOP)
             await asyncio.sleep(2 * REQUEST_INTERVAL_S)
+
+    async def _watch_shares(self) -> None:
+        """Report when a backend loses traffic because it is slow, and when it has its share again."""
+        await self._ready.wait()
+        port = next(iter(self._nodes.values())).admin
+        avoided: set[str] = set()
+        while True:
+            await asyncio.sleep(SHARE_POLL_S)
+            if body := await http_get(port, "/v1/upstreams/demo"):
+                for line in share_changes(json.loads(body)["backends"], avoided):
+                    print_progress(line)
 
     async def _watch_leader(self) -> None:
         """Print suggestions once all instances are serving, and then report leader changes."""
@@ -434,6 +452,8 @@ class DemoSupervisor:
             first="" if first == 9900 else f" --admin 127.0.0.1:{first}",
             last=f" --admin 127.0.0.1:{nodes[-1].admin}",
             broken=self._backend_ports.get(BROKEN_BACKEND),
+            slow=self._backend_ports[BACKEND_NAMES[0]],
+            slow_for=SLOW_FOR_S,
             deploy=DEPLOY_OPTIONS,
             spare=self._backend_ports.get(SPARE_BACKEND),
             proxy=f"http://127.0.0.1:{nodes[0].proxy}/",
@@ -446,6 +466,21 @@ class DemoSupervisor:
             rest=RESTART_DELAY_S,
             directory=self._directory,
         )
+
+
+def share_changes(backends: Sequence[api.Backend], avoided: set[str]) -> Iterator[str]:
+    """Describe the backends that enter or leave `avoided`, which this function updates."""
+    for backend in backends:
+        name, share = backend["name"] or backend["address"], backend.get("share")
+        if share is None or share["actual"] is None:
+            continue
+        text = f"{share['actual']:.0%} of the recent requests"
+        if share["cause"] == "slow" and name not in avoided:
+            avoided.add(name)
+            yield f"traffic is leaving backend {name}, which is down to {text}: {share['reason']}"
+        elif name in avoided and share["actual"] > RETURNED_FRACTION * share["configured"]:
+            avoided.remove(name)
+            yield f"traffic has returned to backend {name}, which has {text}"
 
 
 async def _add_customer_domain(node: DemoInstancePorts) -> None:

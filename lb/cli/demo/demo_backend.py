@@ -1,6 +1,7 @@
 """
 A sample backend for `lb demo`. It serves /healthz, /bytes/N, and its letter on other paths.
 
+A request for /slow makes it slow for a while.
 It exits when its stdin closes, so it never outlives the demo, however that ends.
 """
 
@@ -9,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+from dataclasses import dataclass
+from time import monotonic
 
 import httptools
 
@@ -17,12 +20,22 @@ from lb.errors import StartError
 BROKEN_BACKEND = "e"  # A bad release: it passes its health checks, but fails other requests.
 BIND_TIMEOUT_S = 5.0
 BODY_BYTES_MAX = 64 * 1024 * 1024  # Maximum response size for /bytes/N.
+SLOW_FOR_S = 30.0
+SLOW_RESPONSE_S = 0.5
+
+
+@dataclass(slots=True)
+class Slowdown:
+    """The monotonic time until which all connections of a backend respond slowly."""
+
+    until: float = 0.0
 
 
 class DemoBackendProtocol(asyncio.Protocol):
     """One client connection."""
 
-    def __init__(self, letter: str) -> None:
+    def __init__(self, letter: str, slowdown: Slowdown) -> None:
+        self._slowdown = slowdown
         self._letter = letter.encode()
         self._parser = httptools.HttpRequestParser(self)
         self._target = b"/"
@@ -44,18 +57,27 @@ class DemoBackendProtocol(asyncio.Protocol):
         self._target = url
 
     def on_message_complete(self) -> None:
-        assert self._transport is not None
         keep_alive = self._parser.should_keep_alive()
         body = response_body(self._target, self._letter)
         is_failure = self._letter == BROKEN_BACKEND.encode() and self._target != b"/healthz"
         status = b"500 Internal Server Error" if is_failure else b"200 OK"
-        self._transport.write(
-            b"HTTP/1.1 %b\r\nContent-Type: text/plain\r\nX-Backend: %b\r\n"
-            b"Content-Length: %d\r\n%b\r\n"
-            % (status, self._letter, len(body), b"" if keep_alive else b"Connection: close\r\n")
+        head = b"HTTP/1.1 %b\r\nContent-Type: text/plain\r\nX-Backend: %b\r\nContent-Length: %d\r\n%b\r\n" % (
+            status,
+            self._letter,
+            len(body),
+            b"" if keep_alive else b"Connection: close\r\n",
         )
-        if self._parser.get_method() != b"HEAD":
-            self._transport.write(body)
+        response = head if self._parser.get_method() == b"HEAD" else head + body
+        if monotonic() < self._slowdown.until and self._target != b"/healthz":
+            asyncio.get_running_loop().call_later(SLOW_RESPONSE_S, self._send, response, keep_alive)
+        else:
+            self._send(response, keep_alive)
+        if self._target == b"/slow":
+            self._slowdown.until = monotonic() + SLOW_FOR_S
+
+    def _send(self, response: bytes, keep_alive: bool) -> None:
+        assert self._transport is not None
+        self._transport.write(response)
         if not keep_alive:
             self._transport.close()
 
@@ -65,6 +87,8 @@ def response_body(target: bytes, letter: bytes) -> bytes:
     path = target.partition(b"?")[0]
     if path == b"/healthz":
         return b"ok\n"
+    if target == b"/slow":
+        return b"backend %b is slow for the next %d seconds\n" % (letter, SLOW_FOR_S)
     count = path.removeprefix(b"/bytes/")
     if count != path and count.isdigit():
         return letter * min(int(count[:9]), BODY_BYTES_MAX)
@@ -82,10 +106,10 @@ async def serve(letter: str, port: int) -> None:
 
 async def _bind(letter: str, port: int) -> asyncio.Server:
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + BIND_TIMEOUT_S
+    deadline, slowdown = loop.time() + BIND_TIMEOUT_S, Slowdown()
     while True:
         try:
-            return await loop.create_server(lambda: DemoBackendProtocol(letter), "127.0.0.1", port)
+            return await loop.create_server(lambda: DemoBackendProtocol(letter, slowdown), "127.0.0.1", port)
         except OSError as error:
             if loop.time() > deadline:
                 raise StartError(f"backend {letter} cannot listen on port {port}: {error}") from None

@@ -6,6 +6,7 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import api_path, resolve_admin_client
+from lb.cli.toolkit.formats import format_fraction
 from lb.cli.toolkit.options import api_options
 from lb.cli.toolkit.output import echo, echo_err, print_result, print_table
 from lb.cli.toolkit.param_types import HEADER
@@ -207,3 +208,8 @@ def _print_candidate_backends(data: api.Routing) -> None:
         print_table(("BACKEND", "ADDRESS", "WEIGHT", "STATE", "HEALTH", "ELIGIBLE"), rows)
     else:
         echo_err(f"the {'host' if data.get('own_backends') else 'upstream'} has no backends")
+    for key, share in {each["backend"]: each.get("share") for each in data["candidates"]}.items():
+        if share is not None and share["actual"] is not None:
+            reason = share["reason"] and f": {share['reason']}"
+            actual, configured = format_fraction(share["actual"]), format_fraction(share["configured"])
+            echo(f"share     {key} received {actual} of recent requests (configured: {configured}){reason}")

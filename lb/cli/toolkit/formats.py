@@ -52,3 +52,22 @@ def format_backend_health_on_member(view: api.BackendView | None) -> str:
         return "-"
     health = str(view.get("role", view["health"])) if view["usable"] else f"unusable: {view['reason']}"
     return f"{health}, {view['in_flight']} in flight" if view["in_flight"] else health
+
+
+def format_share(share: api.TrafficShare | None) -> str:
+    """Return a backend's actual and configured share of the traffic, such as "4%/25%"."""
+    if share is None:
+        return "-"
+    return f"{format_fraction(share['actual'])}/{format_fraction(share['configured'])}"
+
+
+def format_fraction(value: float | None) -> str:
+    """Return a fraction as a percentage that is 0% only for 0, or "-" for None."""
+    if value is None:
+        return "-"
+    return f"{100 * value:.1g}%" if value < 0.01 else f"{value:.0%}"
+
+
+def format_share_reason(share: api.TrafficShare | None) -> str:
+    """Return why a backend's share differs, or "" if another column or another backend's row says that."""
+    return "" if share is None or share["cause"] in ("unusable", "others") else share["reason"]

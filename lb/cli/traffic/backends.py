@@ -21,7 +21,13 @@ from lb.cli.toolkit.admin_client import (
 )
 from lb.cli.toolkit.completion import backend_names, upstream_names
 from lb.cli.toolkit.coverage import missing_member_warnings
-from lb.cli.toolkit.formats import format_admin_state, format_backend_health_on_member, format_backend_state
+from lb.cli.toolkit.formats import (
+    format_admin_state,
+    format_backend_health_on_member,
+    format_backend_state,
+    format_share,
+    format_share_reason,
+)
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import (
     ALL_INSTANCES,
@@ -64,6 +70,7 @@ HEADERS = (
     "ERRORS",
     "P50",
     "P99",
+    "SHARE/CONFIGURED",
     "SOURCE",
     "REASON",
 )
@@ -191,6 +198,9 @@ def list_backends(upstream: str | None, consistent: bool, per_instance: bool, me
     is the result of this instance's own health checks. STATE changes from "draining" to "drained" when no
     instance has requests in flight to the backend.
 
+    SHARE/CONFIGURED is the backend's share of the requests in about the last 30 seconds, and the share that
+    its weight alone would give it. If they differ clearly, REASON says why.
+
     \b
     Examples:
       lb backend list
@@ -230,7 +240,7 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
     if view:
         _print_backend_health_by_member(data)
     else:
-        has_reasons = any(each["reason"] for each in data["backends"])
+        has_reasons = any(_backend_reason(each) for each in data["backends"])
         width = len(HEADERS) if has_reasons else len(HEADERS) - 1
         headers, rows = HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]]
         if not any(each["name"] for each in data["backends"]):  # BACKEND already shows the address.
@@ -604,9 +614,14 @@ def _backend_row(entry: api.Backend) -> tuple[str, ...]:
         str(entry["errors"]),
         format_ms(latency["p50"]),
         format_ms(latency["p99"]),
+        format_share(entry.get("share")),
         entry["source"],
-        entry["reason"],
+        _backend_reason(entry),
     )
+
+
+def _backend_reason(entry: api.Backend) -> str:
+    return entry["reason"] or format_share_reason(entry.get("share"))
 
 
 def _print_backend_health_by_member(data: api.Upstream) -> None:

@@ -45,7 +45,7 @@ class MemberAdmin(AdminHarness):
         self.instance.cluster = operations  # type: ignore[assignment]  # The fake's place.
         self.instance.rollouts = Rollouts(member)  # type: ignore[arg-type]  # It only proposes.
         self.admin = AdminServer(self.instance)
-        self._probe = ProbeAndMetricsServer(self.instance, self.admin.alarms)
+        self._probe = ProbeAndMetricsServer(self.admin.probes)
         member.subscribe_applied(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)

@@ -1,0 +1,84 @@
+"""Each backend's actual and configured share of the traffic, and the reason for a difference."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import pytest
+
+from cli.test_cli import run
+from harness.admin_api import AdminHarness
+from harness.waiting import until
+from lb.admin import api_types as api
+from lb.admin.stats.traffic_shares import REASONS, ShareSample, compare_shares
+from lb.cli.demo.demo import share_changes
+
+pytestmark = pytest.mark.core
+
+USUAL = ShareSample(weight=1, requests=300, failed=3, mean_s=0.1)
+AVOIDED = USUAL._replace(requests=20, failed=0)
+
+
+@pytest.mark.parametrize(
+    ("odd", "follows_load", "cause"),
+    [
+        (USUAL._replace(requests=280, mean_s=5.0), True, ""),
+        (USUAL._replace(weight=3, requests=900), True, ""),
+        (ShareSample(0, 0, known_cause="backup"), True, ""),
+        (ShareSample(0, 50, known_cause="backup"), True, "backup"),
+        (AVOIDED._replace(failed=10), True, "failing"),
+        (AVOIDED._replace(mean_s=0.4), True, "slow"),
+        (AVOIDED._replace(mean_s=0.4), False, "affinity"),
+        (ShareSample(1, 0, in_flight=4), True, "hung"),
+        (AVOIDED._replace(failed=10, known_cause="ejected"), True, "ejected"),
+        (AVOIDED._replace(has_changed=True), True, "changed"),
+        (AVOIDED, True, "busy"),
+        (USUAL._replace(requests=900), True, "others"),
+    ],
+)
+def test_cause_of_a_difference(odd: ShareSample, follows_load: bool, cause: str) -> None:
+    assert (
+        compare_shares({"a": odd, "b": USUAL, "c": USUAL}, follows_load=follows_load)["a"]["cause"] == cause
+    )
+
+
+def test_idle_upstream_has_only_configured_shares() -> None:
+    shares = compare_shares({"a": ShareSample(3, 0), "b": ShareSample(1, 0)}, follows_load=True)
+
+    assert shares["a"] == {"actual": None, "configured": 0.75, "cause": "", "reason": ""}
+
+
+def test_commands_dashboard_and_metrics_show_the_share(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
+    fast, slow = admin_api.instance.store.registry.upstreams["app"].backends
+    until(lambda: admin_api.get("/v1/overview").plain["coverage"]["window_s"], "the first sample")
+    for key, count, seconds in ((fast, 95, 0.01), (slow, 5, 0.03)):
+        labels = {"upstream": "app", "backend": key}
+        meters.view[meters.counter("lb_backend_requests_total", **labels, code="2xx")] += count
+        meters.observe(meters.histogram("lb_backend_first_byte_seconds", **labels), seconds)
+    until(lambda: "5%/50%" in run("backend", "list", "app", admin_api=admin_api).stdout, "the share")
+
+    assert REASONS["slow"] in run("backend", "list", "app", admin_api=admin_api).stdout
+    explained = run("explain", "GET", "http://localhost/", admin_api=admin_api).stdout
+    assert f"{slow} received 5% of recent requests (configured: 50%): {REASONS['slow']}" in explained
+    until(lambda: b"slowly" in admin_api.get("/v1/overview").body, "the next overview")
+    [row] = [each for each in admin_api.get("/v1/overview").plain["upstreams"] if each["name"] == "app"]
+    assert [each["share"]["cause"] for each in row["backends"]] == ["others", "slow"]
+    metrics = admin_api.get("/metrics").body.decode()
+    assert f'lb_backend_share_ratio{{backend="{slow}",upstream="app"}} 0.05' in metrics
+    assert f'lb_backend_configured_share_ratio{{backend="{slow}",upstream="app"}} 0.5' in metrics
+    assert f'lb_backend_share_differs{{backend="{slow}",reason="slow",upstream="app"}} 1' in metrics
+
+
+def test_demo_reports_once_that_traffic_leaves_and_returns() -> None:
+    avoided: set[str] = set()
+    slow = AVOIDED._replace(mean_s=0.5)
+    lines: list[str] = []
+    for sample in (USUAL, slow, slow, AVOIDED, USUAL, USUAL):
+        share = compare_shares({"a": sample, "b": USUAL}, follows_load=True)["a"]
+        lines += share_changes([cast("api.Backend", {"name": "a", "share": share})], avoided)
+
+    assert [each.partition(",")[0] for each in lines] == [
+        "traffic is leaving backend a",
+        "traffic has returned to backend a",
+    ]
