@@ -102,7 +102,7 @@ fmt: $(VENV)/.installed-dev ## Fix style and formatting automatically
 	$(BIN)/ruff format
 
 docs: $(VENV)/.installed-dev ## Regenerate the reference pages and the role tables from the code
-	for page in access_log cli decisions metrics plugin_api role_tables; do \
+	for page in access_log alarms cli decisions metrics plugin_api role_tables; do \
 	  PYTHONPATH=tools $(BIN)/python -m reference.$$page || exit 1; \
 	done
 	$(BIN)/python -m lb.config.display.reference > docs/reference/config.md

@@ -84,6 +84,7 @@ EXCLUDED: Final = {
             "lb/proxy/sockets/tls_contexts.py",
             "lb/proxy/static/precompressed.py",
             "lb/proxy/tcp/rule_reader.py",
+            "lb/telemetry/alarm_kinds.py",
             "lb/telemetry/daemon_log.py",
             "lb/telemetry/exposition.py",
             "lb/telemetry/json_template.py",

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from lb.plugin import Plugin, Request, Result, Share, option
 from lb.plugin.external import Web, check_url
@@ -72,6 +73,11 @@ class Trace(Plugin["Trace.Config"]):
         self._state = f"trace/{self.ctx.config_path}"
         self._spans: deque[dict[str, Any]] = deque()
         self._http = Web(1, TIMEOUT_S)
+        # Other exporters take the collector's base URL, and a collector serves nothing at its root.
+        url = urlsplit(self.config.endpoint)
+        self._url = (
+            url._replace(path="/v1/traces").geturl() if not url.path.strip("/") else self.config.endpoint
+        )
         self._sending = False
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._sent, self._dropped = self.ctx.count("sent"), self.ctx.count("dropped")
@@ -186,7 +192,7 @@ class Trace(Plugin["Trace.Config"]):
                 batch = [self._spans.popleft() for _ in range(count)]
                 try:
                     async with session.post(
-                        self.config.endpoint,
+                        self._url,
                         data=json.dumps(self._build_export_request(batch)).encode(),
                         headers={"Content-Type": "application/json"},
                     ) as response:

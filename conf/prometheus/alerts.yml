@@ -215,3 +215,24 @@ groups:
         annotations:
           summary: "A proxy in front of {{ $labels.instance }} is not in trusted_proxies"
           do: "Add the proxy to trusted_proxies. `lb status` shows the listener, and the daemon log shows the proxy's address."
+      - alert: LbMemberStopped
+        expr: lb_alarm{alarm="member-stopped"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A member of the cluster of {{ $labels.instance }} was stopped and has not returned"
+          do: "Run `lb cluster status` to see which one. Start it, or remove it with `lb cluster remove`."
+      - alert: LbAlarm
+        # Every alarm that no rule above covers, such as backend-slow or member-down, with its own severity.
+        expr: |
+          lb_alarm_start_timestamp_seconds{
+            alarm!~"accept-paused|backend-down|certificate-error|certificate-expiring|client-errors",
+            alarm!~"config-invalid|configs-differ|disk-full|disk-slow|held-back",
+            alarm!~"log-dropped|log-stale|member-stopped|no-primary|no-quorum",
+            alarm!~"plugin-disabled|primary-disputed|proxy-list|reload-failed|two-primaries",
+            alarm!~"unknown-proxy|upstream-down",
+            severity!="info"}
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} has the alarm {{ $labels.alarm }} for {{ $labels.subject }}"
+          do: "Run `lb status` on that instance to see the details and the remedy."

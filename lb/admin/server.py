@@ -17,6 +17,8 @@ from typing import Any, Final
 from aiohttp import web
 
 from lb.admin import api_types as api
+from lb.admin.alarms.monitor import AlarmMonitor
+from lb.admin.alarms.notifier import Notifier
 from lb.admin.auth.access import AccessControl
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.endpoints.agents import AgentHandlers
@@ -53,7 +55,6 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.peers.cluster_figures import ClusterFigures
-from lb.admin.stats.alarms import AlarmMonitor
 from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.stats.traffic_rates import TrafficHistory
 from lb.admin.writes import RegistryWriter
@@ -107,8 +108,9 @@ class AdminServer(Server):
         self._access = AccessControl(lambda: instance.config.admin, lambda: instance.store.registry)
         self._recent = RecentStats(instance)
         self._history = TrafficHistory(instance)
-        self.alarms = AlarmMonitor(instance, self._recent, self._history)
         self.figures = ClusterFigures(instance, self._recent, self._history)
+        self.alarms = AlarmMonitor(instance, self._recent, self._history, self.figures)
+        self.notifier = Notifier(instance, self.alarms)
         self.overview = OverviewHandlers(instance, self.figures, self.alarms)
         self.requests = RecentRequestHandlers(instance)
         self.request_lists = RequestListHandlers(instance, self.figures.selection)
@@ -125,10 +127,10 @@ class AdminServer(Server):
     async def start(self, sock: socket.socket) -> None:
         """Start the background samplers, and serve on a TCP or Unix socket."""
         self._samplers = RestartingTasks()
-        for sampler in (self._recent, self._history):
+        for sampler in (self._recent, self._history, self.alarms):
             self._samplers.start(sampler.run)
-        if self._instance.config.cluster is not None:  # Adding this section requires a restart.
-            self._samplers.start(self.alarms.run)
+        for task in self.notifier.tasks:
+            self._samplers.start(task)
         self.events.start()
         await super().start(sock)
 
@@ -155,6 +157,7 @@ class AdminServer(Server):
         handlers = (
             self._access,
             self.overview,
+            self.notifier,
             self.events,
             self._locks,
             self.clients,

@@ -73,6 +73,7 @@ class RootGroup(LazyGroup):
             "restore": ("cluster.cluster_backup:restore", "Restore a backup"),
             "lock": ("cluster.lock:lock", "Use distributed locks"),
             "plugin": ("instance.plugin:plugin", "List, create, test"),
+            "notify": ("observe.notify:notify", "Test the webhook"),
             "hash-password": ("instance.hash_password:hash_password", "Hash a password"),
             "completion": ("instance.version_and_completion:completion", "Print shell completion"),
         },

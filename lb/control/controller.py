@@ -19,6 +19,7 @@ from enum import Enum, auto
 from typing import Any
 
 from lb import __version__
+from lb.admin.alarms.notifier import CollectAlarms
 from lb.admin.endpoints.client_blocks import GetBusiestClients
 from lb.admin.endpoints.overview import GetSummary
 from lb.admin.endpoints.request_history import FindRequest
@@ -248,6 +249,7 @@ class Controller:
                 config_hash=status.config_hash,
                 upstreams=tuple(components.config.upstream),
                 alarms=admin.alarms.for_peers,
+                backend_streaks=admin.alarms.backends.for_peers,
                 admin_addresses=tuple(components.backends.policy.admins.own_admin_addresses()),
                 relay_addresses=components.backends.policy.admins.own_relay_addresses(),
                 listener_addresses=tuple(a for each in listeners for a in each.address),
@@ -263,6 +265,7 @@ class Controller:
             *(components.acme.built.rpc_handlers() if components.acme.built else ()),
             GetDeployReports.handled_by(functools.partial(local_deploy_reports, self._instance)),
             FindListeners.handled_by(functools.partial(local_listeners, self._instance)),
+            CollectAlarms.handled_by(admin.notifier.answer_peer),
             GetSummary.handled_by(admin.overview.summary),
             GetFigures.handled_by(admin.figures.own_figures),
             GetHistory.handled_by(admin.figures.own_history),

@@ -265,3 +265,14 @@ def call_libc(name: str, *args: int | bytes) -> int:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
     return result
+
+
+def process_usage(pid: int) -> tuple[float, int] | None:
+    """Return a process's CPU seconds and resident bytes (see proc_pid_stat(5)), or None if it is gone."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+    except OSError:
+        return None
+    user_ticks, system_ticks, pages = int(fields[11]), int(fields[12]), int(fields[21])
+    return (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE")

@@ -317,6 +317,9 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_runtime_hosts_failing_renewal": _gauge(
         "", "Runtime host names whose certificate is still valid, but whose last renewal failed."
     ),
+    "lb_alarm_start_timestamp_seconds": _gauge(
+        "alarm severity subject", "Start time of each active alarm, for at most 50 subjects of each name."
+    ),
     "lb_alarm": _gauge(
         "alarm", "1 while the alarm is active. `lb status` describes the problem and how to fix it."
     ),

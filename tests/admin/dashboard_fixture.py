@@ -7,6 +7,7 @@ import time
 from datetime import UTC, datetime
 from typing import Any
 
+from lb.admin.alarms.active import ActiveAlarm, Finding
 from lb.admin.stats.traffic_rates import COLUMNS, POINT_INTERVAL_S, POINTS_MAX
 from lb.support.json_types import JsonDict
 
@@ -109,7 +110,6 @@ def upstream(name: str, backends: list[JsonDict], **more: Any) -> JsonDict:
         "panic": False,
         "usable": sum(each["usable"] for each in backends),
         "total": len(backends),
-        "down": "",
         "matching": len(backends),
         **rates(sum(each["requests_per_s"] for each in backends)),
         "queue": 0,
@@ -314,6 +314,7 @@ def overview() -> JsonDict:
             "problem_backends": [],
         },
         "alarms": [],
+        "usage": [],
         "member_problems": [],
         "listeners": [
             listener("web", "0.0.0.0:80", 31, 12.1),
@@ -422,6 +423,11 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
         "outcome": end,
         **more,
     }
+
+
+def alarm(name: str, subject: str, text: str) -> JsonDict:
+    """An active alarm."""
+    return dict(ActiveAlarm(Finding(name, subject, text), NOW, 0.0).to_dict())
 
 
 def exchanges() -> JsonDict:

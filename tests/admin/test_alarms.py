@@ -13,7 +13,7 @@ import pytest
 from cli.harness import run
 from harness.admin_api import AdminHarness
 from harness.waiting import async_until
-from lb.admin.stats.alarms import ALARMS
+from lb.telemetry.alarm_kinds import ALARMS
 
 pytestmark = pytest.mark.core
 

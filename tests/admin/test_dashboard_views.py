@@ -143,7 +143,7 @@ def test_upstream_shows_its_primary_and_replicas(view: View, fake: SampleAdmin) 
 
 def test_banner_names_down_backends_and_slowdowns(view: View, fake: SampleAdmin) -> None:
     overview = dashboard_fixture.overview()
-    overview["upstreams"][0]["down"] = "1 of 4 backends down: web-2 (refused)"
+    overview["alarms"] = [dashboard_fixture.alarm("backend-down", "shop/web-2", "web-2: refused")]
     overview["traffic"] |= {
         "slowdowns": ["instance lb-2 is slow"],
         "recent_requests": 357,
@@ -153,7 +153,7 @@ def test_banner_names_down_backends_and_slowdowns(view: View, fake: SampleAdmin)
 
     view.open()
 
-    view.expect_text("#alarms", "shop: 1 of 4 backends down: web-2 (refused)")
+    view.expect_text("#alarms", "web-2: refused (warning, since ")
     view.expect_text("#alarms", "instance lb-2 is slow")
     view.expect_text("#tiles", "4.5 %")
 
@@ -290,33 +290,54 @@ def test_times_use_the_same_zone_as_the_logs(browser: Browser, fake: SampleAdmin
         view.expect_text("#history", "2026-02-03 23:30:05 UTC")
 
 
+def test_login_challenges_are_not_failures_on_the_overview(view: View, fake: SampleAdmin) -> None:
+    found = dashboard_fixture.exchanges()
+    found["requests"][:0] = [dashboard_fixture.exchange(age, "/login", 401, "denied") for age in range(9)]
+    fake.respond("GET /v1/requests", found)
+
+    view.open()
+
+    view.expect_text("#failed-brief", "/v1/report")
+    expect(view.tab.locator("#failed-brief")).not_to_contain_text("/login")
+
+
+def test_workers_show_their_cpu_and_memory(view: View, fake: SampleAdmin) -> None:
+    now = dashboard_fixture.overview()
+    usage = {"pid": now["workers"][0]["pid"], "cpu_s": 7.0, "memory_bytes": 48 << 20}
+    fake.respond("GET /v1/overview", now | {"uptime_s": 100, "usage": [usage]})
+    view.open("instance")
+    view.expect_text("#workers", "MiB")
+
+    fake.respond("GET /v1/overview", now | {"uptime_s": 102, "usage": [usage | {"cpu_s": 7.5}]})
+
+    view.expect_text("#workers", "25 %")
+
+
+def test_all_tabs_fit_on_a_phone(view: View) -> None:
+    view.tab.set_viewport_size({"width": 360, "height": 700})
+    view.open()
+    view.expect_text("#state", "ready")
+
+    assert view.tab.locator("#tabs").evaluate("tabs => tabs.scrollWidth <= tabs.clientWidth")
+
+
 def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
     now = with_group(detail="lb-3: no contact")
-    ended = "/etc/lb/a.pem expired at 2026-12-01 00:00 UTC"
-    now["certificates"] = [dashboard_fixture.certificate(-3, "a.example") | {"problem": ended}]
-    now["config"] = now["config"] | {"error": "lb.toml:1:1: error: no\n    1 | x"}
-    now["upstreams"] = [dashboard_fixture.upstream("shop", [], usable=0, total=3)]
-    now["workers"][1]["up"] = False
     failing = {"upstream": "api", "backend": "b", "reason": "7 of its last 9 requests failed"}
     now["traffic"] = now["traffic"] | {"problem_backends": [failing]}
     off = "plugin tea is disabled because it failed too often; see the daemon log"
-    now["alarms"] = [{"alarm": "plugin-disabled", "text": off, "view": "requests"}]
+    now["alarms"] = [
+        dashboard_fixture.alarm("plugin-disabled", "tea", off),
+        dashboard_fixture.alarm("member-down", "lb-3", "lb-3: no contact"),
+    ]
     view.open()
     view.expect_text("#state", "ready")
     expect(view.tab.locator("#alarms")).to_be_hidden()
 
     fake.respond("GET /v1/overview", now)
 
-    expect(view.tab.locator("#alarms li")).to_have_text(
-        [
-            "shop: 0 of 3 backends usable",
-            "api: b: 7 of its last 9 requests failed",
-            off,
-            "1 of 4 workers are down",
-            "lb-3: no contact",
-            "The last reload failed: lb.toml:1:1: error: no",
-            f"Certificate {ended}",
-        ],
+    expect(view.tab.locator("#alarms a")).to_have_text(
+        [off, "lb-3: no contact", "backend api/b: 7 of its last 9 requests failed"],
         timeout=WAIT_TIMEOUT_MS,
     )
     view.tab.get_by_role("link", name="lb-3: no contact").click()
@@ -326,7 +347,7 @@ def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
 
 def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: SampleAdmin) -> None:
     now = dashboard_fixture.overview()
-    now["alarms"] = [{"alarm": "accept-paused", "text": "NEW CONNECTIONS ARE WAITING", "view": "clients"}]
+    now["alarms"] = [dashboard_fixture.alarm("accept-paused", "lb-1", "NEW CONNECTIONS ARE WAITING")]
     fake.respond("GET /v1/overview", now)
     fake.respond("PUT /v1/clients/203.0.113.7/block", {"revision": 32})
     view.open()
@@ -345,11 +366,12 @@ def test_site_in_maintenance_mode_is_shown(view: View, fake: SampleAdmin) -> Non
     now = dashboard_fixture.overview()
     changed = {"by": {"token": "ops", "note": "new schema"}}
     now["maintenance"] = [{"site": "blog", "exempt": [], "configured": True, "changed": changed}]
+    now["alarms"] = [dashboard_fixture.alarm("maintenance", "blog", "site blog is in maintenance mode")]
     now["routes"] = [dashboard_fixture.route("blog.feed", 1.0, 1.0, 1.0, site="blog", in_maintenance=True)]
     fake.respond("GET /v1/overview", now)
     view.open()
 
-    link = view.tab.get_by_role("link", name="Site blog is in maintenance mode, enabled by ops: new schema")
+    link = view.tab.get_by_role("link", name="site blog is in maintenance mode")
     expect(link).to_have_attribute("href", "#sites/blog", timeout=WAIT_TIMEOUT_MS)
     view.open("traffic")
 

@@ -121,7 +121,7 @@ def test_slow_instance_is_named() -> None:
 def test_queue_is_reported(counts: Mapping[str, int], problem: str) -> None:
     member = figures_of({}, counts=counts)
 
-    [text] = full_queues(sum_of(member, member))
+    [text] = full_queues(sum_of(member, member)).values()
 
     assert text.startswith(f"upstream app: {problem}")
 

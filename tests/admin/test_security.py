@@ -127,6 +127,7 @@ MAY = {
     "GET /v1/requests/{id}": "rwa",
     "GET /v1/plugins": "rwa",
     "POST /v1/stop": "a",
+    "POST /v1/notify/test": "a",
     "POST /v1/upgrade": "a",
 }
 LETTERS = {"read": "r", "register": "g", "deploy": "d", "write": "w", "admin": "a"}

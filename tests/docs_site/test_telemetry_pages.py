@@ -9,7 +9,7 @@ from lb.balance.retry import Failure
 from lb.http.local_reply import PROXY_ERRORS
 from lb.telemetry.access_log_format import FIELD_DESCRIPTIONS, FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.request_record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS
-from reference import access_log, metrics
+from reference import access_log, alarms, metrics
 
 PROXY = Path(__file__).parents[2] / "lb/proxy"
 # These have a Proxy-Status translation, but no request ends with them.
@@ -23,6 +23,10 @@ def found_in(directory: Path, pattern: str) -> set[str]:
 
 def test_metrics_page_is_current() -> None:
     assert metrics.PAGE.read_text() == metrics.page(), "run `make docs`"
+
+
+def test_alarms_page_is_current() -> None:
+    assert alarms.PAGE.read_text() == alarms.page(), "run `make docs`"
 
 
 def test_access_log_page_is_current() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lb.admin.stats.alarms import ALARMS
+from lb.telemetry.alarm_kinds import ALARMS
 from lb.telemetry.metric_names import FAMILIES
 
 CONF = Path(__file__).resolve().parents[2] / "conf"
@@ -24,6 +24,7 @@ lb_backend_weight{upstream="u",backend="b"}              1x30
 lb_backend_requests_total{upstream="u",backend="b",code="2xx"} 0+50x30
 lb_backend_requests_total{upstream="u",backend="b",code="5xx"} 0+10x30
 lb_backend_errors_total{upstream="u",backend="b",kind="abandoned"} 0+10x30
+lb_alarm_start_timestamp_seconds{alarm="backend-slow",severity="warning",subject="u/b"} 5x30
 lb_upstream_panic{upstream="u"}                          1x30
 lb_requests_total{upstream="u",code="200"}               0+90x30
 lb_requests_total{upstream="u",code="502"}               0+10x30
@@ -69,6 +70,7 @@ lb_tls_cert_lifetime_seconds{names="short"}              518400x30
 lb_cluster_quorum                                          1x30
 lb_config_last_reload_success                            1x30
 lb_config_on_disk{state="invalid"}                       0x30
+lb_alarm_start_timestamp_seconds{alarm="maintenance",severity="info",subject="s"} 5x30
 lb_alarm{alarm="client-errors"}                          0x30
 """
 

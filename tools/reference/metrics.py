@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from lb.admin.stats.alarms import ALARMS
 from lb.telemetry.exposition import build_and_process_metrics
 from lb.telemetry.metric_names import FAMILIES, METHODS, OTHER_METHOD
 from lb.telemetry.metrics import BOUNDS
@@ -39,7 +38,7 @@ The format is Prometheus text, or OpenMetrics if the `Accept` header requests it
 - A series may be absent until its first event has been counted.
 - The `method` label is one of {methods}, or `{other}`.
 - The `outcome` label takes the values listed in the [access log reference](access-log.md).
-- The `alarm` label is one of {alarms}.
+- The `alarm` label takes the names in the [alarm reference](alarms.md).
 - Histogram buckets have these upper bounds, in seconds: {bounds} and `+Inf`.
 """
 
@@ -68,7 +67,6 @@ def page() -> str:
             INTRODUCTION.format(
                 methods=code_list(tuple(METHODS.values())),
                 other=OTHER_METHOD,
-                alarms=code_list(ALARMS),
                 bounds=", ".join(f"{bound:g}" for bound in BOUNDS),
             ),
             *(f"## {title}\n\n{table(lines)}" for title, lines in rows.items()),

@@ -135,13 +135,11 @@ class UpstreamRow(UpstreamSummary, StatusRates):
     """
     An upstream and its traffic. `usable`, `total` and `matching` (the filter) count backends.
 
-    `down` describes the active backends that are unusable, if there are any.
     """
 
     protocol: str | None
     usable: int
     total: int
-    down: str
     matching: int
     queue: int
     active: int
@@ -151,6 +149,14 @@ class UpstreamRow(UpstreamSummary, StatusRates):
     backends: list[BackendRow]
 
 
+class ProcessUsage(TypedDict):
+    """A worker's CPU time since its start, and its resident memory."""
+
+    pid: int
+    cpu_s: float
+    memory_bytes: int
+
+
 class Overview(InstanceSummary, Revision):
     """The state of this instance, and the traffic of the instances in `coverage`."""
 
@@ -158,6 +164,7 @@ class Overview(InstanceSummary, Revision):
     coverage: Coverage
     traffic: OverviewTraffic
     alarms: list[Alarm]
+    usage: list[ProcessUsage]
     listeners: list[ListenerRow]
     routes: list[RouteRow]
     cache: CacheOverview

@@ -1,6 +1,6 @@
 """Responses about one instance: its status, config, plugins, probes and errors."""
 
-from typing import Annotated, NotRequired, Required
+from typing import Annotated, Literal, NotRequired, Required
 
 from typing_extensions import TypedDict
 
@@ -157,8 +157,19 @@ class Alarm(TypedDict):
     """An active alarm. `view` is the dashboard view that has the details."""
 
     alarm: str
+    severity: Literal["critical", "warning", "info"]
+    subject: Annotated[str, "What has the problem, such as an instance, or a backend as UPSTREAM/KEY."]
+    since: UnixTime
     text: str
     view: str
+
+
+class NotifyResult(TypedDict):
+    """The result of a test message. `error` says why it was not delivered."""
+
+    instance: str
+    delivered: bool
+    error: str | None
 
 
 class InstanceSummary(TypedDict):

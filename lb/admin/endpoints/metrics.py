@@ -15,10 +15,10 @@ from aiohttp import web
 
 from lb import __version__
 from lb.admin import api_types as api
+from lb.admin.alarms.monitor import AlarmMonitor
 from lb.admin.controller_api import ControllerApi, InstanceStatus, compute_from_counters_in_thread
 from lb.admin.framework.middleware import JsonResponse, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.stats.alarms import ALARMS, AlarmMonitor
 from lb.admin.stats.backend_status import BackendStatus, StatusReader
 from lb.admin.stats.host_status import HostSummarizer
 from lb.admin.stats.recent_stats import RecentStats
@@ -29,6 +29,7 @@ from lb.model import REPORTED_HEALTHS, State
 from lb.registry.deploys import Deploy, DeployStage
 from lb.registry.hosts import REPORTED_HOST_STATES
 from lb.registry.values import BackendEntry
+from lb.telemetry.alarm_kinds import ALARMS
 from lb.telemetry.exposition import (
     OPENMETRICS,
     RenderedFamily,
@@ -273,8 +274,19 @@ class ProbeAndMetricsHandlers:
         return respond({"ready": True})
 
     def _alarm_metrics(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> Iterator[RenderedFamily]:
-        now = {each["alarm"] for each in self._alarms.active(cluster, reading)}
+        active = self._alarms.active(cluster, reading)
+        now = {each["alarm"] for each in active}
         yield make_family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
+        yield make_family(
+            "lb_alarm_start_timestamp_seconds",
+            [
+                (
+                    {"alarm": each["alarm"], "severity": each["severity"], "subject": each["subject"]},
+                    each["since"],
+                )
+                for each in active
+            ],
+        )
         fullest: dict[str, float] = {}
         for each in self._alarms.limiters():
             fullest[each.name] = max(fullest.get(each.name, 0.0), each.used / each.total)

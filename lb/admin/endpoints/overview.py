@@ -18,6 +18,7 @@ import orjson
 from aiohttp import web
 
 from lb.admin import api_types as api
+from lb.admin.alarms.monitor import AlarmMonitor
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.endpoints.route_rows import CACHE_HITS, cache_hits_per_second, route_rows
 from lb.admin.endpoints.site_rows import SiteFilter, SiteRowBuilder
@@ -30,7 +31,6 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ClusterFigures
-from lb.admin.stats.alarms import AlarmMonitor
 from lb.admin.stats.backend_status import BackendStatus, StatusReader, primary_dict
 from lb.admin.stats.figures import Figures
 from lb.admin.stats.recent_stats import PROBLEMS_MAX, TrafficStats
@@ -46,9 +46,10 @@ from lb.admin.views import (
 )
 from lb.cluster.log.status import ClusterStatus
 from lb.cluster.transport.rpc import Call
-from lb.model import TCP, State
+from lb.model import TCP
 from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.fast_dataclass import dataclass
+from lb.support.linux import process_usage
 
 BUILD_FRACTION: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
 # While the state keeps changing, a response that takes longer than this to build may use half of
@@ -60,7 +61,6 @@ NAME_LENGTH_MAX: Final = 253  # The same for sites, which are found by host name
 DEFAULT_ROWS: Final = 400  # Default number of backends per response.
 ROWS_MAX: Final = 100_000
 DEFAULT_SITES: Final = 100  # Default number of sites per response.
-DOWN_LISTED_MAX: Final = 3  # Maximum number of down backends that are named per upstream.
 
 
 Builder = Callable[[ClusterStatus, TrafficStats], Any]  # Builds a response; runs in a thread.
@@ -210,6 +210,7 @@ class OverviewHandlers:
                 **stats.problem_summary(instance.store.registry),
             },
             "alarms": self._alarms.active(cluster, stats.own_reading),
+            "usage": list(_worker_usage(instance)),
             "listeners": list(_listener_rows(instance, figures, instances)),
             "routes": list(route_rows(instance, instance.config, figures)),
             "cache": _cache_overview(instance, figures, instances),
@@ -327,7 +328,6 @@ class _UpstreamRowBuilder:
             "primary": primary_dict(self._instance, name),
             "usable": sum(each.usable for each in state.values()),
             "total": sum(not each.replaced for each in state.values()),
-            "down": "" if configured is None else _describe_down_backends(entry, state),
             "matching": len(found),
             **rates_by_status_class(self._classes.get(name, {})),
             "queue": int(self._queue.get((name,), 0)),
@@ -375,17 +375,10 @@ class _UpstreamRowBuilder:
         }
 
 
-def _describe_down_backends(entry: UpstreamEntry, statuses: Mapping[str, BackendStatus]) -> str:
-    """Describe the backends that should receive traffic but cannot, or return "" if there are none."""
-    down = [
-        f"{key} ({statuses[key].reason})"
-        for key, each in entry.backends.items()
-        if not statuses[key].usable and each.state is State.ACTIVE and each.weight
-    ]
-    if not down:
-        return ""
-    more = f" and {len(down) - DOWN_LISTED_MAX} more" if len(down) > DOWN_LISTED_MAX else ""
-    return f"{len(down)} of {len(statuses)} backends down: {', '.join(down[:DOWN_LISTED_MAX])}{more}"
+def _worker_usage(instance: ControllerApi) -> Iterator[api.ProcessUsage]:
+    for worker in instance.status().workers:
+        if worker.up and (usage := process_usage(worker.pid)):
+            yield {"pid": worker.pid, "cpu_s": usage[0], "memory_bytes": usage[1]}
 
 
 def _failure_counts(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:

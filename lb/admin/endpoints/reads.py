@@ -10,6 +10,7 @@ import orjson
 from aiohttp import web
 
 from lb.admin import api_types as api
+from lb.admin.alarms.monitor import AlarmMonitor
 from lb.admin.api_types.problem_details import BadRequest
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.framework.middleware import (
@@ -21,7 +22,6 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.peers.peer_calls import backend_statuses_by_member
-from lb.admin.stats.alarms import AlarmMonitor
 from lb.admin.stats.backend_status import backend_status
 from lb.admin.stats.figures import REQUEST, percentiles
 from lb.admin.stats.host_status import HostSummarizer

@@ -32,7 +32,7 @@ WAIT_ALL_TIMEOUT_S: Final = 5.0
 ABORT_WAIT_S: Final = 1.0  # Wait for a removal to reach the workers before aborting requests.
 # Per-instance settings, which may differ between members.
 PER_INSTANCE: Final[Mapping[str, Any]] = {
-    **dict.fromkeys(("instance", "cluster", "admin", "kubernetes", "log", "access_log"), True),
+    **dict.fromkeys(("instance", "cluster", "admin", "kubernetes", "notify", "log", "access_log"), True),
     "listener": {"__all__": {"address"}},
 }
 HASH_LENGTH: Final = 12

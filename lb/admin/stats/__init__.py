@@ -1,1 +1,1 @@
-"""Traffic statistics, backend status and alarms, as one instance computes them from its counters."""
+"""Traffic statistics and backend status, as one instance computes them from its counters."""

@@ -56,6 +56,7 @@ COUNTERS: Final = (
     "lb_worker_shed_total",
     "lb_access_log_dropped_total",
     "lb_untrusted_forwarded_total",
+    "lb_plugin_events_total",
 )
 HISTOGRAMS: Final = (BACKEND, REQUEST)
 

@@ -41,6 +41,7 @@ FAILURES: Final = CAUSES | {
     "abandoned": "clients disconnect before it responds",
     "empty": "it accepts connections and closes them without sending anything",
 }
+REJECTS: Final = "it rejects its requests with a 4xx status, or a gRPC status such as RESOURCE_EXHAUSTED"
 
 BackendKey = tuple[str, str]  # (upstream, backend key)
 NO_FAILURES: Final = Counter[str]()
@@ -59,6 +60,7 @@ class RecentStats:
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
         self._samples: tuple[CounterSample, ...] = ()
+        self.lasting_problems: Mapping[BackendKey, str] = {}  # Set by the alarm monitor.
 
     async def run(self) -> None:
         """Take samples until cancelled."""
@@ -76,7 +78,8 @@ class RecentStats:
         # The counters outlive the controller, so counts from before the first sample are not recent.
         figures = Figures.between(self._samples[0] if self._samples else now, now)
         members = Replies({self._instance.name: figures}, {})
-        return TrafficStats(figures, reading, members, {}, self._instance.store.registry.upstreams)
+        upstreams = self._instance.store.registry.upstreams
+        return TrafficStats(figures, reading, members, {}, upstreams, lasting=self.lasting_problems)
 
 
 class TrafficStats:
@@ -92,6 +95,7 @@ class TrafficStats:
         member_problems: The `worst_backends` of each member. A sum can hide a backend that fails or
             is slow for only one member.
         upstreams: The registry's upstreams, which say what backends are comparable.
+        lasting: Known problems of backends, which may now get too few requests for `figures` to show them.
     """
 
     def __init__(
@@ -101,7 +105,10 @@ class TrafficStats:
         members: Replies[Figures],
         member_problems: Mapping[str, Sequence[tuple[str, str, str]]],
         upstreams: Mapping[str, UpstreamEntry] = NO_UPSTREAMS,
+        *,
+        lasting: Mapping[BackendKey, str] | None = None,
     ) -> None:
+        self._lasting = lasting or {}
         self.figures, self.own_reading, self.members = figures, own_reading, members
         self._member_problems = member_problems
         self._upstreams = upstreams
@@ -126,7 +133,9 @@ class TrafficStats:
     def problem_backends(self) -> Mapping[BackendKey, str]:
         """Return the failing or slow backends, each with a description."""
         if self._problems is None:
-            found = dict(slow_backends(self.figures, self._upstreams))
+            found = dict(self._lasting)
+            found |= dict(slow_backends(self.figures, self._upstreams))
+            found |= dict(_rejecting_backends(self.figures, self._upstreams))
             found |= dict(_failing_backends(self._backend_attempts()))
             for name, problems in self._member_problems.items():
                 for upstream, key, reason in problems:
@@ -174,19 +183,27 @@ class TrafficStats:
             plugins_disabled=sorted(name for (name,) in totals.sum_by("lb_plugin_disabled", "plugin")),
         )
 
+    def describe_failures(self) -> str:
+        """Return a summary of the recent failed requests, or "" if there are none."""
+        failed = self.figures.recent.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
+        if not failed:
+            return ""
+        requests = int(self.figures.recent.total("lb_requests_total"))
+        attempts = {ident: count for ident, (count, _) in self._backend_attempts().items()}
+        return failure_summary.format_failures(failed, requests, attempts)
+
     def problem_summary(self, registry: Registry) -> api.TrafficProblems:
         """Return recent problems that health checks do not reveal."""
         failed = self.figures.recent.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
         requests = int(self.figures.recent.total("lb_requests_total"))
-        attempts = {ident: count for ident, (count, _) in self._backend_attempts().items()}
         if self._slowdowns is None:
-            found = chain(slow_instances(self.members.received), full_queues(self.figures))
+            found = chain(slow_instances(self.members.received), full_queues(self.figures).values())
             self._slowdowns = list(islice(found, SLOWDOWNS_MAX))
         return {
             **self.worker_problems(),
             "recent_requests": requests,
             "recent_errors": int(sum(failed.values())),
-            "failures": failure_summary.format_failures(failed, requests, attempts),
+            "failures": self.describe_failures(),
             "slowdowns": self._slowdowns,
             "problem_backends": [
                 {"upstream": upstream, "backend": key, "reason": reason}
@@ -197,11 +214,34 @@ class TrafficStats:
 
     def _backend_attempts(self) -> Attempts:
         if self._attempts is None:
-            recent, ident = self.figures.recent, ("upstream", "backend")
-            outcomes = recent.sum_by("lb_backend_requests_total", *ident, "code")
-            outcomes |= recent.sum_by("lb_backend_errors_total", *ident, "kind")
-            self._attempts = dict(_attempts_by_backend(outcomes))
+            self._attempts = backend_attempts(self.figures.recent)
         return self._attempts
+
+
+def backend_attempts(increases: MetricsSnapshot) -> Attempts:
+    """Return each backend's attempts and failures, given the increases of the counters."""
+    outcomes = increases.sum_by("lb_backend_requests_total", "upstream", "backend", "code")
+    errors = increases.sum_by("lb_backend_errors_total", "upstream", "backend", "kind")
+    return dict(_attempts_by_backend(outcomes | errors))
+
+
+def _rejecting_backends(
+    figures: Figures, upstreams: Mapping[str, UpstreamEntry]
+) -> Iterator[tuple[BackendKey, str]]:
+    """Yield the backends that give only 4xx responses, while comparable backends give few."""
+    codes = figures.recent.sum_by("lb_backend_requests_total", "upstream", "backend", "code")
+    totals = figures.recent.sum_by("lb_backend_requests_total", "upstream", "backend")
+    pools: defaultdict[tuple[str, str], list[tuple[str, float, float]]] = defaultdict(list)
+    for (upstream, key), total in totals.items():
+        backend = upstreams[upstream].backends.get(key) if upstream in upstreams else None
+        pools[upstream, backend.host if backend else ""].append(
+            (key, codes.get((upstream, key, "4xx"), 0), total)
+        )
+    for (upstream, _), pool in pools.items():
+        if any(total >= FAILED_MIN and rejected <= FAILED_FRACTION * total for _, rejected, total in pool):
+            yield from (
+                ((upstream, key), REJECTS) for key, rejected, total in pool if rejected == total >= UNIQUE_MIN
+            )
 
 
 def _find_anomalies(instance: ControllerApi, figures: Figures, attempts: Attempts) -> Anomalies:

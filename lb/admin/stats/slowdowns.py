@@ -37,8 +37,8 @@ def slow_backends(
         groups[upstream, backend.host if backend else ""][key] = durations
     for (upstream, _), backends in groups.items():
         for key, p50, usual in _much_slower(backends):
-            text = f"its median response time is {_format(p50)}, compared with {_format(usual)} for others"
-            yield (upstream, key), text
+            own, others = format_seconds(p50), format_seconds(usual)
+            yield (upstream, key), f"its median response time is {own}, compared with {others} for others"
 
 
 def slow_instances(members: Mapping[str, Figures]) -> Iterator[str]:
@@ -54,25 +54,27 @@ def slow_instances(members: Mapping[str, Figures]) -> Iterator[str]:
     for name, (p50, usual, upstream) in sorted(worst.items()):
         yield (
             f"instance {name} is slow: its median request{upstream and f' to upstream {upstream}'} takes "
-            f"{_format(p50)}, compared with {_format(usual)} on other instances; check its network and "
-            f"CPU, and run `lb backend list --instance {name}`"
+            f"{format_seconds(p50)}, compared with {format_seconds(usual)} on other instances; "
+            f"check its network and CPU, and run `lb backend list --instance {name}`"
         )
 
 
-def full_queues(figures: Figures) -> Iterator[str]:
+def full_queues(figures: Figures) -> dict[str, str]:
     """Describe each upstream whose requests wait in its queue, or were rejected by it."""
     waiting = figures.totals.sum_by("lb_queue_length", "upstream")
     rejected = figures.recent.sum_by("lb_queue_rejections_total", "upstream")
     outcomes = figures.recent.sum_by("lb_failures_total", "upstream", "outcome")
     expired = {key[:1]: count for key, count in outcomes.items() if key[1] == "queue_timeout"}
+    texts = {}
     for key in sorted({*waiting, *rejected, *expired}):
         counts = {"waiting": waiting, "recently rejected": rejected, "recently timed out": expired}
         details = ", ".join(f"{each[key]:.0f} {what}" for what, each in counts.items() if key in each)
         problem = "its queue is full" if key in rejected else "requests wait in its queue"
-        yield (
+        texts[key[0]] = (
             f"upstream {key[0]}: {problem} ({details}), because its backends are unavailable or at "
             "their concurrency limit; restore or add backends, or raise limits.requests_per_backend"
         )
+    return texts
 
 
 def _much_slower(peers: Mapping[str, Histogram]) -> Iterator[tuple[str, float, float]]:
@@ -91,5 +93,6 @@ def _much_slower(peers: Mapping[str, Histogram]) -> Iterator[tuple[str, float, f
             yield name, p50, fastest
 
 
-def _format(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
+    """Return a response time with its unit."""
     return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1000:.3g} ms"

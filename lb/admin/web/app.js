@@ -10,7 +10,7 @@ import { closeEvents, followEvents } from "./events.js";
 import { alarm, drawCluster, followInstances, isHealthy, isSingle, placeCluster } from "./cluster.js";
 import { placeHosts } from "./hosts.js";
 import { drawInstances, selectAllInstances, selectedInstance } from "./instances.js";
-import { Table, byId, facts, printable, setText, span, time, wordCell } from "./page.js";
+import { Table, byId, facts, formatBytes, printable, setText, span, time, wordCell } from "./page.js";
 import { followFailures, followRequests, placeRequests } from "./requests.js";
 import { NoTokenError, ask, askForToken, learnRole, listenForToken, useLoginLink } from "./session.js";
 import { drawCertificates, followSites, placeSites, showSite } from "./sites.js";
@@ -29,15 +29,28 @@ const FOLLOWED = {
 
 let timer = 0;
 let latest = null; // The last overview of all upstreams, for views that are opened between polls.
+let usage = new Map(); // The workers' latest CPU and memory use, by PID.
 let round = 0; // Incremented when the page's visibility or view changes, to discard stale responses.
 
 const workers = new Table("Workers", [
   { title: "Worker", show: (each) => each.slot },
   { title: "State", fill: wordCell((each) => (each.up ? ["up", "good", ""] : ["down", "bad", ""])) },
   { title: "PID", number: true, show: (each) => each.pid },
+  { title: "CPU", number: true, show: (each) => usage.get(each.pid)?.cpu ?? "–" },
+  { title: "Memory", number: true, show: (each) => usage.get(each.pid)?.memory ?? "–" },
   { title: "Config snapshot", number: true, show: (each) => each.snapshot },
   { title: "Restarts", number: true, show: (each) => each.restarts },
 ], (each) => each.slot);
+
+// CPU use is the percentage of one core since the previous overview. The server may repeat an overview.
+function updateUsage({ usage: processes, uptime_s: at }) {
+  usage = new Map(processes.map(({ pid, cpu_s: seconds, memory_bytes: bytes }) => {
+    const before = usage.get(pid);
+    if (before && at <= before.at) return [pid, before];
+    const cpu = before && `${Math.round((100 * (seconds - before.seconds)) / (at - before.at))} %`;
+    return [pid, { at, seconds, cpu, memory: formatBytes(bytes) }];
+  }));
+}
 
 async function look() {
   const mine = ++round;
@@ -118,6 +131,7 @@ function drawTables(overview) {
   drawAlarms(overview);
   drawTraffic(overview);
   drawCluster(overview.cluster);
+  updateUsage(overview);
   workers.update(overview.workers, (each) => (each.up ? "" : "out"));
   drawConfig(overview.config);
 }

@@ -62,7 +62,7 @@ const columns = [
 ];
 const tableOf = (caption, none) => new Table(caption, columns, (each) => each.id + each.ts, none);
 const listed = tableOf("Recent requests", "No recent request matches.");
-const brief = tableOf("Recent failed requests", "No failed requests since the workers started.");
+const brief = tableOf("Recent failed requests", "No recent request has failed.");
 
 export function placeRequests() {
   byId("failed").append(listed.element);
@@ -92,10 +92,13 @@ function isDue(table) {
   return true;
 }
 
+// These count in the "Errors" tile. The Requests view also lists refusals, such as login challenges.
+const isError = ({ status, outcome }) => status >= 500 || outcome.startsWith("backend_");
+
 export async function followFailures() {
   if (!isDue(brief)) return;
   const { requests } = await ask(`/v1/requests?${new URLSearchParams({ instance: selectedInstance() })}`);
-  brief.update(requests.slice(0, BRIEF));
+  brief.update(requests.filter(isError).slice(0, BRIEF));
 }
 
 export async function followRequests() {

@@ -46,12 +46,14 @@ from lb.cli.toolkit.writes import (
     with_confirmation,
 )
 from lb.errors import AccordError, ExitCode, OperatorError, UnconfirmedError
+from lb.telemetry.alarm_kinds import ALARMS, INFO
 
 POLL_TIMEOUT_S = 2.0  # Timeout of one polling request.
 STOP_MARGIN_S = 10.0  # Extra seconds allowed for a stop, beyond the grace and drain periods.
 RELOAD_TIMEOUT_S = 60.0  # Covers the separate timeouts for parsing, binding, DNS and workers.
 FIRST_CHECK_WAIT_S = 1.5  # After a reload, wait this long for new backends' first health checks.
 UNDO_HINT = "; if this reload is the cause, revert it with `lb reload --rollback`"
+SUBJECTS_LISTED_MAX = 3  # Maximum number of subjects listed for one alarm name.
 PEER_LINES_MAX = 6  # Maximum number of lines about other members.
 BACKENDS_LISTED_MAX = 10  # Maximum number of problem backends listed; the rest are counted.
 CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
@@ -60,8 +62,13 @@ CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
 @click.command()
 @api_options
 @click.option("--wait", type=WAIT, help="Wait up to this long, such as 60s, until the instance is ready.")
+@click.option(
+    "--fail-on-alarm",
+    is_flag=True,
+    help="Also exit with 1 if this instance or another member has a warning or a critical alarm.",
+)
 @instance_option
-def status(wait: float | None, member: str | None) -> None:
+def status(wait: float | None, fail_on_alarm: bool, member: str | None) -> None:
     """Show the status of the instance, or wait until it is ready.
 
     Shows readiness, config, workers, the cluster, traffic, and any backends with problems. The
@@ -75,6 +82,7 @@ def status(wait: float | None, member: str | None) -> None:
       lb status
       lb status --instance lb-2
       lb status --wait 60s
+      lb status --fail-on-alarm
     """
     instance = resolve_admin_client()
     if wait is not None:
@@ -84,6 +92,8 @@ def status(wait: float | None, member: str | None) -> None:
     data = instance.get(api.Status, "/v1/status", instance=selection)
     # After a failed upgrade, the installed files cannot replace a process that crashes.
     exit_code = 0 if data["ready"] and not (data["upgrade"] and data["upgrade"]["state"] == "failed") else 1
+    if fail_on_alarm and _has_alarms(data):
+        exit_code = 1
     print_result(data, lambda: _print_status(data, upstreams() if upstreams else []), status=exit_code)
 
 
@@ -333,8 +343,7 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
     _print_recent_changes(data["recent_changes"])
     _print_cluster(data)
     _print_traffic(data)
-    warnings = [each["text"] for each in data["alarms"]]
-    warnings += map(_format_maintenance, data["maintenance"])
+    warnings = list(map(_format_maintenance, data["maintenance"]))
     warnings += map(_format_split, data["splits"])
     failing = [each for each in data["certificates"] if each["problem"]]
     # Issued certificates come first, then failed orders, and then pending orders.
@@ -351,6 +360,29 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
         echo(f"deploy     {deploy['id']} of {deploy['upstream']} {deploy['summary']}")
     for upstream in upstreams:
         _print_upstream(upstream)
+    _print_alarms(data["alarms"])
+
+
+def _has_alarms(data: api.Status) -> bool:
+    """Return whether any member has an alarm that needs attention."""
+    elsewhere = data["member_problems"] or data["traffic"]["problem_backends"]
+    return bool(elsewhere) or any(each.get("severity") != INFO for each in data["alarms"])
+
+
+def _print_alarms(alarms: list[api.Alarm]) -> None:
+    """Print one line for each alarm name, and the descriptions that no other section has."""
+    by_name: dict[str, list[api.Alarm]] = {}
+    for each in alarms:
+        by_name.setdefault(each["alarm"], []).append(each)
+    for name, group in by_name.items():
+        if "since" in group[0]:  # Until an upgrade, the instance may have a version without these fields.
+            age = format_short_duration(max(0.0, now() - min(each["since"] for each in group)))
+            subjects = ", ".join(each["subject"] for each in group[:SUBJECTS_LISTED_MAX])
+            more = " and others" if len(group) > SUBJECTS_LISTED_MAX else ""
+            echo(f"alarm      {name} ({group[0]['severity']}) for {age}: {subjects}{more}")
+        if name not in ALARMS or not ALARMS[name].has_status_line:
+            for each in group:
+                echo(f"  {each['text']}")
 
 
 def _print_hosts(summary: api.HostSummary) -> None:
@@ -467,6 +499,8 @@ def _print_upstream(upstream: api.Upstream) -> None:
         return
     usable = sum(backend["usable"] for backend in backends)
     line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
+    if troubled := sum(each["usable"] and bool(each["reason"]) and not each["forced"] for each in backends):
+        line += f", {troubled} of them with problems"
     if upstream["primary"]:
         line = f"upstream   {upstream['name']}: {_format_primary(upstream['primary'], backends)}"
     if replaced := len(upstream["backends"]) - len(backends):

@@ -52,6 +52,8 @@ class Column(NamedTuple, Generic[Row]):
     get_value: Callable[[Row], object]
 
 
+# The prefixes of the alarms that the table and the traffic lines already describe.
+ALARMS_SHOWN_ELSEWHERE: Final = ("backend-", "upstream-", "requests-", "instance-slow", "no-quorum")
 COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
     Column("STATE", "<8", 0, format_backend_state),
     Column(
@@ -142,8 +144,9 @@ class TopViewState:
             yield Line(text, "warn")
         if failures := traffic["failures"]:
             yield Line(failures, "warn")
-        for alarm in overview["alarms"]:
-            yield Line(alarm["text"], "bad")
+        for alarm in {each["alarm"]: each for each in overview["alarms"]}.values():  # The screen is small.
+            if not alarm["alarm"].startswith(ALARMS_SHOWN_ELSEWHERE):
+                yield Line(alarm["text"], "warn" if alarm.get("severity") == "info" else "bad")
         for text in overview["member_problems"]:
             yield Line(text, "warn")
 

@@ -636,6 +636,9 @@ def _print_backend_health_by_member(data: api.Upstream) -> None:
         ]
         rows.append((key, str(each["weight"]), each["state"], *seen))
     print_table(headers, rows)
+    for each in data["backends"]:
+        if each["usable"] and each["reason"]:
+            echo(f"{each['name'] or each['address']} is in use, but {each['reason']}")
     for name, view in members.items():
         if "error" in view:
             echo_err(f"{name}: {view['error']}")

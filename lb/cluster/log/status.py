@@ -56,6 +56,10 @@ class ClusterStatus:
         age_s: Seconds since the registry was last known to be current.
         store: The external store's URL, or empty for the embedded log.
         downgrade_window_s: Seconds left in which an upgrade can be rolled back.
+        conflict: The part of `detail` about instances with another identity, store or registry.
+        clock_skew: The part of `detail` about the members' clocks.
+        disk_problem: This member's `Replica.disk_problem`.
+        backend_streaks: The sum of the other members' `InstanceReport.backend_streaks`.
     """
 
     id: str
@@ -76,6 +80,10 @@ class ClusterStatus:
     sync_times: tuple[float, ...] = NO_SYNCS
     store: str = ""
     downgrade_window_s: float = 0.0
+    conflict: str = ""
+    clock_skew: str = ""
+    disk_problem: str = ""
+    backend_streaks: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     standalone: bool = False  # The config has no `[cluster]`.
     # Members that are running but not participating: name -> reason.
     stuck: Mapping[str, str] = field(default_factory=dict)

@@ -81,6 +81,8 @@ class InstanceReport:
     config_hash: str = ""
     upstreams: tuple[str, ...] = ()
     alarms: dict[str, str] = field(default_factory=dict)
+    # The consecutive bad responses of backends, by symptom and backend; see `admin.alarms.streaks`.
+    backend_streaks: dict[str, dict[str, Position]] = field(default_factory=dict)
     admin_addresses: tuple[str, ...] = ()
     relay_addresses: tuple[str, ...] = ()
     listener_addresses: tuple[str, ...] = ()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -103,6 +104,10 @@ class ClusterOperations(LeaderRpc):
             sync_times=replica.sync_times if replica else NO_SYNCS,
             store=cluster.store_url or "",
             downgrade_window_s=tasks.downgrade_window_left_s() if (tasks := cluster.leader_tasks) else 0.0,
+            conflict=self._describe_conflicts(),
+            clock_skew=cluster.monitor.clock_skew,
+            disk_problem=self._disk_problem(),
+            backend_streaks=self._backend_streaks(),
             standalone=cluster.config() is None and len(registry.members) <= 1,
             stuck=self._stuck_member_reasons(),
             non_members=cluster.monitor.non_members,
@@ -123,19 +128,23 @@ class ClusterOperations(LeaderRpc):
         if not self._has_quorum():
             detail = self._cause_of_no_quorum()
             return "no-quorum", f"no cluster leader is reachable{detail and f': {detail}'}"
+        details = self._describe_conflicts(), self._disk_full_warning(), cluster.monitor.clock_skew
+        return "ok", "; ".join(filter(None, details))
+
+    def _describe_conflicts(self) -> str:
+        cluster = self._cluster
         copies = cluster.peers.duplicates.describe_recent() if cluster.peers else ""
         others, moved = cluster.monitor, ""
         if cluster.registry.migrated_to and (refusal := registry_moved_reply(cluster.registry).refusal):
             moved = f"{refusal.detail}, so this instance rejects changes: {refusal.hint}"
-        details = (
-            moved,
-            self._disk_full_warning(),
-            others.mismatch,
-            others.clock_skew,
-            others.foreign_instance,
-            copies,
-        )
-        return "ok", "; ".join(filter(None, details))
+        return "; ".join(filter(None, (moved, others.mismatch, others.foreign_instance, copies)))
+
+    def _backend_streaks(self) -> dict[str, Counter[str]]:
+        sums: dict[str, Counter[str]] = {}
+        for report in self._cluster.monitor.reports.values():
+            for symptom, lengths in report.instance.backend_streaks.items():
+                sums.setdefault(symptom, Counter()).update(lengths)
+        return sums
 
     def _cause_of_no_quorum(self) -> str:
         """Return the cause and its remedy, or an empty string if the other members are merely silent."""

@@ -16,6 +16,7 @@ from lb.config.sections.acme import Acme, AcmeDns, DnsProvider
 from lb.config.sections.admin import Token
 from lb.config.sections.cluster import Cluster
 from lb.config.sections.fastcgi import VARIABLE_NAME, VariableName
+from lb.config.sections.notify import Notify, WebhookUrl
 from lb.config.sections.schema import Config, Route
 from lb.config.sections.upstreams import CheckHeaderName, Health, Upstream
 from lb.config.source.rollout import LOCAL_SECTIONS
@@ -56,6 +57,7 @@ def secret_file_paths(config: Config) -> tuple[str, ...]:
     paths += [acme.secret_file, acme.eab_key_file]
     paths += [each.token_file for each in config.acme_dns.by_path().values()] if config.acme_dns else []
     paths += [cluster.secret_file, cluster.store_password_file] if cluster else []
+    paths += [config.notify.url_file] if config.notify else []
     for check in _checks_with_files(config).values():
         paths += [check.password_file, check.headers_file]
     paths += [each.fastcgi.env_file for each in config.route.values() if each.fastcgi]
@@ -81,6 +83,8 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
         update["acme_dns"] = reader.load_dns_tokens(config.acme_dns)
     if config.cluster is not None:
         update["cluster"] = reader.load_cluster_secrets(config.cluster)
+    if config.notify is not None:
+        update["notify"] = reader.load_webhook_url(config.notify)
     if checks := _checks_with_files(config):
         update["upstream"] = config.upstream | reader.load_check_secrets(checks)
     if routes := reader.load_fastcgi_variables():
@@ -106,7 +110,8 @@ class SecretFileReader:
             text = self.texts[label] = read_secret_file(name, protected, self._bytes_max)
         except FileNotFoundError as error:
             base = os.path.basename(name)
-            if len(base) >= WEAK_LENGTH and "." not in base:  # more like a secret than a file name
+            is_url = "http:/" in name or "https:/" in name
+            if is_url or (len(base) >= WEAK_LENGTH and "." not in base):  # more like a secret than a file
                 key = str(path[-1])
                 message = "no such file; the value looks like a secret rather than a file name"
                 hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
@@ -151,6 +156,9 @@ class _SecretReader(SecretFileReader):
         cluster = self._fill_from_file(cluster, (*path, "secret_file"), SharedSecrets(), "secret")
         self._refuse_short_secret((*path, "secret"), "cluster.secret_file", "join the cluster")
         return self._fill_from_file(cluster, (*path, "store_password_file"), UnhashedSecret(), "password")
+
+    def load_webhook_url(self, notify: Notify) -> Notify:
+        return self._fill_from_file(notify, ("notify", "url_file"), WebhookUrl(), "URL")
 
     def load_acme_secrets(self) -> Acme:
         acme = self._fill_from_file(self._config.acme, ("acme", "secret_file"), UnhashedSecret(), "secret")

@@ -26,6 +26,7 @@ from lb.config.sections.admin import Admin
 from lb.config.sections.cluster import Cluster
 from lb.config.sections.kubernetes import Kubernetes
 from lb.config.sections.listeners import Listener
+from lb.config.sections.notify import Notify
 from lb.config.sections.plugin_sections import (
     PluginEntry,
     Plugins,
@@ -229,6 +230,11 @@ class Config(Section):
     admin: Admin = setting(Admin(), "The admin API, which serves the CLI, the dashboard and the metrics.")
     log: Log = setting(Log(), "The daemon log, which records events and errors.")
     access_log: AccessLog = setting(AccessLog(), "The access log, which has one line per request.")
+    notify: Notify | None = setting(
+        None,
+        "A webhook that gets a message when an alarm starts or ends, or a deploy is rolled back. `lb rollout`"
+        " does not distribute this section; put it in each member's config file.",
+    )
     cluster: Cluster | None = restart_only_setting(
         None,
         "Clustering: replicate the backends and their state between instances. Without this"

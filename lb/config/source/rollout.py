@@ -28,7 +28,7 @@ from lb.support.fast_dataclass import dataclass
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote
 # The instance-local sections. `acme_dns` can run a program, and says where the DNS credentials are sent.
-LOCAL_SECTIONS = ("instance", "cluster", "admin", "kubernetes", "acme_dns", "log", "access_log")
+LOCAL_SECTIONS = ("instance", "cluster", "admin", "kubernetes", "acme_dns", "notify", "log", "access_log")
 # The only top-level keys that a rollout may have. A new section is refused until it is listed here.
 SHARED_SECTIONS = (
     "serial",

@@ -286,6 +286,7 @@ def shrink_cluster(call: GeneratedClient, cluster: Cluster) -> None:
     call("get_certificates_backup", fails=403)  # Private keys do not travel over TCP.
     call("post_certificates_restore", body={"files": {}}, fails=403)
     call("post_cluster_replace_cookie_secret", fails=409)  # The config has no oidc plugin.
+    call("post_notify_test", fails=409)  # The config has no webhook.
     call("post_cluster_bump_revision")
     assert call("get_confirmation").revision
     call("post_store_migrate", body={"to": ""})
@@ -319,6 +320,7 @@ def test_generated_client_calls_every_operation(cluster: Cluster) -> None:
     upgrade_and_stop(call)
 
     refused = {"get_certificates_backup", "post_certificates_restore", "post_cluster_replace_cookie_secret"}
+    refused.add("post_notify_test")
     assert call.succeeded == set(OPERATIONS) - refused
 
 

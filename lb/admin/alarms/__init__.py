@@ -1,0 +1,1 @@
+"""Alarms: the checks that find problems, the list of active alarms, and notifications about them."""

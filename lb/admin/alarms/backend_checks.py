@@ -1,0 +1,116 @@
+"""Finds the problems of upstreams and their backends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from lb.admin.alarms.active import Finding
+from lb.admin.alarms.backend_watch import Diagnosis
+from lb.admin.controller_api import ControllerApi, PrimaryState
+from lb.admin.stats.backend_status import BackendStatus, StatusReader, unanswered_former_primary
+from lb.admin.stats.recent_stats import BackendKey, TrafficStats
+from lb.admin.views import upstream_entry
+from lb.config.sections.schema import Upstream
+from lb.health.overrides import DOWN
+from lb.model import FOLLOW, STOP, Health, State
+from lb.registry.deploys import DeployStage
+from lb.telemetry.alarm_kinds import PLANNED_WORK_S
+
+
+def backend_findings(
+    instance: ControllerApi, stats: TrafficStats, faults: Mapping[BackendKey, Diagnosis]
+) -> Iterator[Finding]:
+    """Yield the problems of the configured upstreams. This reads the status of every backend."""
+    problems, panics = stats.problem_backends(), stats.figures.totals.sum_by("lb_upstream_panic", "upstream")
+    for name, upstream in instance.config.upstream.items():
+        reader, backends = StatusReader(instance, name), upstream_entry(instance, name).backends
+        forced, deploy = instance.forced().get(name, {}), instance.store.registry.deploys.get(name)
+        # The new backends of a deploy may still be starting.
+        delay_s = PLANNED_WORK_S if deploy and deploy.stage is DeployStage.WAITING else 0.0
+        usable = total = 0
+        for key, backend in backends.items():
+            subject, status = f"{name}/{key}", reader.status(backend, problems.get((name, key), ""))
+            usable += status.usable
+            total += not status.replaced
+            if key in forced:
+                yield Finding("backend-forced", subject, f"backend {subject} is forced {forced[key]}")
+                if forced[key] == DOWN or (name, key) not in problems:
+                    continue
+            if status.reason and backend.state is State.ACTIVE and backend.weight:
+                alarm, detail = _classify(status, faults.get((name, key)))
+                yield Finding(alarm, subject, f"backend {subject}: {status.reason}", detail, delay_s)
+        is_panic = (name,) in panics
+        # Upstreams with a primary, or with backends for each host name, have alarms of their own.
+        if (is_panic or not usable) and not (
+            upstream.primary or name in instance.snapshot.host_rules.divided
+        ):
+            detail = f"{usable} of {total} are usable" + (", so health is ignored" if is_panic else "")
+            yield Finding("upstream-down", name, f"upstream {name} lacks backends: {detail}", detail)
+        if expired := sum(each.suspect for each in backends.values()):
+            text = f"upstream {name} still uses backends whose lease has expired: {expired}"
+            yield Finding("leases-expired", name, text)
+
+
+def _classify(status: BackendStatus, fault: Diagnosis | None) -> Diagnosis:
+    if status.usable:
+        return fault or Diagnosis("backend-degraded", "")
+    if status.ejected and status.health != Health.UNHEALTHY:
+        return Diagnosis("backend-failing", "Accord has ejected it")
+    return Diagnosis("backend-down", "")
+
+
+def primary_findings(instance: ControllerApi) -> Iterator[Finding]:
+    """Yield the problems of the upstreams that have `primary`."""
+    upstreams = instance.config.upstream
+    for name, state in instance.primaries().items():
+        if name in upstreams:
+            is_vacant = not state.endpoint and not state.candidates
+            unanswered = unanswered_former_primary(instance, name) if is_vacant else ""
+            for alarm, text in _primary_problems(name, upstreams[name], state, unanswered):
+                yield Finding(alarm, name, text)
+
+
+def _primary_problems(
+    name: str, upstream: Upstream, state: PrimaryState, unanswered: str
+) -> Iterator[tuple[str, str]]:
+    """
+    Yield the name and the text of each alarm for an upstream with `primary`.
+
+    Args:
+        unanswered: The backend of the last primary, if its check gets no answer. It may still work.
+    """
+    show = f"see `lb backend list {name} --per-instance`"
+    is_stopped = upstream.without_quorum == STOP and not state.has_lease
+    if is_stopped:
+        text = 'it has without_quorum = "stop" and this instance has no quorum; see `lb cluster status`'
+        yield "no-primary", f"{name} HAS NO PRIMARY, because {text}"
+    elif not state.endpoint:
+        text = f"{name} HAS NO PRIMARY, so it cannot take connections; {show}"
+        if unanswered:
+            text += (
+                f"; if {unanswered} is still the primary and only its health check is broken, run"
+                f" `lb backend override {name} {unanswered} up` on every instance, which prevents a failover"
+                " until you repeat it with `auto`"
+            )
+        yield "no-primary", text
+    if upstream.primary == FOLLOW and len(state.candidates) > 1:
+        yield (
+            "two-primaries",
+            f"{name}: {' and '.join(state.candidates)} claim to be the primary; demote all but one, or"
+            f" choose one with `lb upstream switch {name} ADDRESS`",
+        )
+    if state.alone and not state.has_lease:
+        yield (
+            "primary-disputed",
+            f"{name}: this instance has no quorum and chooses the primary alone, so other instances may"
+            " write to another backend; see `lb cluster status`",
+        )
+    elif state.failing and not is_stopped:
+        text = f"the agreed primary {state.endpoint} does not pass the health check on this instance"
+        yield "primary-disputed", f"{name}: {text}, so connections may fail; {show}"
+    if state.mixed:
+        yield (
+            "primary-disputed",
+            f"{name}: the members differ in primary or without_quorum, so they may write to different"
+            " backends; give them the same config",
+        )

@@ -1,0 +1,194 @@
+"""Feeds the counters into `streaks`, to find the backends that keep failing or stay slow."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from statistics import median_low
+from typing import Final, NamedTuple
+
+from lb.admin.alarms.streaks import PoolStreaks, Streak, Tally
+from lb.admin.controller_api import ControllerApi
+from lb.admin.stats.backend_status import StatusReader
+from lb.admin.stats.figures import BACKEND, CounterSample, Figures
+from lb.admin.stats.recent_stats import FAILURES, REJECTS, Attempts, BackendKey, backend_attempts
+from lb.admin.stats.slowdowns import format_seconds
+from lb.admin.views import upstream_entry
+from lb.balance import POLICIES
+from lb.config.sections.plugin_sections import iter_plugin_entries
+from lb.config.sections.schema import Config
+from lb.model import Health, State
+from lb.registry.values import BackendEntry
+from lb.telemetry.metrics import BOUNDS, Histogram
+
+FAILING, REJECTING, SLOW = SYMPTOMS = "failing", "rejecting", "slow"
+# A response is slow if it takes this long, and this many times the median of a typical backend.
+SLOW_MIN_S: Final = 0.1
+SLOW_FACTOR: Final = 5
+UNREACHABLE: Final = ("connect", "tls")  # These failures precede the request, so no client can cause them.
+UNREACHABLE_MIN: Final = 3
+SHARED_STREAKS_MAX: Final = 50  # Streaks of each symptom that are reported to the other members.
+
+
+class Diagnosis(NamedTuple):
+    """A lasting problem of a backend. `reason` consists only of fixed phrases and numbers."""
+
+    alarm: str
+    reason: str
+
+
+class _Period(NamedTuple):
+    """The backends' responses between two samples, and the time of the second."""
+
+    attempts: Attempts
+    codes: Mapping[tuple[str, ...], float]
+    durations: Mapping[tuple[str, ...], Histogram]
+    end: float
+
+
+class _Pool:
+    """The evidence about comparable backends, which it names as `UPSTREAM/KEY`."""
+
+    def __init__(self) -> None:
+        self.symptoms = {symptom: PoolStreaks() for symptom in SYMPTOMS}
+        self._medians: dict[str, float] = {}  # Of each backend's latest period with responses.
+
+    def add_period(
+        self, backends: Mapping[str, BackendKey], period: _Period, elsewhere: Mapping[str, Mapping[str, int]]
+    ) -> None:
+        tallies = {FAILING: {}, REJECTING: {}, SLOW: dict(self._slow_tallies(backends, period))}
+        for name, ident in backends.items():
+            if ident in period.attempts:
+                total, failures = period.attempts[ident]
+                tallies[FAILING][name] = Tally(failures.total(), total, _describe_failures(failures))
+                tallies[REJECTING][name] = Tally(period.codes.get((*ident, "4xx"), 0), total, REJECTS)
+        for symptom, streaks in self.symptoms.items():
+            streaks.retain(backends, period.end)
+            streaks.add_period(tallies[symptom], elsewhere.get(symptom, {}), period.end)
+
+    def _slow_tallies(
+        self, backends: Mapping[str, BackendKey], period: _Period
+    ) -> Iterator[tuple[str, Tally]]:
+        durations = {name: period.durations[key] for name, key in backends.items() if key in period.durations}
+        self._medians = {name: each for name, each in self._medians.items() if name in backends}
+        self._medians |= {name: each.quantile(0.5) or 0.0 for name, each in durations.items()}
+        # Errors are often quick, and must not make the working backends look slow.
+        broken = self.symptoms[FAILING].streaks.keys() | self.symptoms[REJECTING].streaks.keys()
+        usual = median_low(
+            [each for name, each in self._medians.items() if name not in broken] or [BOUNDS[-1]]
+        )
+        first_slow = bisect_left(BOUNDS, max(SLOW_MIN_S, SLOW_FACTOR * usual)) + 1
+        for name, each in durations.items():
+            reason = ""
+            if slow := sum(each.buckets[first_slow:]):
+                mean = format_seconds(each.seconds / each.observations)
+                reason = f"its responses take {mean}, compared with {format_seconds(usual)} for others"
+            yield name, Tally(slow, each.observations, reason)
+
+
+class BackendWatch:
+    """
+    Keeps the streaks of all backends. `update` may run in a thread, and replaces the attributes.
+
+    Attributes:
+        faults: The backends that are known to be failing or slow.
+        for_peers: The bad responses in this instance's streaks, by symptom and backend. On a quiet site,
+            one member alone would need minutes to see enough of them.
+    """
+
+    def __init__(self, instance: ControllerApi) -> None:
+        self._instance = instance
+        self._previous: CounterSample | None = None
+        self._pools: dict[tuple[str, str], _Pool] = {}  # By upstream and the host name that they serve.
+        self._with_affinity: set[str] = set()
+        self.faults: Mapping[BackendKey, Diagnosis] = {}
+        self.for_peers: dict[str, dict[str, int]] = {}
+
+    def update(self, sample: CounterSample, elsewhere: Mapping[str, Mapping[str, int]]) -> None:
+        """Account for the responses since the last call. `elsewhere` sums the other members' `for_peers`."""
+        recent = Figures.between(self._previous or sample, sample).recent
+        codes = recent.sum_by("lb_backend_requests_total", "upstream", "backend", "code")
+        durations = recent.histograms_by(BACKEND, "upstream", "backend")
+        period = _Period(backend_attempts(recent), codes, durations, sample.at)
+        self._previous = sample.as_baseline()
+        wanted = {upstream for upstream, _ in (*period.attempts, *self._pools)} | {*self._instance.ejected()}
+        self._with_affinity = _upstreams_with_affinity(self._instance.config)
+        pools, faults = {}, {}
+        for upstream in wanted:
+            for host, backends in self._active_backends(upstream).items():
+                pool = pools[upstream, host] = self._pools.get((upstream, host)) or _Pool()
+                pool.add_period(
+                    {f"{upstream}/{each.key}": (upstream, each.key) for each in backends}, period, elsewhere
+                )
+                faults.update(dict(self._find_faults(upstream, backends, pool, sample.at)))
+        self._pools, self.faults = pools, faults
+        self.for_peers = {
+            each: dict(islice(self._streak_lengths(each), SHARED_STREAKS_MAX)) for each in SYMPTOMS
+        }
+
+    def _active_backends(self, upstream: str) -> dict[str, list[BackendEntry]]:
+        by_host = defaultdict(list)
+        configured = self._instance.config.upstream.get(upstream)
+        if configured is not None and not configured.primary:  # A former primary gets no further traffic.
+            for backend in upstream_entry(self._instance, upstream).backends.values():
+                if backend.state is State.ACTIVE and backend.weight:
+                    by_host[backend.host].append(backend)
+        return by_host
+
+    def _find_faults(
+        self, upstream: str, backends: list[BackendEntry], pool: _Pool, now: float
+    ) -> Iterator[tuple[BackendKey, Diagnosis]]:
+        has_ejections = bool(self._instance.ejected().get(upstream))
+        if not has_ejections and not any(each.streaks for each in pool.symptoms.values()):
+            return
+        reader, failing = StatusReader(self._instance, upstream), pool.symptoms[FAILING]
+        can_be_aimed = upstream in self._with_affinity
+        for backend in backends:
+            name, status = f"{upstream}/{backend.key}", reader.status(backend)
+            if status.health == Health.UNHEALTHY:  # The health check will also report its recovery.
+                failing.streaks.pop(name, None)
+            elif status.ejected:
+                failing.confirm(name, "it was ejected, and has not recovered yet", now)
+            elif (streak := failing.streaks.get(name)) and _is_unreachable(streak):
+                failing.confirm(name, streak.own.reason, now)
+            check_s = status.last_check["duration_ms"] / 1000 if status.last_check else 0.0
+            for symptom, streaks in pool.symptoms.items():
+                if (streak := streaks.streaks.get(name)) and streak.is_confirmed:
+                    # With affinity, one client can cause a streak, so it needs independent evidence.
+                    streak.is_proven |= not can_be_aimed or (symptom == SLOW and check_s >= SLOW_MIN_S)
+                    if streak.is_proven:
+                        alarm = "backend-slow" if symptom == SLOW else "backend-failing"
+                        yield (upstream, backend.key), Diagnosis(alarm, streak.own.reason)
+                        break
+
+    def _streak_lengths(self, symptom: str) -> Iterator[tuple[str, int]]:
+        for pool in self._pools.values():
+            for name, streak in pool.symptoms[symptom].streaks.items():
+                if streak.stands_out and not streak.is_confirmed:
+                    yield name, int(streak.own.bad)
+
+
+def _upstreams_with_affinity(config: Config) -> set[str]:
+    """Return the upstreams in which a client can choose the backend of its requests."""
+    names = {
+        name
+        for name, each in config.upstream.items()
+        if each.balance == "hash" or each.balance not in POLICIES
+    }
+    for (table, name, *_), entry in iter_plugin_entries(config.plugins, config.listener, config.route):
+        if entry.use == "sticky":
+            names.update(config.route[str(name)].upstream_names() if table == "route" else config.upstream)
+    return names
+
+
+def _is_unreachable(streak: Streak) -> bool:
+    own = streak.own
+    return own.bad == own.total >= UNREACHABLE_MIN and any(
+        own.reason == FAILURES[each] for each in UNREACHABLE
+    )
+
+
+def _describe_failures(failures: Counter[str]) -> str:
+    return FAILURES[failures.most_common(1)[0][0]] if failures else ""

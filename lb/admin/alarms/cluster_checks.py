@@ -1,0 +1,52 @@
+"""Finds the problems that the cluster status reveals. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from lb.admin.alarms.active import Finding
+from lb.cluster.log.registry_store import DISK_HUNG
+from lb.cluster.log.status import ClusterStatus
+
+CLUSTER: Final = "cluster"  # The subject of an alarm about all members.
+# The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
+SLOW_S: Final = 0.5
+
+
+def cluster_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]:
+    """Yield the cluster's problems, as the member `own_name` sees them."""
+    if cluster.state != "ok" or not cluster.quorum:
+        text = f"this instance is not part of a quorum: {cluster.detail or cluster.state}"
+        yield Finding("no-quorum", own_name, text, f"its state is {cluster.state}")
+    if cluster.state in ("ok", "no-quorum"):  # In the other states, it does not poll the members.
+        yield from _member_findings(cluster)
+    if cluster.conflict:
+        yield Finding("cluster-conflict", CLUSTER, cluster.conflict)
+    if cluster.clock_skew:
+        yield Finding("clock-skew", CLUSTER, cluster.clock_skew)
+    if cluster.disk_problem == DISK_HUNG:
+        text = "the disk that holds instance.data_dir does not respond, so changes wait; check the disk"
+        yield Finding("disk-slow", own_name, text)
+    elif (least := min(cluster.sync_times)) >= SLOW_S:
+        text = (
+            f"each write to the cluster log takes over {least:.1f} s on this instance, which "
+            "delays changes; check the disk, or choose another leader with `lb cluster "
+            "transfer-leader`"
+        )
+        yield Finding("disk-slow", own_name, text)
+    if len({each.config_hash for each in cluster.members if each.config_hash}) > 1:
+        text = "cluster members have different configs; see the CONFIG column of `lb cluster status`"
+        yield Finding("configs-differ", CLUSTER, text)
+
+
+def _member_findings(cluster: ClusterStatus) -> Iterator[Finding]:
+    for each in cluster.members:
+        if each.stopped:
+            text = f"member {each.name} was stopped; start it, or run `lb cluster remove {each.name}`"
+            yield Finding("member-stopped", each.name, text)
+        elif not each.live and (each.is_unresponsive or each.last_contact_ms is None):
+            text = f"member {each.name} does not respond; see `lb cluster status`"
+            yield Finding("member-down", each.name, text)
+    for name, advice in cluster.non_members.items():
+        yield Finding("member-missing", name, f"{name}: {advice}")

@@ -1,0 +1,125 @@
+"""
+Builds the JSON body of a notification. This module does no I/O.
+
+A message consists of the catalogue's sentences, names that the operator chose, and numbers. An alarm's own
+text is left out, because it can quote a config file, a backend's response or a client's address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from html import escape
+from typing import Final, TypedDict
+
+from lb.admin.alarms.outbox import Notice, ReportedAlarm
+from lb.registry.deploys import Deploy, DeployStage
+from lb.support.sanitize import sanitize
+from lb.telemetry.alarm_kinds import ALARMS, INFO, SEVERITIES, WARNING, AlarmKind
+
+EVENTS_LISTED_MAX: Final = 100
+SUBJECTS_NAMED_MAX: Final = 5  # In the line of text about one alarm name.
+ROLLBACK_RECENT_S: Final = 600.0  # An older rollback is not news when notifications are turned on.
+ROLLBACK: Final = "deploy-rolled-back"
+TEST: Final = "test"
+KINDS: Final = {
+    **ALARMS,
+    ROLLBACK: AlarmKind(
+        WARNING,
+        "upstreams",
+        "The deploy of upstream {upstream} was rolled back",
+        "The old backends serve all clients again",
+        "lb deploy {upstream} --follow",
+    ),
+    TEST: AlarmKind(
+        INFO,
+        "instance",
+        "This is a test message from {subject}",
+        "Accord will report its alarms here",
+        "lb status",
+    ),
+}
+# A member with a newer version may leave a notice about an alarm that this version does not know.
+UNKNOWN_KIND: Final = AlarmKind(
+    WARNING, "cluster", "{subject} has a problem", "Another member has the details", "lb status"
+)
+
+
+class NotifiedEvent(TypedDict):
+    """One entry of a message; see docs/guides/notifications.md."""
+
+    alarm: str
+    state: str
+    severity: str
+    subject: str
+    since: float
+    instances: list[str]
+    summary: str
+    effect: str
+    command: str
+
+
+class WebhookBody(TypedDict):
+    """A message; see docs/guides/notifications.md."""
+
+    text: str
+    instance: str
+    cluster: str
+    count: int
+    events: list[NotifiedEvent]
+
+
+def build_message(notices: Sequence[Notice], instance: str, cluster: str) -> WebhookBody:
+    """Return the message that `instance` sends. Its text has one line for each alarm name and state."""
+    events = sorted(
+        map(_event, notices), key=lambda each: (each["state"] == "ended", SEVERITIES.index(each["severity"]))
+    )
+    groups: dict[tuple[str, str], list[NotifiedEvent]] = {}
+    for each in events:
+        groups.setdefault((each["alarm"], each["state"]), []).append(each)
+    return {
+        # Chat services read angle brackets as mentions and links.
+        "text": "\n".join(escape(sanitize(_line(each)), quote=False) for each in groups.values()),
+        "instance": instance,
+        "cluster": cluster,
+        "count": len(events),
+        "events": events[:EVENTS_LISTED_MAX],
+    }
+
+
+def rollback_notices(deploys: Mapping[str, Deploy], wall: float) -> Iterator[Notice]:
+    """Yield a notice for each recent rollback. All members derive the same ones from the registry."""
+    for upstream, deploy in deploys.items():
+        at = deploy.changed.at
+        if deploy.stage is DeployStage.ROLLED_BACK and wall - at < ROLLBACK_RECENT_S:
+            cause = deploy.reason.partition(":")[0]  # The rest can quote the responses to health checks.
+            yield Notice(ReportedAlarm(ROLLBACK, f"{upstream}/{deploy.id}", cause, at), "occurred", at)
+
+
+def _event(notice: Notice) -> NotifiedEvent:
+    alarm = notice.alarm
+    kind = KINDS.get(alarm.name, UNKNOWN_KIND)
+    names = {"subject": alarm.subject, "upstream": alarm.subject.partition("/")[0]}
+    return {
+        "alarm": alarm.name,
+        "state": notice.state,
+        "severity": kind.severity,
+        "subject": alarm.subject,
+        "since": round(alarm.since, 3),
+        "instances": list(notice.instances),
+        "summary": kind.summary.format_map(names) + (f": {alarm.detail}" if alarm.detail else ""),
+        "effect": kind.effect,
+        "command": kind.command.format_map(names),
+    }
+
+
+def _line(events: Sequence[NotifiedEvent]) -> str:
+    first = events[0]
+    subjects = ", ".join(each["subject"] for each in events[:SUBJECTS_NAMED_MAX])
+    if len(events) > SUBJECTS_NAMED_MAX:
+        subjects += f" and {len(events) - SUBJECTS_NAMED_MAX:,} more"
+    if first["state"] == "ended":
+        return f"[resolved] The alarm {first['alarm']} has ended for {subjects}."
+    others = f" In all, {len(events):,} are affected: {subjects}." if len(events) > 1 else ""
+    where = f" on {first['instances'][0]}" if first["instances"] else ""
+    problem = f"[{first['severity']}] {first['alarm']}: {first['summary']}.{others}"
+    return f"{problem} {first['effect']}. Run `{first['command']}`{where}."

@@ -1,0 +1,193 @@
+"""
+Runs the checks, and logs each alarm's start and end.
+
+`lb status`, `lb top`, the dashboard, the metrics and the notifications all report this one list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterable
+from functools import partial
+from math import inf
+from threading import Lock
+from time import monotonic, thread_time
+from typing import Final
+
+from lb.admin import api_types as api
+from lb.admin.alarms import instance_checks
+from lb.admin.alarms.active import ActiveAlarm, ActiveAlarms, Finding, update_alarms
+from lb.admin.alarms.backend_checks import backend_findings, primary_findings
+from lb.admin.alarms.backend_watch import BackendWatch
+from lb.admin.alarms.cluster_checks import CLUSTER, cluster_findings
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
+from lb.admin.peers.cluster_figures import ALL_INSTANCES, ClusterFigures
+from lb.admin.stats.figures import CounterSample
+from lb.admin.stats.host_status import HostSummarizer
+from lb.admin.stats.recent_stats import RecentStats, TrafficStats
+from lb.admin.stats.slowdowns import slow_instances
+from lb.admin.stats.traffic_rates import TrafficHistory
+from lb.cluster.log.status import ClusterStatus
+from lb.support.aligned_timers import aligned_delay
+from lb.support.fair_limiter import FairLimiter
+from lb.support.waiters import Waiters
+from lb.support.wall_clock import wall_time
+from lb.telemetry.alarm_kinds import ALARMS, INFO
+from lb.telemetry.metrics import MetricsSnapshot
+
+log = logging.getLogger(__name__)
+
+REFRESH_S: Final = 5.0
+NOTIFYING_REFRESH_S: Final = 2.0  # With a webhook, an early message is worth more than an idle process.
+CPU_FRACTION_MAX: Final = 0.03  # With thousands of backends, the checks run less often.
+COMPARISON_S: Final = 60.0  # How often the leader collects all members' figures, to find a slow instance.
+FRESH_BACKENDS_MAX: Final = 500  # With more backends, a query gets their alarms from the last refresh.
+LISTED_MAX: Final = 50  # Alarms of one name in a response, or in the log lines of one refresh.
+OWNERS_LISTED_MAX: Final = 5  # The owners that are named for each limiter.
+
+
+class AlarmMonitor:
+    """
+    Derives alarms from the counters, the disk, and the status of the instance and the cluster.
+
+    Attributes:
+        latest: The alarms of the last refresh, which took place at the monotonic time `refreshed_at`.
+        delivery_errors: Why the last notification failed, by its URL. A new URL thus ends the alarm.
+    """
+
+    def __init__(
+        self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory, figures: ClusterFigures
+    ) -> None:
+        self._instance, self._recent, self._history, self._figures = instance, recent, history, figures
+        self._hosts = HostSummarizer(instance)
+        self.backends = BackendWatch(instance)
+        self.admin_limiters: list[FairLimiter] = []
+        self.latest: ActiveAlarms = {}
+        self.refreshed_at = -inf
+        self.refreshes = Waiters()
+        self.delivery_errors: dict[str, str] = {}
+        self._known: ActiveAlarms = {}  # `latest`, and the alarms that queries have found since.
+        self._known_lock = Lock()
+        self._logged: ActiveAlarms = {}
+        # The findings of the checks that are too costly to repeat for each query.
+        self._of_backends: list[Finding] = []
+        self._of_hosts: list[Finding] = []
+        self._of_comparison: list[Finding] = []
+        self._compared_at = monotonic()
+        self._cpu_s = 0.0
+
+    def limiters(self) -> list[FairLimiter]:
+        """Return all limiters of the controller. Several may have the same name."""
+        return [*self._instance.limiters(), *self.admin_limiters]
+
+    def held_back(self) -> dict[str, list[str]]:
+        """Return some of the owners that each limiter holds back, by the limiter's name."""
+        found: dict[str, set[str]] = {}
+        for limiter in self.limiters():
+            found.setdefault(limiter.name, set()).update(limiter.held_back())
+        return {name: sorted(owners)[:OWNERS_LISTED_MAX] for name, owners in found.items() if owners}
+
+    @property
+    def for_peers(self) -> dict[str, str]:
+        """One text for each name of the alarms that the other members cannot see themselves."""
+        texts = {
+            name: each.finding.text
+            for (name, _), each in self.latest.items()
+            if ALARMS[name].severity != INFO and not ALARMS[name].is_common
+        }
+        # The first refresh precedes the workers' start, so this alarm must not wait for the next one.
+        if "not-ready" in texts and not self._instance.not_ready_reason():
+            del texts["not-ready"]
+        return texts
+
+    async def run(self) -> None:
+        """Refresh the alarms periodically until cancelled."""
+        while True:
+            await self.refresh()
+            period = NOTIFYING_REFRESH_S if self._instance.config.notify else REFRESH_S
+            period = max(period, self._cpu_s / CPU_FRACTION_MAX)
+            await asyncio.sleep(aligned_delay(monotonic(), period, fraction_min=0.5))
+
+    async def refresh(self) -> None:
+        """Run all checks, and log the changes."""
+        self._of_hosts = list(instance_checks.host_findings(await self._hosts.summary()))
+        if monotonic() - self._compared_at >= COMPARISON_S:
+            self._compared_at = monotonic()
+            self._of_comparison = await self._compare_instances()
+        check = partial(self._check, self._instance.cluster.status(), now := monotonic())
+        self.latest = await compute_from_counters_in_thread(check, self._instance)
+        self.refreshed_at = now
+        logged = {key: each for key, each in self.latest.items() if each.should_log(now)}
+        _log_changes("started", [each for key, each in logged.items() if key not in self._logged])
+        _log_changes("ended", [each for key, each in self._logged.items() if key not in logged])
+        self._logged = logged
+        self.refreshes.notify()
+
+    def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
+        """Return the current alarms, at most `LISTED_MAX` of each name. Call this in a thread."""
+        stats, of_backends = self._recent.stats(reading), self._of_backends
+        upstreams = self._instance.store.registry.upstreams.values()
+        if sum(len(each.backends) for each in upstreams) <= FRESH_BACKENDS_MAX:
+            of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
+        findings = of_backends + self._other_findings(cluster, stats)
+        with self._known_lock:
+            alarms = update_alarms(self._known, findings, monotonic(), wall_time())
+            self._known = self._known | alarms  # Only a refresh ends alarms, because `reading` may be old.
+        return [each.to_dict() for each in _first_of_each_name(alarms.values())]
+
+    def _check(self, cluster: ClusterStatus, now: float, reading: MetricsSnapshot) -> ActiveAlarms:
+        cpu_before = thread_time()
+        self.backends.update(CounterSample(now, reading), cluster.backend_streaks)
+        self._recent.lasting_problems = {key: each.reason for key, each in self.backends.faults.items()}
+        stats = self._recent.stats(reading)
+        self._of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
+        findings = self._of_backends + self._other_findings(cluster, stats)
+        with self._known_lock:
+            alarms = self._known = update_alarms(self._known, findings, now, wall_time())
+        self._cpu_s = thread_time() - cpu_before
+        return alarms
+
+    def _other_findings(self, cluster: ClusterStatus, stats: TrafficStats) -> list[Finding]:
+        instance = self._instance
+        return [
+            *primary_findings(instance),
+            *instance_checks.traffic_findings(instance, stats, self._history),
+            *instance_checks.limiter_findings(instance, self.held_back()),
+            *instance_checks.file_findings(instance, cluster, stats.own_reading),
+            *instance_checks.status_findings(instance),
+            *cluster_findings(cluster, instance.name),
+            *instance_checks.webhook_findings(instance, self.delivery_errors),
+            *self._of_hosts,
+            *self._of_comparison,
+        ]
+
+    async def _compare_instances(self) -> list[Finding]:
+        cluster = self._instance.cluster.status()
+        if cluster.role != "leader" or len(cluster.members) < 2:
+            return []
+        members = (await self._figures.stats(ALL_INSTANCES, fresh=False)).members.received
+        texts = await run_in_thread(lambda: list(slow_instances(members)))
+        return [Finding("instance-slow", CLUSTER, text) for text in texts]
+
+
+def _first_of_each_name(alarms: Iterable[ActiveAlarm]) -> list[ActiveAlarm]:
+    counts, listed = Counter[str](), []
+    for each in alarms:
+        counts[each.finding.name] += 1
+        if counts[each.finding.name] <= LISTED_MAX:
+            listed.append(each)
+    return listed
+
+
+def _log_changes(verb: str, alarms: list[ActiveAlarm]) -> None:
+    """Log an end at the same level as the start, so that a filtered log shows both."""
+    listed = _first_of_each_name(alarms)
+    for each in listed:
+        name, subject, text, *_ = each.finding
+        level = logging.INFO if ALARMS[name].severity == INFO else logging.WARNING
+        detail = text if verb == "started" else f"it lasted {monotonic() - each.started:.0f} s"
+        log.log(level, "alarm %s %s for %s: %s", name, verb, subject, detail)
+    if len(alarms) > len(listed):
+        log.warning("%d more alarms %s", len(alarms) - len(listed), verb)

@@ -1,0 +1,171 @@
+"""
+Collects the members' alarms, and sends the notifications that `outbox` asks for.
+
+The leader is the sender. Any other member with a webhook becomes one if it has not been asked for its alarms
+lately by the leader, or by a member whose name sorts before its own. Each side of a partition therefore has
+one sender, and so does a cluster whose leader has no webhook.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from time import monotonic
+from typing import Final
+
+import orjson
+from aiohttp import web
+from pydantic import TypeAdapter
+
+from lb.admin import api_types as api
+from lb.admin.alarms.messages import TEST, build_message, rollback_notices
+from lb.admin.alarms.monitor import AlarmMonitor
+from lb.admin.alarms.outbox import Notice, Outbox, ReportedAlarm
+from lb.admin.alarms.webhook import post_message
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.controller_api import ControllerApi
+from lb.admin.framework.middleware import JsonResponse, respond
+from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.cluster.transport.rpc import Call
+from lb.config.sections.notify import Notify
+from lb.errors import error_reason
+from lb.storage.atomic_file import AtomicFileIo, NotDurableError
+from lb.support.aligned_timers import aligned_delay
+from lb.support.fast_dataclass import dataclass
+from lb.support.waiters import Waiters
+from lb.support.wall_clock import wall_time
+
+log = logging.getLogger(__name__)
+
+OUTBOX_FILE: Final = "notifications.json"
+POLL_S: Final = 2.0
+TAKEOVER_S: Final = 10.0
+SETTLE_S: Final = 15.0  # A new controller needs this long to find the problems that its predecessor knew.
+
+
+@dataclass(frozen=True, slots=True)
+class MemberAlarms:
+    """A member's alarms, and its notices that the caller lacks. See `SETTLE_S` for `is_settled`."""
+
+    alarms: list[ReportedAlarm]
+    notices: list[Notice]
+    is_settled: bool
+
+
+class CollectAlarms(Call[MemberAlarms], method="collect_alarms"):
+    """Get a member's alarms with these `names`, and exchange notices with it."""
+
+    sender: str
+    is_leader: bool
+    names: list[str]
+    notices: list[Notice]
+
+
+class Notifier:
+    """The notifications of one instance. Collecting, delivering and saving never wait for each other."""
+
+    def __init__(self, instance: ControllerApi, monitor: AlarmMonitor) -> None:
+        self._instance, self._monitor = instance, monitor
+        self._outbox = Outbox()
+        self._started = self._asked_at = monotonic()
+        self._message: list[Notice] = []  # The notices that are being delivered.
+        self._polled = Waiters()
+        self.tasks = self._poll, self._deliver, self._save
+
+    @Operation("POST", "/v1/notify/test", Permission.ADMIN)
+    async def send_test(self, request: web.Request) -> JsonResponse[api.NotifyResult]:
+        """Send a test message from this instance to its webhook."""
+        settings, name, now = self._instance.config.notify, self._instance.name, wall_time()
+        if settings is None:
+            hint = "set notify.url in its config file, and run `lb reload`"
+            raise ApiProblem("conflict", f"{name} has no webhook, so no message was sent", hint)
+        error = await self._post(settings, [Notice(ReportedAlarm(TEST, name, "", now), "occurred", now)])
+        return respond({"instance": name, "delivered": not error, "error": error or None})
+
+    async def answer_peer(self, call: CollectAlarms) -> MemberAlarms:
+        """Peer call: return this instance's alarms."""
+        if call.sender != self._instance.name and (call.is_leader or call.sender < self._instance.name):
+            self._asked_at = monotonic()
+        self._outbox.merge(call.notices)
+        if lost := self._outbox.expire(wall_time()):
+            log.warning("notifications that could not be delivered for an hour were dropped: %d", lost)
+        theirs, checked_at = {each.alarm.key: each for each in call.notices}, self._monitor.refreshed_at
+        alarms = [
+            ReportedAlarm(name, subject, each.finding.detail, each.since, each.should_notify(checked_at))
+            for (name, subject), each in self._monitor.latest.items()
+            if name in call.names
+        ]
+        news = [each for key, each in self._outbox.notices.items() if each.supersedes(theirs.get(key))]
+        return MemberAlarms(alarms, news, checked_at - self._started >= SETTLE_S)
+
+    async def _poll(self) -> None:
+        while True:
+            await self._monitor.refreshes.wait_until(self._is_configured, None)
+            self._polled.notify()
+            await asyncio.sleep(aligned_delay(monotonic(), POLL_S, fraction_min=0.25))
+            if (settings := self._instance.config.notify) is not None and self._is_sender():
+                await self._collect(settings)
+            if not self._is_sender():  # A member that takes precedence may have asked in the meantime.
+                self._outbox.stand_by()
+            elif not self._message:
+                self._message = self._outbox.next_message(monotonic())
+
+    async def _collect(self, settings: Notify) -> None:
+        instance, outbox = self._instance, self._outbox
+        names, notices = sorted(settings.alarm_names()), list(outbox.notices.values())
+        call = CollectAlarms(instance.name, self._is_leader(), names, notices)
+        replies = await instance.cluster.member.ask_all(call, self.answer_peer(call))
+        for each in replies.received.values():
+            outbox.merge(each.notices)
+        outbox.merge(rollback_notices(instance.store.registry.deploys, wall_time()))
+        reports = {name: each.alarms for name, each in replies.received.items()}
+        unsettled = {name for name, each in replies.received.items() if not each.is_settled}
+        outbox.observe(reports, unsettled | replies.errors.keys(), monotonic(), wall_time())
+
+    async def _deliver(self) -> None:
+        while True:
+            await self._polled.wait_until(lambda: bool(self._message), None)
+            try:
+                settings = self._instance.config.notify
+                if settings is None or await self._post(settings, self._message):
+                    self._outbox.on_failed(monotonic())
+                else:
+                    self._outbox.on_delivered(self._message, monotonic())
+            finally:
+                self._message = []
+
+    async def _post(self, settings: Notify, notices: list[Notice]) -> str:
+        body = build_message(notices, self._instance.name, self._instance.store.registry.id)
+        error = await post_message(settings.url, body)
+        self._monitor.delivery_errors = {settings.url: error}
+        return error
+
+    async def _save(self) -> None:
+        """Keep the notices on disk, so that a restart neither repeats a start nor omits an end."""
+        await self._polled.wait_until(self._is_configured, None)
+        path, files = Path(self._instance.config.instance.data_dir) / OUTBOX_FILE, AtomicFileIo()
+        try:
+            if data := await asyncio.to_thread(files.read, path):
+                self._outbox.merge(TypeAdapter(list[Notice]).validate_json(data))
+        except (OSError, ValueError) as error:
+            log.warning(
+                "cannot load %s, so some notifications may be repeated: %s", path, error_reason(error)
+            )
+        saved: list[Notice] = []
+        while True:
+            await self._polled.wait_until(lambda: list(self._outbox.notices.values()) != saved, None)
+            saved[:] = self._outbox.notices.values()
+            try:
+                await asyncio.to_thread(files.replace, path, orjson.dumps(saved))
+            except (OSError, NotDurableError) as error:  # The alarm disk-full reports the usual cause.
+                log.info("cannot write %s: %s", path, error_reason(error))
+
+    def _is_configured(self) -> bool:
+        return self._instance.config.notify is not None
+
+    def _is_leader(self) -> bool:
+        return self._instance.cluster.status().role == "leader"
+
+    def _is_sender(self) -> bool:
+        return self._is_leader() or monotonic() - self._asked_at >= TAKEOVER_S

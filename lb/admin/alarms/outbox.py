@@ -1,0 +1,188 @@
+"""
+Decides what to notify, and when. This module does no I/O.
+
+The outbox holds the latest notice about each problem, and whether it was delivered. The members merge their
+outboxes, so that any of them can continue where another has stopped. They do not use the cluster log for
+this, because notifications matter most when it has no quorum or no disk space.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import replace
+from heapq import nlargest
+from math import inf
+from typing import Final, Literal
+
+from lb.support.fast_dataclass import dataclass
+from lb.telemetry.alarm_kinds import ALARMS
+
+NOTICES_MAX: Final = 8_000  # They must fit into one message between members.
+RETAIN_S: Final = 3_600.0  # How long a notice is retried, and how long a problem's end is remembered.
+RELAPSE_S: Final = 900.0  # An alarm that returns within this time is flapping.
+END_DELAYS_S: Final = (5.0, 60.0, 900.0)  # How long an alarm must stay away, by its number of relapses.
+# A message waits until no notice has been added for `GROUP_S`, but at most for `GROUP_MAX_S`.
+GROUP_S: Final = 3.0
+GROUP_MAX_S: Final = 15.0
+RETRY_DELAYS_S: Final = (2.0, 5.0, 10.0, 20.0, 30.0, 60.0)  # The last one repeats.
+# After this many messages within `BURST_S`, further ones are `THROTTLED_S` apart.
+BURST_MESSAGES_MAX: Final = 20
+BURST_S: Final = 3_600.0
+THROTTLED_S: Final = 180.0
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedAlarm:
+    """A member's alarm, as in `Finding`. `is_due` means that it has lasted long enough to be notified."""
+
+    name: str
+    subject: str
+    detail: str
+    since: float
+    is_due: bool = True
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """The identity of the problem, which is the same on all members."""
+        kind = ALARMS.get(self.name)
+        return (kind.topic if kind else "") or self.name, self.subject
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """
+    The start or end of a problem, or a single event, at the Unix time `at`.
+
+    Attributes:
+        instances: The members that have reported the problem.
+        is_done: It was delivered, or Accord has given up.
+    """
+
+    alarm: ReportedAlarm
+    state: Literal["started", "ended", "occurred"]
+    at: float
+    instances: tuple[str, ...] = ()
+    relapses: int = 0
+    is_done: bool = False
+
+    def supersedes(self, other: Notice | None) -> bool:
+        """Return whether this is newer than another notice about the same problem."""
+        return other is None or self._version() > other._version()
+
+    def _version(self) -> tuple[float, bool, int]:
+        return self.at, self.is_done, len(self.instances)
+
+
+class Outbox:
+    """The notices, and the timers of the member that sends them. `now` is monotonic, `wall` is Unix time."""
+
+    def __init__(self) -> None:
+        self.notices: dict[tuple[str, str], Notice] = {}
+        self._absent_since: dict[tuple[str, str], float] = {}
+        self._first_added = inf
+        self._last_added = self._not_before = -inf
+        self._failures = 0
+        self._sent_at: deque[float] = deque(maxlen=BURST_MESSAGES_MAX)
+
+    def merge(self, notices: Iterable[Notice]) -> None:
+        """Adopt those of `notices` that are news."""
+        for each in notices:
+            if each.supersedes(self.notices.get(each.alarm.key)):
+                self.notices[each.alarm.key] = each
+                self._absent_since.pop(each.alarm.key, None)
+        if len(self.notices) > NOTICES_MAX:
+            kept = nlargest(
+                NOTICES_MAX, self.notices.values(), lambda each: (each.state == "started", -each.at)
+            )
+            self.notices = {each.alarm.key: each for each in kept}
+
+    def observe(
+        self,
+        reports: Mapping[str, Sequence[ReportedAlarm]],
+        uncertain: Container[str],
+        now: float,
+        wall: float,
+    ) -> None:
+        """
+        Add notices for the problems that have started or ended.
+
+        Args:
+            reports: The alarms of each member that responded.
+            uncertain: The members that did not respond, or have only just started. A problem does not end
+                while all members that have reported it are uncertain.
+        """
+        seen: dict[tuple[str, str], dict[str, ReportedAlarm]] = {}
+        for member, alarms in reports.items():
+            for alarm in alarms:
+                seen.setdefault(alarm.key, {})[member] = alarm
+        self._absent_since = {
+            key: self._absent_since.get(key, now)
+            for key, notice in self.notices.items()
+            if notice.state == "started"
+            and key not in seen
+            and any(each not in uncertain for each in notice.instances)
+        }
+        changes = [notice for key, alarms in seen.items() if (notice := self._start(key, alarms, wall))]
+        for key, since in self._absent_since.items():
+            notice = self.notices[key]
+            if now - since >= END_DELAYS_S[min(notice.relapses, len(END_DELAYS_S) - 1)]:
+                changes.append(replace(notice, state="ended", at=_time_after(notice, wall), is_done=False))
+        self.merge(changes)
+        if any(each.at >= wall for each in changes):
+            self._first_added, self._last_added = min(self._first_added, now), now
+
+    def stand_by(self) -> None:
+        """Stop the timers, because another member observes the alarms."""
+        self._absent_since, self._first_added = {}, inf
+
+    def next_message(self, now: float) -> list[Notice]:
+        """Return the notices to send now, if any. Report the result with `on_delivered` or `on_failed`."""
+        is_collecting = now < min(self._last_added + GROUP_S, self._first_added + GROUP_MAX_S)
+        if is_collecting or now < self._not_before:
+            return []
+        self._first_added = inf
+        return [each for each in self.notices.values() if not each.is_done]
+
+    def on_delivered(self, notices: Iterable[Notice], now: float) -> None:
+        """Record that the receiver has accepted a message."""
+        self.merge(replace(each, is_done=True) for each in notices)
+        self._failures = 0
+        self._sent_at.append(now)
+        if len(self._sent_at) == BURST_MESSAGES_MAX and now - self._sent_at[0] < BURST_S:
+            self._not_before = now + THROTTLED_S
+
+    def on_failed(self, now: float) -> None:
+        """Postpone the next attempt, which will include any newer notices."""
+        self._not_before = now + RETRY_DELAYS_S[min(self._failures, len(RETRY_DELAYS_S) - 1)]
+        self._failures += 1
+
+    def expire(self, wall: float) -> int:
+        """Forget the old notices, except about lasting problems. Return how many were never delivered."""
+        old = {key: each for key, each in self.notices.items() if wall - each.at > RETAIN_S}
+        for key, each in old.items():
+            if each.state != "started":
+                del self.notices[key]
+            elif not each.is_done:
+                self.notices[key] = replace(each, is_done=True)
+        return sum(not each.is_done for each in old.values())
+
+    def _start(self, key: tuple[str, str], alarms: Mapping[str, ReportedAlarm], wall: float) -> Notice | None:
+        """Return the new version of the notice about a current problem, or None if it needs none."""
+        known = self.notices.get(key)
+        if known is not None and known.state == "started":
+            instances = tuple(sorted({*known.instances, *alarms}))
+            return None if instances == known.instances else replace(known, instances=instances)
+        due = [each for each in alarms.values() if each.is_due]
+        if not due:
+            return None
+        first = min(due, key=lambda each: each.since)
+        relapses = 0
+        if known is not None and known.alarm.name == first.name and wall - known.at < RELAPSE_S:
+            relapses = known.relapses + 1
+        return Notice(first, "started", _time_after(known, wall), tuple(sorted(alarms)), relapses)
+
+
+def _time_after(previous: Notice | None, wall: float) -> float:
+    """Return the time for the next notice, which must be later even if another member's clock is ahead."""
+    return wall if previous is None else max(wall, previous.at + 0.001)

@@ -1,0 +1,134 @@
+"""
+Finds the backends whose responses are bad while those of their peers are good. This module does no I/O.
+
+A time window cannot do this: the balancer avoids a bad backend, so the window soon has too few of its
+responses, and the problem seems to come and go. A streak has no window, and only good responses end it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from typing import Final, NamedTuple
+
+from lb.support.fast_dataclass import dataclass
+
+BAD_MIN: Final = 3  # Bad responses that confirm a streak, summed over the members.
+DURATION_MIN_S: Final = 3.0
+PEER_RESPONSES_MIN: Final = 3
+GOOD_FRACTION: Final = 0.9  # Responses are good as a whole if at least this fraction of them is.
+RECOVERY_RESPONSES: Final = 2  # Good responses that end a confirmed streak.
+CHANCE_MAX: Final = 1e-5  # How likely a streak may be at the pool's usual rate of bad responses.
+USUAL_RESPONSES: Final = 200  # The usual rate covers about this many responses.
+IDLE_MAX_S: Final = 3_600.0  # An instance that no longer gets traffic must not keep a streak for ever.
+
+
+class Tally(NamedTuple):
+    """A number of responses, and how many of them were bad. `reason` describes the latest bad ones."""
+
+    bad: float = 0
+    total: float = 0
+    reason: str = ""
+
+    def plus(self, other: Tally) -> Tally:
+        """Return the sum of both tallies."""
+        return Tally(self.bad + other.bad, self.total + other.total, other.reason or self.reason)
+
+    @property
+    def is_good(self) -> bool:
+        """Whether hardly any response was bad."""
+        return self.total - self.bad >= GOOD_FRACTION * self.total
+
+
+@dataclass(slots=True)
+class Streak:
+    """
+    Consecutive periods in which at least half of a backend's responses were bad. Idle periods are skipped.
+
+    Attributes:
+        own: The backend's responses since the streak began.
+        peers: The responses, in the same time, of the backends that have no streak.
+        recovered: The good responses since the last bad period.
+        is_confirmed: Chance does not explain the streak.
+        is_proven: A client's choice of backend does not explain it either.
+    """
+
+    started: float
+    updated: float
+    own: Tally
+    peers: Tally
+    periods: int = 0
+    recovered: float = 0
+    is_confirmed: bool = False
+    is_proven: bool = False
+
+    @property
+    def stands_out(self) -> bool:
+        """Whether the peers have done well in the meantime."""
+        return self.peers.total >= PEER_RESPONSES_MIN and self.peers.is_good
+
+
+class PoolStreaks:
+    """The streaks of one symptom, such as slowness, among backends that serve the same requests."""
+
+    def __init__(self) -> None:
+        self.streaks: dict[str, Streak] = {}  # By backend.
+        self._usual = Tally()
+
+    def add_period(self, tallies: Mapping[str, Tally], elsewhere: Mapping[str, int], now: float) -> None:
+        """
+        Account for the responses since the previous call.
+
+        Args:
+            tallies: The responses by backend.
+            elsewhere: The bad responses in the other members' streaks, by backend.
+            now: Monotonic time, in seconds.
+        """
+        peers = Tally()
+        for backend, tally in tallies.items():
+            if tally.total:
+                peers = peers.plus(self._add(backend, tally, now))
+        usual = self._usual.plus(peers)
+        scale = USUAL_RESPONSES / max(USUAL_RESPONSES, usual.total)
+        self._usual = Tally(usual.bad * scale, usual.total * scale)
+        for backend, streak in self.streaks.items():
+            streak.peers = streak.peers.plus(peers)
+            streak.is_confirmed |= self._is_convincing(streak, elsewhere.get(backend, 0), now)
+
+    def confirm(self, backend: str, reason: str, now: float) -> None:
+        """Record that a backend is known to be bad, until it has given good responses."""
+        self.streaks[backend] = Streak(
+            now, now, Tally(reason=reason), Tally(), is_confirmed=True, is_proven=True
+        )
+
+    def retain(self, backends: Container[str], now: float) -> None:
+        """Forget the streaks that are outdated, or belong to none of the `backends`."""
+        self.streaks = {
+            backend: streak
+            for backend, streak in self.streaks.items()
+            if backend in backends and now - streak.updated < IDLE_MAX_S
+        }
+
+    def _add(self, backend: str, tally: Tally, now: float) -> Tally:
+        """Extend or end a backend's streak. Return the responses that have turned out to be ordinary."""
+        streak = self.streaks.get(backend)
+        if 2 * tally.bad >= tally.total:
+            streak = self.streaks.setdefault(backend, Streak(now, now, Tally(), Tally()))
+            streak.own, streak.updated, streak.recovered = streak.own.plus(tally), now, 0
+            streak.periods += 1
+            return Tally()
+        if streak is None:
+            return tally
+        if not streak.is_confirmed:
+            return self.streaks.pop(backend).own.plus(tally)
+        streak.recovered = streak.recovered + tally.total if tally.is_good else 0
+        if streak.recovered >= RECOVERY_RESPONSES:
+            del self.streaks[backend]
+        return Tally()
+
+    def _is_convincing(self, streak: Streak, elsewhere: int, now: float) -> bool:
+        bad = streak.own.bad + elsewhere
+        # One short stall can spoil many responses at once.
+        has_lasted = now - streak.started >= DURATION_MIN_S and (streak.periods > 1 or elsewhere > 0)
+        if bad < BAD_MIN or not has_lasted or not streak.stands_out:
+            return False
+        return bool((self._usual.bad / self._usual.total) ** bad <= CHANCE_MAX)

@@ -1,0 +1,41 @@
+"""Posts a message to the webhook. No result or exception contains any part of the URL."""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import Final
+
+import aiohttp
+
+from lb import __version__
+from lb.admin.alarms.messages import WebhookBody
+from lb.config.values.secrets import reveal
+
+TIMEOUT_S: Final = 10.0
+
+
+async def post_message(url: str, body: WebhookBody) -> str:
+    """Make one attempt. Return why it failed, or "" if the receiver responded with a 2xx status."""
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S), trust_env=True) as session,
+            session.post(
+                reveal(url), json=body, headers={"User-Agent": f"accord/{__version__}"}, allow_redirects=False
+            ) as response,
+        ):
+            return (
+                ""
+                if 200 <= response.status < 300
+                else f"the receiver responded with status {response.status}"
+            )
+    except TimeoutError:
+        return f"the receiver did not respond within {TIMEOUT_S:g} s"
+    except aiohttp.ClientSSLError:
+        return "the TLS handshake failed, or the receiver's certificate is not trusted"
+    except aiohttp.ClientConnectorError as error:
+        if isinstance(error.os_error, socket.gaierror):
+            return "the receiver's host name cannot be resolved"
+        return "cannot connect to the receiver" + (f": {os.strerror(error.errno)}" if error.errno else "")
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        return f"the request to the receiver failed ({type(error).__name__})"

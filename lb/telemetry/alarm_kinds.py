@@ -1,0 +1,451 @@
+"""The catalogue of alarms. Their names are a public interface, and the reference page is generated here."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+Severity = Literal["critical", "warning", "info"]
+CRITICAL: Final = "critical"
+WARNING: Final = "warning"
+INFO: Final = "info"
+SEVERITIES: Final = (CRITICAL, WARNING, INFO)
+
+GLITCH_S: Final = 3.0
+TRANSITION_S: Final = 11.0  # Longer than an election, a failover or the start of a process.
+PLANNED_WORK_S: Final = 300.0  # Longer than a reboot, or a reload of one member after another.
+
+
+class AlarmKind(NamedTuple):
+    """
+    What all alarms of one name have in common.
+
+    Attributes:
+        view: The dashboard view that has the details.
+        summary: What is wrong. Like `command`, it may contain `{subject}`, and `{upstream}` for the
+            part of the subject before a slash.
+        effect: What Accord does about it.
+        command: The command that the operator should run next.
+        notifies: Whether it is notified by default. It must be false if a client alone can raise it.
+        delay_s: How long it must last before it is notified.
+        topic: Alarms with the same topic and subject are one problem, which is notified once.
+        is_common: The other members see the problem too, so they do not list it as this member's.
+        has_status_line: `lb status` has its details in the section about the subject.
+    """
+
+    severity: Severity
+    view: str
+    summary: str
+    effect: str
+    command: str
+    notifies: bool = True
+    delay_s: float = GLITCH_S
+    topic: str = ""
+    is_common: bool = False
+    has_status_line: bool = False
+
+
+ALARMS: Final = {
+    "accept-paused": AlarmKind(
+        CRITICAL,
+        "clients",
+        summary="{subject} has reached limits.connections or its limit of file descriptors",
+        effect="New connections wait or are rejected",
+        command="lb client list",
+        notifies=False,
+    ),
+    "backend-degraded": AlarmKind(
+        WARNING,
+        "upstreams",
+        summary="Many recent requests to backend {subject} failed or were slow",
+        effect="The requests themselves may be the cause, so the backend stays in use",
+        command="lb backend list {upstream}",
+        notifies=False,
+        is_common=True,
+        has_status_line=True,
+        topic="backend",
+    ),
+    "backend-down": AlarmKind(
+        WARNING,
+        "upstreams",
+        summary="Backend {subject} fails its health check or has no usable address",
+        effect="Accord uses the other backends, if enough of them are healthy",
+        command="lb backend list {upstream}",
+        is_common=True,
+        has_status_line=True,
+        topic="backend",
+    ),
+    "backend-failing": AlarmKind(
+        WARNING,
+        "upstreams",
+        summary="Backend {subject} is failing",
+        effect="Accord keeps trying it with some requests, to notice a recovery",
+        command="lb backend list {upstream}",
+        has_status_line=True,
+        topic="backend",
+    ),
+    "backend-forced": AlarmKind(
+        INFO,
+        "upstreams",
+        summary="Backend {subject} is forced up or down",
+        effect="Accord ignores its health checks",
+        command="lb backend list {upstream}",
+        notifies=False,
+        has_status_line=True,
+    ),
+    "backend-slow": AlarmKind(
+        WARNING,
+        "upstreams",
+        summary="Backend {subject} is much slower than the others",
+        effect="It stays in use, with less traffic if the balancing algorithm considers load",
+        command="lb backend list {upstream}",
+        has_status_line=True,
+        topic="backend",
+    ),
+    "certificate-error": AlarmKind(
+        WARNING,
+        "sites",
+        summary="The certificate {subject} cannot be obtained or loaded",
+        effect="Accord keeps trying, and uses the previous certificate if there is one",
+        command="lb cert list",
+        is_common=True,
+        has_status_line=True,
+        delay_s=TRANSITION_S,
+    ),
+    "certificate-expiring": AlarmKind(
+        WARNING,
+        "sites",
+        summary="The certificate {subject} expires soon",
+        effect="Accord uses it until it is renewed or its file is replaced",
+        command="lb cert list",
+        is_common=True,
+        has_status_line=True,
+    ),
+    "certificate-invalid": AlarmKind(
+        CRITICAL,
+        "sites",
+        summary="The certificate {subject} has expired or is not valid yet",
+        effect="Accord still uses it, but clients reject it",
+        command="lb cert list",
+        is_common=True,
+        has_status_line=True,
+    ),
+    "certificate-pending": AlarmKind(
+        INFO,
+        "sites",
+        summary="The certificate {subject} has not been issued yet",
+        effect="Accord is ordering it",
+        command="lb cert list",
+        notifies=False,
+        has_status_line=True,
+    ),
+    "client-errors": AlarmKind(
+        WARNING,
+        "changes",
+        summary="{subject} returns at least three times its usual share of 4xx responses",
+        effect="Accord changes nothing; a removed route or a blocked client may be the cause",
+        command="lb events",
+        notifies=False,
+    ),
+    "clock-skew": AlarmKind(
+        WARNING,
+        "cluster",
+        summary="The members' clocks differ",
+        effect="Accord keeps serving, but the members may disagree about expiry times",
+        command="lb cluster status",
+        is_common=True,
+        has_status_line=True,
+        delay_s=TRANSITION_S,
+    ),
+    "cluster-conflict": AlarmKind(
+        CRITICAL,
+        "cluster",
+        summary="The instances disagree about the cluster's identity, store or registry",
+        effect="Each instance routes with its own copy of the registry",
+        command="lb cluster status",
+        is_common=True,
+        has_status_line=True,
+        delay_s=TRANSITION_S,
+    ),
+    "config-invalid": AlarmKind(
+        WARNING,
+        "instance",
+        summary="The config file of {subject} is invalid",
+        effect="The running config stays active, but a restart would fail",
+        command="lb check",
+        has_status_line=True,
+        topic="config",
+        delay_s=PLANNED_WORK_S,
+    ),
+    "configs-differ": AlarmKind(
+        WARNING,
+        "cluster",
+        summary="The members run different configs",
+        effect="Each member serves with its own config",
+        command="lb cluster status",
+        is_common=True,
+        delay_s=PLANNED_WORK_S,
+    ),
+    "disk-full": AlarmKind(
+        CRITICAL,
+        "instance",
+        summary="The disk that holds instance.data_dir on {subject} is full or nearly full",
+        effect="Accord keeps serving, but may be unable to store changes",
+        command="df -h",
+    ),
+    "disk-slow": AlarmKind(
+        WARNING,
+        "cluster",
+        summary="Each write to the cluster log on {subject} takes over 500 ms",
+        effect="Accord keeps serving, but changes are delayed",
+        command="lb cluster status",
+        delay_s=PLANNED_WORK_S,
+    ),
+    "held-back": AlarmKind(
+        WARNING,
+        "instance",
+        summary="A token, upstream or member exceeds its share of a limit on {subject}",
+        effect="Accord delays or refuses its API requests, health checks or DNS lookups",
+        command="lb status",
+        notifies=False,
+    ),
+    "hosts-failing": AlarmKind(
+        WARNING,
+        "sites",
+        summary="Some runtime host names are inactive, or lack a certificate or a usable backend",
+        effect="Accord keeps serving the other names",
+        command="lb host list",
+        notifies=False,
+        is_common=True,
+        has_status_line=True,
+    ),
+    "instance-slow": AlarmKind(
+        WARNING,
+        "cluster",
+        summary="An instance responds much more slowly than the others",
+        effect="It keeps serving",
+        command="lb status",
+        notifies=False,
+        is_common=True,
+        has_status_line=True,
+    ),
+    "leases-expired": AlarmKind(
+        WARNING,
+        "upstreams",
+        summary="Many leases in upstream {subject} have expired together",
+        effect="Accord keeps using these backends, and removes them one at a time",
+        command="lb backend list {upstream}",
+        is_common=True,
+        has_status_line=True,
+        delay_s=TRANSITION_S,
+    ),
+    "log-dropped": AlarmKind(
+        WARNING,
+        "instance",
+        summary="{subject} cannot write all access log lines",
+        effect="Accord drops the lines instead of delaying requests",
+        command="lb status",
+        notifies=False,
+    ),
+    "log-stale": AlarmKind(
+        WARNING,
+        "instance",
+        summary="{subject} cannot reopen a log file after its rotation",
+        effect="Accord keeps writing to the rotated file",
+        command="lb status",
+    ),
+    "maintenance": AlarmKind(
+        INFO,
+        "sites",
+        summary="Site {subject} is in maintenance mode",
+        effect="Accord responds with the maintenance page",
+        command="lb maintenance off {subject}",
+        notifies=False,
+        has_status_line=True,
+    ),
+    "member-down": AlarmKind(
+        CRITICAL,
+        "cluster",
+        summary="Member {subject} does not respond",
+        effect="The other members keep serving",
+        command="lb cluster status",
+        is_common=True,
+        has_status_line=True,
+        topic="member",
+        delay_s=TRANSITION_S,
+    ),
+    "member-missing": AlarmKind(
+        WARNING,
+        "cluster",
+        summary="{subject} is listed in cluster.members, but is not a member",
+        effect="The cluster works without it",
+        command="lb cluster status",
+        is_common=True,
+        has_status_line=True,
+        topic="member",
+        delay_s=PLANNED_WORK_S,
+    ),
+    "member-stopped": AlarmKind(
+        WARNING,
+        "cluster",
+        summary="Member {subject} was stopped and has not returned",
+        effect="The other members keep serving",
+        command="lb cluster status",
+        is_common=True,
+        has_status_line=True,
+        topic="member",
+        delay_s=PLANNED_WORK_S,
+    ),
+    "no-primary": AlarmKind(
+        CRITICAL,
+        "upstreams",
+        summary="Upstream {subject} has no primary",
+        effect="Client connections wait, and then fail",
+        command="lb backend list {upstream} --per-instance",
+        delay_s=TRANSITION_S,
+    ),
+    "no-quorum": AlarmKind(
+        CRITICAL,
+        "cluster",
+        summary="{subject} is not part of a quorum",
+        effect="It routes with the last known backends, and refuses changes",
+        command="lb cluster status",
+        is_common=True,
+        has_status_line=True,
+        delay_s=TRANSITION_S,
+    ),
+    "not-ready": AlarmKind(
+        WARNING,
+        "instance",
+        summary="{subject} is not ready for traffic",
+        effect="Its readiness probe fails",
+        command="lb status",
+        has_status_line=True,
+        delay_s=PLANNED_WORK_S,
+    ),
+    "notify-failed": AlarmKind(
+        WARNING,
+        "instance",
+        summary="{subject} cannot deliver notifications",
+        effect="Accord retries each one for an hour",
+        command="lb notify test",
+        notifies=False,
+    ),
+    "overloaded": AlarmKind(
+        CRITICAL,
+        "clients",
+        summary="A worker of {subject} cannot keep up with its clients",
+        effect="Accord serves the heaviest clients last, and may reject requests",
+        command="lb client list",
+        notifies=False,
+    ),
+    "plugin-disabled": AlarmKind(
+        CRITICAL,
+        "requests",
+        summary="Plugin {subject} has failed five times within 10 s",
+        effect="Accord disables it for 30 s",
+        command="lb plugin list",
+        notifies=False,
+    ),
+    "primary-disputed": AlarmKind(
+        CRITICAL,
+        "upstreams",
+        summary="The instances may disagree about the primary of upstream {subject}",
+        effect="Connections may fail, or reach different backends",
+        command="lb status",
+        delay_s=TRANSITION_S,
+    ),
+    "proxy-list": AlarmKind(
+        WARNING,
+        "instance",
+        summary="A trusted_proxies_file on {subject} is missing, empty or invalid",
+        effect="Accord uses its last valid list",
+        command="lb status",
+    ),
+    "reload-failed": AlarmKind(
+        WARNING,
+        "instance",
+        summary="The last reload of {subject} failed",
+        effect="The previous config stays active",
+        command="lb status",
+        has_status_line=True,
+        topic="config",
+    ),
+    "requests-failed": AlarmKind(
+        INFO,
+        "requests",
+        summary="Some recent requests on {subject} failed",
+        effect="Accord has recorded the reason for each",
+        command="lb status",
+        notifies=False,
+        has_status_line=True,
+    ),
+    "requests-queued": AlarmKind(
+        INFO,
+        "upstreams",
+        summary="The backends of upstream {subject} are unavailable or at their limit",
+        effect="Requests wait in the queue, and are rejected if it is full",
+        command="lb backend list {upstream}",
+        notifies=False,
+        has_status_line=True,
+    ),
+    "restart-needed": AlarmKind(
+        INFO,
+        "instance",
+        summary="The config of {subject} has changes that need a restart",
+        effect="The previous values stay active",
+        command="lb status",
+        notifies=False,
+        has_status_line=True,
+    ),
+    "spans-dropped": AlarmKind(
+        WARNING,
+        "instance",
+        summary="{subject} cannot export all trace spans",
+        effect="Accord drops the spans instead of delaying requests",
+        command="journalctl -u lb -p warning",
+        notifies=False,
+    ),
+    "two-primaries": AlarmKind(
+        CRITICAL,
+        "upstreams",
+        summary="Several backends of upstream {subject} claim to be the primary",
+        effect="Accord connects to at most one of them",
+        command="lb backend list {upstream} --per-instance",
+        delay_s=TRANSITION_S,
+    ),
+    "unknown-proxy": AlarmKind(
+        WARNING,
+        "requests",
+        summary="A proxy that is not in trusted_proxies sends X-Forwarded-Proto to listener {subject}",
+        effect="Accord ignores the header, so backends treat those requests as plain HTTP",
+        command="lb status",
+        notifies=False,
+    ),
+    "upgrade-failed": AlarmKind(
+        CRITICAL,
+        "instance",
+        summary="The last upgrade of {subject} failed",
+        effect="The previous version keeps serving, but may be unable to replace a process that crashes",
+        command="lb status",
+        has_status_line=True,
+    ),
+    "upstream-down": AlarmKind(
+        CRITICAL,
+        "upstreams",
+        summary="Upstream {subject} has too few usable backends",
+        effect="In panic mode, Accord tries the unhealthy backends; otherwise, requests fail",
+        command="lb backend list {upstream}",
+        is_common=True,
+        has_status_line=True,
+    ),
+    "workers-down": AlarmKind(
+        CRITICAL,
+        "instance",
+        summary="Some workers of {subject} are not running",
+        effect="Accord keeps restarting them",
+        command="journalctl -u lb -p warning",
+        is_common=True,
+        has_status_line=True,
+        delay_s=TRANSITION_S,
+    ),
+}
