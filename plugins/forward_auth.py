@@ -67,7 +67,7 @@ CHECKS_MAX_S = 28.0  # For all calls for one request; a hook may take 30 s. Not 
 # Many servers reject larger request headers, and not all of them do so with a response.
 OPEN_HEADER_BYTES_MAX: Final = 8 * 1024
 CONCURRENT_MAX: Final = 10_000
-CALLS_MAX: Final = 32  # For one request. Each reading of its path needs one call.
+CALLS_MAX: Final = 48  # For one request. Each reading needs a call, and a file name with `.;#` can have 20.
 RETRY_AFTER_S: Final = 1
 LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged failures.
 NOT_FORWARDED: Final = frozenset(

@@ -18,9 +18,11 @@ from typing import Final
 
 from lb.http.header_policy import punctuation_to_dashes
 from lb.http.paths import percent_decode_lines
+from lb.http.work_budget import STEP_WORK, charge
 
 NAMES_CACHED_MAX: Final = 4096  # Folded names. They come from the config.
 SEARCHES_MAX: Final = 4  # Names that are searched for in the whole text before it is split anyway.
+_FIELD_WORK: Final = 300  # For each separator, in the unit of `work_budget`.
 
 _FOLDING: Final = bytes(
     byte if byte in b"\r\n:" or byte > 127 else punctuation_to_dashes(bytes([byte]).lower())[0]
@@ -31,7 +33,9 @@ _HEADER: Final = re.compile(rb"\n([^:\r\n]*+):[ \t]*+([^\r]*+)")
 _COOKIE: Final = re.compile(rb";[ \t=]*+([^;=]*+)=?[ \t]*+([^;]*+)")
 _PARAMETER: Final = re.compile(rb"&([^&=]*+)=?([^&]*+)")
 # Older parsers also separate cookies with a comma or a space, and query parameters with a semicolon.
-_EMBEDDED_COOKIE: Final = re.compile(rb'(?<![;," \t])[," \t]++([^;,=" \t]++)[ \t]*+=[ \t]*+([^;, \t]*+)')
+_EMBEDDED_COOKIE: Final = re.compile(
+    rb'[," \t](?<![;," \t].)[," \t]*+([^;,=" \t]++)[ \t]*+=[ \t]*+([^;, \t]*+)'
+)
 _EMBEDDED_PARAMETER: Final = re.compile(rb";([^&;=]*+)=?([^&;]*+)")
 
 
@@ -46,6 +50,7 @@ class FoldedFields:
     __slots__ = ("_by_depth", "_folded_text", "_patterns", "_searches", "_text")
 
     def __init__(self, text: bytes, patterns: tuple[re.Pattern[bytes], ...]) -> None:
+        charge(STEP_WORK + 3 * len(text))
         self._text = text
         self._patterns = patterns  # Each match has a name and a value.
         self._folded_text = _fold_text(_decode_names(text))
@@ -81,9 +86,13 @@ class FoldedFields:
 
     def _split(self, depth: int) -> tuple[list[bytes], set[bytes], list[bytes]]:
         """Return the folded names, the same as a set, and the values."""
+        text = self._text
+        # Only headers have line feeds. Cookies and queries begin with their main separator.
+        fields = text.count(b"\n") or text.count(text[:1]) + max(text.count(b"="), text.count(b";"))
+        charge(12 * len(text) + _FIELD_WORK * fields)
         pairs: list[tuple[bytes, bytes]] = []
         for pattern in self._patterns:
-            pairs += pattern.findall(self._text)
+            pairs += pattern.findall(text)
         names = _fold_lines(_decode_names(b"\n".join([b"", *map(itemgetter(0), pairs)])), depth)
         return names, set(names), list(map(itemgetter(1), pairs))
 

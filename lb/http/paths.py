@@ -19,21 +19,23 @@ from functools import lru_cache
 from itertools import product
 from string import hexdigits
 from typing import Final
+from urllib.parse import quote
 
 from lb.errors import ClientError
-from lb.http.work_budget import STEP_WORK, charge, current_budget
+from lb.http.work_budget import STEP_WORK, charge, charge_once, current_budget
 
 # An ACME HTTP-01 challenge. The token is base64url with at least 128 bits (RFC 8555 8.1, 8.3).
 ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
 # Routing, each plugin and static files all ask for the forms of the same path, one after the other.
 PATHS_CACHED_MAX: Final = 4
-# Work per byte, in the unit of `work_budget`.
-_DECODING_WORK: Final = 3
-_SUBSTITUTION_WORK: Final = 8
-_ESCAPE_WORK: Final = 80  # For each escape that Python code replaces.
+# In the unit of `work_budget`: the work where a search with `re` stops, and where a replacement is made.
+_STOP_WORK: Final = 25
+_REPLACEMENT_WORK: Final = 80
 DECODINGS_MAX: Final = 3  # How often a chain of servers is assumed to decode a path.
 PATH_LITERALS: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).
 _MALFORMED_ESCAPE = re.compile(r"%(?![0-9A-Fa-f][0-9A-Fa-f])")
+# An escape that the normal form spells differently: in lower case, or for an unreserved character.
+_ABNORMAL_ESCAPE: Final = re.compile(r"%(?![0189A-F][0-9A-F]|2[0-9A-CF]|3[A-F]|[46]0|5[B-E]|7[B-DF])")
 _PARAMETERS = re.compile(r";[^/]*")
 _AMBIGUOUS_ESCAPE = re.compile(
     r"%(?:2[35F]|5C|3[BF]|C0%A[EF]|C1%9C|E0%80%A[EF]|0[9A-D]|20(?:[./%;\\]|\Z|(?<=/%20)))"
@@ -115,7 +117,15 @@ def normalise_path(target_path: str) -> str:
     """
     if target_path[:1] != "/":
         raise ClientError(400, "the path does not begin with /")
-    return _normalise_cached(target_path) if _has_special_syntax(target_path) else target_path
+    if not _has_special_syntax(target_path):
+        return target_path
+    charge_once("normalise", target_path, 3 * scan_work(target_path))
+    return _normalise_cached(target_path)
+
+
+def scan_work(path: str) -> int:
+    """Return the work of one pass over a path with `re`, which stops at each escape, slash or dot."""
+    return STEP_WORK // 4 + len(path) + _STOP_WORK * (path.count("%") + path.count("/") + path.count("."))
 
 
 def _has_special_syntax(path: str) -> bool:
@@ -134,7 +144,7 @@ def _normalise_cached(path: str) -> str:
         if has_dot_segment(path) and _ENCODED_DOT_SEGMENT.search(path):
             # A server that resolves before it decodes takes only some of them for dot segments.
             raise ClientError(400, "the path has both encoded and plain dot segments", _RESOLVE_HINT)
-        path = _replace_escapes(path, _NORMAL_ESCAPES)
+        path = _normalise_escapes(path)
     if "." in path:
         terminated = path.replace("%2F", "\\").replace("%5C", "\\") + "/"
         if ("\\" in terminated or ";" in terminated) and _HIDDEN_DOTS.search(terminated):
@@ -170,6 +180,10 @@ def _reveal_separators(path: str) -> bytes:
         for escapes, char in _OVERLONG_UTF8:
             data = data.replace(percent_decode(escapes), char.encode())
     return data.translate(_UNIFORM_SEPARATORS, _WHITESPACE.encode())
+
+
+def _normalise_escapes(path: str) -> str:
+    return _replace_escapes(path, _NORMAL_ESCAPES) if _ABNORMAL_ESCAPE.search(path) else path
 
 
 def _replace_escapes(path: str, table: dict[str, str]) -> str:
@@ -222,6 +236,13 @@ def percent_decode(text: str) -> bytes:
     return _decode_escapes(text.encode())
 
 
+def percent_encode(text: str | bytes, safe: str = PATH_LITERALS) -> str:
+    """Encode all but the unreserved and the `safe` characters, and charge that to the request's budget."""
+    encoded = quote(text, safe=safe)
+    charge(STEP_WORK + (3 if len(encoded) == len(text) else _STOP_WORK) * len(text))
+    return encoded
+
+
 def _decode_escapes(data: bytes) -> bytes:
     return codecs.escape_decode(data.replace(b"\\", b"\\\\").replace(b"%", b"\\x"), "replace")[0]
 
@@ -230,13 +251,16 @@ def percent_decode_lines(lines: bytes) -> bytes:
     """Percent-decode lines, without creating new ones."""
     if b"%" not in lines:
         return lines
+    charge(4 * len(lines) + _REPLACEMENT_WORK * lines.count(b"%"))
     return percent_decode(_LITERAL_PERCENT.sub("%25", lines.decode(errors="replace")))
 
 
 def is_ambiguous_path(path: str) -> bool:
     """Whether some servers may interpret a normalised path as a different path."""
-    if "%" in path and _AMBIGUOUS_ESCAPE.search(path):
-        return True  # Escapes of ordinary non-ASCII letters do not match.
+    if "%" in path:
+        charge(4 * len(path))
+        if _AMBIGUOUS_ESCAPE.search(path):
+            return True  # Escapes of ordinary non-ASCII letters do not match.
     return ";" in path or "\\" in path or "./" in path or path[-1:] == "."
 
 
@@ -246,6 +270,7 @@ def shared_prefix(path: str) -> str:
 
     The path need not be normalised, but `normalise_path` must accept it.
     """
+    charge(scan_work(path))
     if "/../" in path.replace("%2e", ".").replace("%2E", ".") + "/":
         return ""
     plain = _PLAIN_SEGMENTS.match(path)
@@ -281,8 +306,8 @@ def unmerged_readings(path: str) -> tuple[str, ...]:
 
 
 def _find_readings(path: str) -> tuple[str, ...]:
-    charge(_ESCAPE_WORK * path.count("%"))
-    pending = [_replace_escapes(path, _NORMAL_ESCAPES)]
+    charge(scan_work(path))
+    pending = [_normalise_escapes(path)]
     readings = dict.fromkeys(pending)
     while pending:
         for reading in _after_one_step(pending.pop()):
@@ -295,19 +320,19 @@ def _find_readings(path: str) -> tuple[str, ...]:
 def _after_one_step(path: str) -> list[str]:
     """Return the result of each step that a server may take next."""
     results: list[str] = []
-    substitution = STEP_WORK // 2 + _SUBSTITUTION_WORK * len(path)
-    charge(3 * substitution)
+    scan = scan_work(path)
+    charge(2 * scan + 4 * len(path))
     for trigger, steps in _OPTIONAL_STEPS:
         if trigger.search(path):
-            charge(len(steps) * substitution)
+            charge(min(len(steps), 2) * scan)
             results += [pattern.sub(replacement, path) or "/" for pattern, replacement in steps]
     if "%25" in path:
-        charge(substitution + _ESCAPE_WORK * path.count("%"))
-        results.append(_replace_escapes(_ESCAPED_PERCENT.sub("%", path), _NORMAL_ESCAPES))
+        charge(scan + _REPLACEMENT_WORK * path.count("%"))
+        results.append(_normalise_escapes(_ESCAPED_PERCENT.sub("%", path)))
     if "%C" in path or "%E0" in path:
         results.append(_decode_overlong_utf8(path))
-    if "%20" in path:
-        charge(2 * substitution)
+    if "%20." in path or "%20/" in path or path.endswith("%20"):
+        charge(_STOP_WORK * len(path))
         results.append(_TRAILING_DOTS_AND_SPACES.sub("", path))
     return results
 
@@ -320,7 +345,7 @@ def _decode_overlong_utf8(path: str) -> str:
 
 def decode_punctuation(path: str) -> str:
     """Decode the punctuation that a normalised path may also contain literally (RFC 3986 3.3)."""
-    charge(STEP_WORK + _SUBSTITUTION_WORK * len(path))
+    charge(STEP_WORK + 7 * len(path))
     for escape, char in _PUNCTUATION_ESCAPES:
         path = path.replace(escape, char)
     return path
@@ -328,7 +353,7 @@ def decode_punctuation(path: str) -> str:
 
 def decode_path(path: str) -> str:
     """Decode all escapes of a normalised path, as most backends do before they route it."""
-    charge(STEP_WORK // 2 + _DECODING_WORK * len(path))
+    charge(STEP_WORK // 2 + 5 * len(path))
     return percent_decode(path).decode(errors="replace")
 
 
@@ -356,7 +381,10 @@ def split_at_script(path: str, name: str) -> tuple[str, str]:
 
 def strip_path_params(path: str) -> str:
     """Strip parameters from a normalised path as servlet containers do: `/a;b=c/d` gives `/a/d`."""
-    return _merge_slashes(_PARAMETERS.sub("", path)) if ";" in path else path
+    if ";" not in path:
+        return path
+    charge(3 * scan_work(path))
+    return _merge_slashes(_PARAMETERS.sub("", path))
 
 
 def normalise_aggressively(path: str) -> str:
@@ -367,7 +395,10 @@ def normalise_aggressively(path: str) -> str:
     parameters. It also removes trailing dots (as Windows does) and trailing whitespace (as `$` and
     `strip` often do) from each segment. Only unusual paths such as `/a%2Fb` change.
     """
-    return _normalise_aggressively(path) if is_ambiguous_path(path) else path
+    if not is_ambiguous_path(path):
+        return path
+    charge_once("normalise aggressively", path, 4 * scan_work(path))
+    return _normalise_aggressively(path)
 
 
 @lru_cache(maxsize=PATHS_CACHED_MAX)

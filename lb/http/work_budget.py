@@ -31,13 +31,15 @@ class WorkBudget:
 
     Attributes:
         spent: The work so far, which can be above `WORK_MAX` once the request has been refused.
+        paid: The arguments of the earlier calls of `charge_once`.
         readings: The readings of each path that the request has already paid for.
     """
 
-    __slots__ = ("_tokens", "readings", "spent")
+    __slots__ = ("_tokens", "paid", "readings", "spent")
 
     def __init__(self) -> None:
         self.spent = 0
+        self.paid: dict[tuple[str, str], None] = {}
         self.readings: dict[str, tuple[str, ...]] = {}
         self._tokens: list[Token[WorkBudget | None]] = []
 
@@ -69,6 +71,18 @@ def charge(work: int) -> None:
         budget.spent += work
         if budget.spent > WORK_MAX:
             raise ClientError(400, TOO_MUCH_WORK)
+
+
+def charge_once(operation: str, text: str, work: int) -> None:
+    """
+    Like `charge`, for an operation that remembers its result for `text`.
+
+    The request pays in full even if an earlier one has left the result, so its fate depends on no other.
+    """
+    budget = _ACTIVE.get()
+    if budget is not None:
+        charge(2 * len(text) if (operation, text) in budget.paid else work)
+        budget.paid[operation, text] = None
 
 
 def charge_rules(count: int) -> None:

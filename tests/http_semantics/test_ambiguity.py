@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
-from http_semantics.test_loose_paths import ADMIN, LIMIT, REJECTED, STAFF, selected, with_default_upstream
+from http_semantics.test_loose_paths import (
+    ADMIN,
+    COMPRESS,
+    LIMIT,
+    REJECTED,
+    STAFF,
+    selected,
+    with_default_upstream,
+)
 from http_semantics.test_path_readings import (
     MANY_READINGS,
     OPEN,
@@ -20,7 +28,7 @@ from lb.errors import ClientError
 from lb.http.access.ambiguity import PathReadings
 from lb.http.paths import normalise_path
 from lb.http.routes.routing import Router
-from lb.model import Files, Respond, Route
+from lb.model import Files, PluginUse, Respond, Route, RouteCache
 
 FILES: Final = replace(OPEN, upstream=None, files=Files("/srv/site"))
 SHOP: Final = route("shop", "/shop")
@@ -85,6 +93,38 @@ def test_parameters_are_ignored_if_that_selects_another_route() -> None:
 def test_ignoring_parameters_never_skips_a_plugin_or_maintenance_mode(own: Route) -> None:
     with pytest.raises(ClientError, match="matches two routes"):
         readings(router_for(own, replace(SHOP, upstream="shop"))).disambiguate("/shop;v=1")
+
+
+@pytest.mark.parametrize(
+    ("site", "images", "expected"),
+    [
+        ({}, {}, "images"),
+        ({"files": Files("/a")}, {"files": Files("/a", cache_control="max-age=9")}, "images"),
+        ({}, {"plugins": (COMPRESS,)}, "images"),
+        ({"plugins": STAFF.plugins}, {"plugins": STAFF.plugins}, "images"),
+        ({"plugins": (COMPRESS,)}, {"plugins": (LIMIT,)}, "images"),
+        ({"plugins": (LIMIT,)}, {}, "open"),
+        ({"plugins": (COMPRESS,)}, {}, "open"),
+        ({}, {"cache": RouteCache()}, "open"),
+        ({}, {"upstream": "other"}, REJECTED),
+        ({"files": Files("/a")}, {"files": Files("/b")}, REJECTED),
+        ({}, {"plugins": (PluginUse("rewrite", "route.a", "closed", "{}"),)}, REJECTED),
+        ({"plugins": STAFF.plugins}, {}, REJECTED),
+        ({}, {"plugins": STAFF.plugins}, REJECTED),
+        ({"skips_maintenance": False}, {}, REJECTED),
+    ],
+)
+def test_readings_may_match_routes_with_the_same_protection_and_destination(
+    site: dict[str, Any], images: dict[str, Any], expected: str
+) -> None:
+    router = router_for(replace(OPEN, **site), replace(route("images", r"~\.jpg$"), **images))
+
+    assert selected(router, "/Rome%3B%20day%201.jpg") == expected
+
+
+@pytest.mark.parametrize("path", ["/a@b%2Fc", "/a%40b/c", "/a@b./c", "/a@b;v/c"])
+def test_an_accepted_spelling_avoids_no_plugin(path: str) -> None:
+    assert selected(router_for(OPEN, replace(route("user", "/a@b/"), plugins=(COMPRESS,))), path) == "user"
 
 
 def test_route_that_names_a_parameter_keeps_its_requests() -> None:

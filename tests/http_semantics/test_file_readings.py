@@ -9,7 +9,7 @@ import pytest
 from http_semantics.test_loose_paths import FILTER, LIMIT, REJECTED, STAFF, selected, with_default_upstream
 from http_semantics.test_path_readings import OPEN, deny, forwarded_path, route, router_for
 from lb.http.access.file_readings import FILE_NAMES_MAX
-from lb.model import NO_ROUTE, Files, Respond, Route
+from lb.model import NO_ROUTE, FastCgi, Files, Respond, Route
 
 
 @pytest.mark.parametrize(
@@ -183,3 +183,49 @@ def test_a_rule_for_one_name_counts_only_if_it_would_protect_the_request(narrow:
     router = router_for(OPEN, route("login", "~^/reports/[^/]+$", login=True), narrow)
 
     assert selected(router, "/reports/d.sql/x") == "open"
+
+
+@pytest.mark.parametrize(
+    ("pattern", "protected", "unaffected"),
+    [
+        ("/a/", ["/index.php/a/x", "/index.phpa/x", "/Index.PHP/A"], ["/index.php/ab", "/b/index.php/a"]),
+        ("/a/b", ["/index.php/a%2Fb", "/index.php%2Fa/b", "/index.php/a;v/b"], ["/index.php/a%2Fc"]),
+        ("=/blog/a", ["/blog/index.php/a", "/blog/index.php/a%3Fx"], ["/blog/index.php", "/blog/b.php/a"]),
+        ("~^/[^/.]+$", ["/index.php/a"], ["/index.php/a/b"]),
+        ("/index.php/a/b", ["/a/b", "/A/b/c", "/a/b%2Fc", "/index.phpa/b"], ["/a", "/index.php/a"]),
+        (r"~^/blog/index\.php/a", ["/blog/a"], ["/a", "/news/a"]),
+        (r"~^/index\.php/.", ["/index.php/a"], ["/a"]),
+    ],
+)
+def test_a_rule_covers_its_page_with_and_without_the_front_controller(
+    pattern: str, protected: list[str], unaffected: list[str]
+) -> None:
+    for rule in (deny(pattern), route("login", pattern, login=True)):
+        router = router_for(OPEN, rule)
+
+        assert {path: selected(router, path) for path in protected} == dict.fromkeys(protected, rule.name)
+        assert [forwarded_path(router, path) for path in unaffected] == unaffected
+
+
+def test_the_page_after_the_front_controller_only_adds_protection() -> None:
+    assert selected(router_for(STAFF, route("open", "/a/")), "/index.php/a/") == "staff"
+    assert forwarded_path(router_for(OPEN, deny("/a/")), "/index.php/a/../b") == "/index.php/b"
+
+
+def test_a_public_route_below_the_front_controller_keeps_narrower_rules() -> None:
+    router = router_for(STAFF, route("open", "/index.php/share/"), deny("/share/secret"))
+
+    assert [selected(router, f"/index.php/share/{each}") for each in ("a", "secret")] == ["open", "deny"]
+
+
+def test_a_rate_limit_covers_its_page_after_the_front_controller() -> None:
+    router = router_for(OPEN, replace(route("login", "=/login"), plugins=(LIMIT,)))
+
+    assert selected(router, "/index.php/login") == "login"
+
+
+@pytest.mark.parametrize(("fallback", "expected"), [("index.php", "open"), ("app.php", "deny"), ("", "deny")])
+def test_only_the_pages_of_the_fallback_are_left_to_the_file_guards(fallback: str, expected: str) -> None:
+    router = router_for(replace(OPEN, fastcgi=FastCgi(fallback=fallback)), deny("/a/"))
+
+    assert selected(router, "/index.php/a/") == expected

@@ -58,8 +58,8 @@ CANDIDATES_MAX = 1_000  # Maximum number of backends listed in one response.
 HEADERS_MAX = 100
 BLOCKED_REASON = "the client is temporarily blocked; see `lb client list`"
 LOOSE_MATCH_NOTE = (
-    "protection ignores letter case, percent-encoding, a final slash, the name of an index file"
-    " and the text after a file's name"
+    "protection ignores letter case, percent-encoding, a final slash, the name of an index file,"
+    " /index.php and the text after a file's name"
 )
 
 Headers = Sequence[tuple[str, str]]

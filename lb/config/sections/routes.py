@@ -204,7 +204,7 @@ class RouteMatch(Section):
     path: OneOrMany[Annotated[str, PathPattern()]] = setting(
         list,
         'Match only requests for these paths: "/v1" is a prefix of whole path segments, "=/x" is'
-        ' an exact match, and "~^/x$" is a regular expression. The request path is normalised'
+        ' an exact match, and "~^/x$" is an RE2 regular expression. The request path is normalised'
         " before matching.",
         "/v1/",
         ["/v1/", "/v2/"],

@@ -27,7 +27,6 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
-from urllib.parse import quote
 
 from lb.errors import ClientError
 from lb.http.access.file_readings import find_avoided_file_routes, front_controller_page
@@ -35,13 +34,15 @@ from lb.http.access.loose_paths import apply_protection, apply_rate_limits, find
 from lb.http.files.static_paths import mount_prefix
 from lb.http.message import RequestHead
 from lb.http.paths import (
-    PATH_LITERALS,
     decode_path,
     decode_punctuation,
     is_ambiguous_path,
     is_restructured,
     normalise_aggressively,
+    normalise_path,
     path_readings,
+    percent_encode,
+    scan_work,
     shared_prefix,
     strip_path_params,
     unmerged_readings,
@@ -98,6 +99,8 @@ def route_request(
     if not (has_rules or other_hosts or "%" in path or is_ambiguous_path(path)) and method.isupper():
         return router.find(listener, host, path, method, values.get)
     with current_budget() if head is None else head.work_budget():
+        if head is not None and not head.normalised and head.target[:1] == b"/":
+            normalise_path(head.target.partition(b"?")[0].decode("ascii"))  # This pays for the caller's work.
         match = PathReadings(router, listener, host, method, values.get).route(path)
         if match.kind is not MatchKind.FORWARD:
             return match
@@ -147,11 +150,15 @@ class PathReadings:
             ClientError: Another interpretation of the path (see `disambiguate`), or the upper-case
                 method, would select other protection or another destination, or the budget is used up.
         """
-        match = self._route_strictly(path)
+        is_ambiguous = is_ambiguous_path(path)
+        match = self._route_strictly(path, is_ambiguous=is_ambiguous)
+        has_readings = is_ambiguous and match.may_reach_backend and self._depends_on_reading(path)
+        if has_readings:
+            self._check_readings(path, match)
         if match.kind is MatchKind.FORWARD and self._router.has_protection:
-            match = self._with_protection(path, match)
+            match = self._with_protection(path, match, has_readings=has_readings)
         if self._router.has_limited_paths and match.may_reach_backend:
-            if is_ambiguous_path(path):  # First, because this reading may match a more specific route.
+            if is_ambiguous:  # First, because this reading may match a more specific route.
                 match = self._with_rate_limits(normalise_aggressively(path), match)
             match = self._with_rate_limits(path, match)
         return match
@@ -164,11 +171,12 @@ class PathReadings:
             match = apply_rate_limits(tables, page, method, self._values, match, router.maintenance)
         return apply_rate_limits(tables, path, method, self._values, match, router.maintenance)
 
-    def _with_protection(self, path: str, match: Match) -> Match:
+    def _with_protection(self, path: str, match: Match, *, has_readings: bool) -> Match:
         avoided = self._find_avoided(path, match)
-        if is_ambiguous_path(path) and match.may_reach_backend and self._depends_on_reading(path):
+        if has_readings:
+            unprotected: set[str] = set()
             for reading in unmerged_readings(path)[1:]:
-                avoided += self._find_avoided(reading, match)
+                avoided += self._find_avoided(reading, match, unprotected)
         return apply_protection(match, avoided, self._router.maintenance) if avoided else match
 
     def disambiguate(self, path: str) -> str:
@@ -184,7 +192,7 @@ class PathReadings:
         match = self._find(path)
         stripped = strip_path_params(path)
         if match.site:
-            for reading in (path, stripped, normalise_aggressively(path)):
+            for reading in dict.fromkeys((path, stripped, normalise_aggressively(path))):
                 if self._find(reading).is_denied:
                     return reading
         if match.route_has_ambiguous_chars:
@@ -276,16 +284,13 @@ class PathReadings:
         path, prefix = decode_path(received), mount_prefix(route.mount_path)
         pages = {path.removeprefix(decode_path(prefix)), "/" + path.partition(".php")[2].removeprefix("/")}
         return any(
-            self._router.maintenance.bypasses(
-                match, self._find_as_backend(start + quote(page, safe=PATH_LITERALS))
-            )
+            self._router.maintenance.bypasses(match, self._find_as_backend(start + percent_encode(page)))
             for start in {"", prefix}
             for page in pages
             if "//" in page
         )
 
-    def _route_strictly(self, normal: str) -> Match:
-        is_ambiguous = is_ambiguous_path(normal)
+    def _route_strictly(self, normal: str, *, is_ambiguous: bool) -> Match:
         path = self.disambiguate(normal) if is_ambiguous else normal
         own = match = self._find(path)
         if is_ambiguous and not own.is_denied and not own.route_has_ambiguous_chars:
@@ -294,15 +299,13 @@ class PathReadings:
             decoded = decode_punctuation(path)
             if decoded != path:
                 # Most backends decode `%40` to `@`, so it must not avoid a route for `/@staff/`.
-                other = self._route_strictly(decoded)
+                other = self._route_strictly(decoded, is_ambiguous=is_ambiguous)
                 if other.is_denied:
                     return other
                 if not own.route_has_encoded_punctuation:
                     match = self._choose(match, other, AMBIGUOUS_ENCODING)
         if not self._method.isupper() and not own.is_equivalent(self._find_as_backend(path)):
             raise ClientError(400, f"method names are case-sensitive: use {self._method.upper()}")
-        if is_ambiguous and match.may_reach_backend and self._depends_on_reading(normal):
-            self._check_readings(normal, match)
         return match
 
     def _check_readings(self, path: str, match: Match) -> None:
@@ -319,13 +322,15 @@ class PathReadings:
                     ):
                         raise ClientError(400, AMBIGUOUS_PATH)
 
-    def _find_avoided(self, path: str, match: Match) -> list[Match]:
+    def _find_avoided(self, path: str, match: Match, unprotected: set[str] | None = None) -> list[Match]:
         """Return the routes whose protection `match` lacks, in the readings that only add protection."""
         tables, method = self._router.tables_for_host(self._listener, self._host), self._method.upper()
         maintenance = self._router.maintenance
         avoided = find_avoided_routes(tables, path, method, self._values, match, maintenance)
         if match.may_reach_backend:  # `file_guards` protects the files that Accord serves itself.
-            avoided += find_avoided_file_routes(tables, path, method, self._values, match, maintenance)
+            avoided += find_avoided_file_routes(
+                tables, path, method, self._values, match, maintenance, unprotected
+            )
         return avoided
 
     def _depends_on_reading(self, path: str) -> bool:
@@ -375,4 +380,5 @@ def _deliberate_readings(match: Match, path: str, reading: str) -> Sequence[str]
 
 def _segments(path: str) -> list[str]:
     """Return the segments of a path that are not empty, however the slashes between them are spelled."""
+    charge(3 * scan_work(path))
     return [each for each in _ENCODED_SLASH.sub("/", path).replace("\\", "/").split("/") if each]

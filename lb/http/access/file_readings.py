@@ -43,25 +43,34 @@ def find_avoided_file_routes(
     values: ValueLookup,
     match: Match,
     maintenance: SitesInMaintenance,
+    unprotected: set[str] | None = None,
 ) -> list[Match]:
     """
     Return the routes that protect a file which a backend may serve for a path, and that a request avoids.
 
-    The arguments are those of `find_avoided_routes`.
+    The arguments are those of `find_avoided_routes`. The readings of one path mostly name the same files, so
+    calls that differ only in `path` can share the set `unprotected`, which collects the files without a rule.
     """
     may_protect_index = any(table.names_index_file for table in tables)
     if "." not in path and not may_protect_index:
         return []
-    charge(STEP_WORK + _SEARCH_WORK * len(path))
+    charge(2 * STEP_WORK + len(path))
     search = _Search(tables, method, values, match, maintenance)
     avoided = search.for_index_file(path.rstrip("/"))
-    if path.find(".") < path.rfind("/"):
+    if 0 <= path.find(".") < path.rfind("/"):
+        charge(_SEARCH_WORK * len(path))
         for name in islice(_INNER_FILE_NAME.finditer(path), FILE_NAMES_MAX):
             file = path[: name.end()]
-            avoided += search.for_path_info(file, path[name.end() :]) + search.for_index_file(file)
+            if unprotected is None or file not in unprotected:
+                if search.protection_of(file) or search.for_index_file(file):
+                    avoided += search.for_path_info(file, path[name.end() :]) + search.for_index_file(file)
+                elif unprotected is not None:
+                    unprotected.add(file)
     avoided += search.for_page(path)
     if may_protect_index:
-        avoided += search.for_directory(path) + search.for_page_with_script(path)
+        avoided += search.for_directory(path) + search.for_page_with_script(
+            split_at_script(path, PHP_INDEX)[1] or path
+        )
     return avoided
 
 
@@ -115,7 +124,7 @@ class _Search:
         directory = script.rpartition("/")[0]
         return [
             each
-            for each in self._protection_of(page)
+            for each in self.protection_of(page)
             if not _covers(each, path) and not _covers_all_below(each, directory)
         ]
 
@@ -127,7 +136,7 @@ class _Search:
             if path.lower().startswith(directory + "/") and not _is_fallback(script, self._match):
                 avoided += [
                     each
-                    for each in self._protection_of(script + path[len(directory) :])
+                    for each in self.protection_of(script + path[len(directory) :])
                     if front_controller_of(_pattern(each)) and not _covers_all_below(each, script)
                 ]
         return avoided
@@ -154,10 +163,10 @@ class _Search:
 
     def _avoided_by(self, reading: str, unless: Sequence[str] = ()) -> list[Match]:
         """Return the avoided routes of a reading, unless all its rules also cover a path in `unless`."""
-        avoided = self._protection_of(reading)
+        avoided = self.protection_of(reading)
         if not avoided or self._is_exception_to(reading):
             return []
-        general = [each for path in unless for each in self._protection_of(path)]
+        general = [each for path in unless for each in self.protection_of(path)]
         specific = [each for each in avoided if not any(each is other for other in general)]
         # A general rule that takes precedence must not cancel the protection that a specific one would give.
         return avoided if not specific and self._has_specific_rule(reading, unless) else specific
@@ -172,7 +181,8 @@ class _Search:
                     return True
         return False
 
-    def _protection_of(self, path: str) -> list[Match]:
+    def protection_of(self, path: str) -> list[Match]:
+        """Read the request's path as `path`, without any exception."""
         match, maintenance = self._match, self._maintenance
         avoided = find_avoided_routes(self._tables, path, self._method, self._values, match, maintenance)
         other = self._find(path)

@@ -86,7 +86,9 @@ def apply_rate_limits(
             and _can_replace(rule.match, match, maintenance)
             and rule.matches(method, values)
         ]
-        for other in _prevailing(found, level, tables, path, method, values):
+        # `path` may be another reading than the one that selected `match`, so its own route counts too.
+        own = [each for each in found if each is find_strictly(tables, path, method, values)[1]]
+        for other in own + _prevailing(found, level, tables, path, method, values):
             if _has_better_limits(other, match) and _can_replace(other, match, maintenance):
                 match = other
     return match

@@ -8,7 +8,6 @@ a route for other hosts.
 
 from __future__ import annotations
 
-import re
 from ipaddress import IPv6Address
 from typing import Final
 
@@ -17,7 +16,6 @@ from lb.http.paths import percent_decode
 HOST_LENGTH_MAX: Final = 255  # The DNS limit (RFC 1035). Longer hosts match no wildcard.
 # Backends count from either end of a list, by the number of proxies that they trust.
 ITEMS_PER_END_MAX: Final = 4
-_SEPARATOR: Final = re.compile(r"[,;]")
 
 
 def other_host_readings(host: str) -> list[str]:
@@ -42,9 +40,10 @@ def _canonical_ipv6(host: str) -> str:
 
 
 def _name_readings(host: str) -> list[str]:
-    items = _SEPARATOR.split(percent_decode(host).decode("latin-1").lower())
+    items = percent_decode(host).decode("latin-1").lower().replace(";", ",")
+    first, last = items.split(",", ITEMS_PER_END_MAX), items.rsplit(",", ITEMS_PER_END_MAX)
     readings = []
-    for item in (*items[:ITEMS_PER_END_MAX], *items[-ITEMS_PER_END_MAX:]):
+    for item in (*first[:ITEMS_PER_END_MAX], *last[-ITEMS_PER_END_MAX:]):
         name = item.partition(":")[0].rstrip(".")[-HOST_LENGTH_MAX:]
         readings.append(name.lstrip("."))
         if name.startswith("."):  # For some servers, the "*" of a wildcard also matches nothing.

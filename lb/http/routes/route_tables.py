@@ -270,6 +270,8 @@ class HostTable:
 
     def find(self, host: str, path: str, method: str, values: ValueLookup) -> Match | None:
         if self._exact or self._suffixes:
+            if len(host) > HOST_LENGTH_MAX:
+                charge(len(host))
             if host[-1:] == ".":
                 host = host[:-1]
             paths = self._exact.get(host)

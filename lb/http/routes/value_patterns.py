@@ -29,6 +29,7 @@ ValueLookup = Callable[[str], Sequence[str]]
 SECRET_LENGTH_MIN: Final = 16  # A shorter value is guessable, so it is not treated as a secret.
 NAMES_CACHED_MAX: Final = 256  # Compiled patterns. The names come from the config.
 SEARCHES_MAX: Final = 4  # Names that are searched for in a request before all its names are indexed.
+_VALUE_WORK: Final = 150  # For each value of a repeated name, in the unit of `work_budget`.
 
 _REGEX_SYNTAX: Final = re.compile(r"[\\.^$*+?()\[\]{}|]")
 _TOKEN_RUN: Final = re.compile(r"[\w+/=-]+")
@@ -39,7 +40,7 @@ _UNENCODED_SPELLINGS: Final = {
     ord("%"): rb"%(?![0-9A-Fa-f]{2})",
     **dict.fromkeys(b"+&=", rb"(?!)"),
 }
-_TRAILING_BLANKS: Final = re.compile(rb"(?<![ \t])[ \t]++(?=\n)")
+_TRAILING_BLANKS: Final = re.compile(rb"[ \t](?<![ \t].)[ \t]*+(?=\n)")
 _HEADER_NAME: Final = re.compile(rb"\n([^:\r]*+)")
 _COOKIE_NAME: Final = re.compile(rb";[ \t]*+([^;= \t]++)")
 _PARAMETER_NAME: Final = re.compile(rb"&([^&=]++)")
@@ -162,6 +163,7 @@ class HeaderCookieQueryLookup:
     def get(self, key: str) -> list[str]:
         """Return all values for a `ValueLookup` key, decoded as UTF-8."""
         if self._found is None:
+            charge(4 * (len(self._block) + len(self._target)))
             self._found = {}
         values = self._found.get(key)
         if values is None:
@@ -309,7 +311,10 @@ def _split_lines(lines: bytes) -> list[str]:
 
 def _join_lines(values: list[bytes]) -> bytes:
     """Return the values with a line feed before, between and after them."""
-    return b"\n".join([b"", *values, b""])
+    lines = b"\n".join([b"", *values, b""])
+    if len(values) > 1:
+        charge(_VALUE_WORK * len(values) + 4 * len(lines))
+    return lines
 
 
 def _unquote_cookies(values: list[bytes]) -> bytes:
