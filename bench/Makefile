@@ -21,7 +21,7 @@ HTTP3_CADDY ?= out/caddy/bin/caddy
 BASE ?=
 BUILDS = --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--also base=$(BASE))
 
-.PHONY: balancing compare cluster footprint instructions instructions-python php reloads servers
+.PHONY: balancing compare cluster footprint instructions instructions-python php reloads servers worst-request
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -49,6 +49,9 @@ cluster: $(VENV)/.installed etcd-packages ## Compare a three-instance cluster wi
 
 php: compiled php-packages ## Compare Accord with nginx in front of PHP-FPM (needs root; about 2 minutes)
 	$(BIN)/python bench/proxying/php.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)
+
+worst-request: compiled ## Search for the request that takes the most CPU time, and send a flood of it (about a minute)
+	$(BIN)/python bench/guards/worst_request.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)
 
 footprint: compiled bench-packages ## Measure commands, a start, reloads and idle memory, compared with BASE (about 3 minutes)
 	$(BIN)/python bench/control_plane/footprint.py --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--base $(BASE)) $(OPTIONS)
