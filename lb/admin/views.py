@@ -330,4 +330,8 @@ def cluster_status_dict(status: ClusterStatus) -> api.ClusterDetails:
         "downgrade_window_s": round(status.downgrade_window_s),
         "members": [cast("api.Member", asdict(each)) for each in status.members],
         "non_members": dict(status.non_members),
+        "virtual_addresses": [
+            {"address": each.address, "holders": list(each.holders), "unknown": list(each.unknown)}
+            for each in status.virtual_addresses
+        ],
     }

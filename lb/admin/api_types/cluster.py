@@ -50,6 +50,14 @@ class Member(TypedDict):
     alarms: dict[str, str]
 
 
+class VirtualAddress(TypedDict):
+    """An address in `cluster.virtual_addresses`. Exactly one member should hold it."""
+
+    address: str
+    holders: list[str]
+    unknown: Annotated[list[str], "The members that have not said whether they hold the address."]
+
+
 class ClusterDetails(ClusterSummary):
     """The cluster and its members."""
 
@@ -61,6 +69,7 @@ class ClusterDetails(ClusterSummary):
     diagnosed: Annotated[bool, "Whether there is no quorum, and `detail` gives the cause."]
     members: list[Member]
     non_members: dict[str, str]
+    virtual_addresses: NotRequired[list[VirtualAddress]]
 
 
 class Cluster(ClusterDetails):

@@ -48,6 +48,16 @@ const members = new Table("Members", [
   },
 ], (each) => each.name, "No members yet.");
 
+const virtualAddresses = new Table("Virtual addresses", [
+  { title: "Address", className: "name", show: (each) => each.address },
+  { title: "Held by", fill: wordCell(heldBy) },
+], (each) => each.address, "No virtual addresses.");
+
+function heldBy({ holders, unknown }) {
+  const note = unknown.length ? `no answer from ${unknown.join(", ")}` : "";
+  return [holders.join(" and ") || "no holder", holders.length === 1 ? "good" : "bad", note];
+}
+
 function role(member) {
   const summary = summaries[member.name];
   const why = summary && !summary.error && !summary.ready ? `not ready: ${summary.not_ready_reason}` : summary?.error ?? "";
@@ -68,6 +78,7 @@ function contact({ last_contact_ms: ms }) {
 
 export function placeCluster() {
   byId("members").append(members.element);
+  byId("virtual-addresses").append(virtualAddresses.element);
 }
 
 export function drawCluster(next) {
@@ -78,6 +89,9 @@ export function drawCluster(next) {
   setText(byId("cluster-facts"), isSingle(cluster) ? "" : `leader ${cluster.leader || "none"}, term ${cluster.term}, `
     + `revision ${cluster.revision}, committed ${cluster.commit}, applied ${cluster.applied}`);
   members.update(cluster.members, (each) => (each.live === false ? "out" : ""));
+  const addresses = cluster.virtual_addresses ?? [];
+  byId("virtual-addresses-section").hidden = !addresses.length;
+  virtualAddresses.update(addresses);
 }
 
 // This instance queries every member, so an unresponsive member delays the response.

@@ -8,7 +8,7 @@ from typing import ClassVar
 import click
 
 from lb.admin import api_types as api
-from lb.cli.cluster.cluster_status import describe_cluster
+from lb.cli.cluster.cluster_status import describe_cluster, describe_virtual_addresses
 from lb.cli.toolkit.admin_client import (
     AdminClient,
     T,
@@ -60,6 +60,10 @@ class ClusterCommands(LazyGroup):
             "Move the registry to an external store such as etcd, or back to the members' disks.",
         ),
         "cert": ("cluster.cluster_cert:cert", "Create a TLS certificate for a cluster member."),
+        "keepalived": (
+            "cluster.keepalived:keepalived",
+            "Print a keepalived.conf for the cluster's virtual addresses.",
+        ),
         "bootstrap": (
             "cluster.cluster:bootstrap",
             "Start a new cluster without waiting for all configured members.",
@@ -314,7 +318,8 @@ def replace_cookie_secret(yes: bool) -> None:
 
 def is_healthy(data: api.Cluster) -> bool:
     """Return whether a cluster status needs no attention."""
-    return data["state"] == "ok" and data["quorum"] and not data["detail"]
+    is_reachable = all(len(each["holders"]) == 1 for each in data.get("virtual_addresses", []))
+    return data["state"] == "ok" and data["quorum"] and not data["detail"] and is_reachable
 
 
 def _print_cluster_status(data: api.Cluster) -> None:
@@ -323,7 +328,7 @@ def _print_cluster_status(data: api.Cluster) -> None:
         f"cluster {data['id'] or '(none yet)'}  {colourize_state(state)}  leader"
         f" {data['leader'] or 'none'}, term {data['term']}, revision {data['revision']}"
     )
-    for line in describe_cluster(data):
+    for line in (*describe_cluster(data), *describe_virtual_addresses(data)):
         echo(f"  {line}")
     if data["members"]:
         print_table(HEADERS, [_member_row(each, data) for each in data["members"]])

@@ -40,6 +40,20 @@ def describe_cluster(status: api.ClusterDetails) -> Iterator[str]:
             yield (f"{other}: {status['detail'] or 'this version of the CLI does not recognise that state'}")
 
 
+def describe_virtual_addresses(status: api.ClusterDetails) -> Iterator[str]:
+    """Yield a line for each virtual address that says who holds it."""
+    for each in status.get("virtual_addresses", []):
+        match each["holders"]:
+            case []:
+                state = "has NO KNOWN HOLDER" if each["unknown"] else "has NO HOLDER"
+            case [holder]:
+                state = f"is held by {holder}"
+            case holders:
+                state = f"has SEVERAL HOLDERS: {', '.join(holders)}"
+        unknown = f" (no answer from {', '.join(each['unknown'])})" if each["unknown"] else ""
+        yield f"virtual address {each['address']} {state}{unknown}"
+
+
 def format_cluster_summary(cluster: api.ClusterSummary) -> str:
     """Return the one-line cluster summary for `lb status`."""
     if cluster.get("standalone") and cluster["state"] == "ok":

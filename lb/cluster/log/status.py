@@ -44,6 +44,15 @@ class MemberStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class VirtualAddressStatus:
+    """The names of the members that hold a virtual address, and of those that have not said if they do."""
+
+    address: str
+    holders: tuple[str, ...]
+    unknown: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """
     The cluster status, as seen from this instance.
@@ -89,6 +98,7 @@ class ClusterStatus:
     stuck: Mapping[str, str] = field(default_factory=dict)
     # Instances that are in the config file but are not members: name -> advice.
     non_members: Mapping[str, str] = field(default_factory=dict)
+    virtual_addresses: tuple[VirtualAddressStatus, ...] = ()
 
     def other_instances_problems(self, own_name: str) -> list[str]:
         """Return the problems of all instances except the one named `own_name`."""

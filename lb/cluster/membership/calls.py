@@ -14,6 +14,7 @@ from pydantic import AfterValidator, Field
 
 from lb.cluster.transport.handshake import ADDRESS_CHARS_MAX, ID_MAX, ClusterId, FeatureLevel
 from lb.cluster.transport.rpc import Call, Done
+from lb.config.sections.cluster import VIRTUAL_ADDRESSES_MAX
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.registry.values import Actor
 from lb.support.fast_dataclass import dataclass
@@ -126,6 +127,7 @@ class StatusReport:
         log_id: Identifies the log that `registry_hashes` refers to; see `DivergenceCheck`.
         registry_hashes: Hashes of its registry, by log index.
         stops: What it knows of the other members' clean stops, by member ID.
+        virtual_addresses: Whether it holds each of the addresses in the request.
     """
 
     identity: IdentityReport
@@ -139,10 +141,13 @@ class StatusReport:
     log_id: str = ""
     registry_hashes: dict[int, str] = field(default_factory=dict)
     stops: dict[int, StopRecord] = field(default_factory=dict)
+    virtual_addresses: dict[str, bool] = field(default_factory=dict)
 
 
 class GetStatus(Call[StatusReport], method="status"):
-    """Get a member's status."""
+    """Get a member's status. The caller names the virtual addresses, because the configs may differ."""
+
+    virtual_addresses: Annotated[tuple[str, ...], Field(max_length=VIRTUAL_ADDRESSES_MAX)] = ()
 
 
 class AnnounceStop(Call[Done], method="announce_stop"):

@@ -128,7 +128,9 @@ class MemberMonitor:
 
     async def poll_members(self) -> None:
         """Refresh `reports` from all other members."""
-        self.reports = (await self._cluster.ask_others(GetStatus(), POLL_INTERVAL_S)).received
+        config = self._cluster.config()
+        request = GetStatus(tuple(config.virtual_addresses) if config else ())
+        self.reports = (await self._cluster.ask_others(request, POLL_INTERVAL_S)).received
         self.admin_addresses = {name: each.instance.admin_addresses for name, each in self.reports.items()}
         self.relay_addresses = {name: each.instance.relay_addresses for name, each in self.reports.items()}
         # A member that does not respond may still serve clients, so its last report is kept.

@@ -23,13 +23,14 @@ from lb.cluster.log.registry_store import (
     UnknownOutcome,
     raise_if_refused,
 )
-from lb.cluster.log.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
+from lb.cluster.log.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus, VirtualAddressStatus
 from lb.cluster.log.status import Role as RoleName
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership import calls
 from lb.cluster.membership.member_identity import MemberStage
 from lb.cluster.membership.member_state import LocalMember
 from lb.cluster.membership.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
+from lb.cluster.membership.virtual_addresses import find_holders, find_local_addresses
 from lb.cluster.operations import recovery
 from lb.cluster.operations.host_restorer import HostRestorer
 from lb.cluster.operations.leader_rpc import LeaderRpc
@@ -111,11 +112,22 @@ class ClusterOperations(LeaderRpc):
             standalone=cluster.config() is None and len(registry.members) <= 1,
             stuck=self._stuck_member_reasons(),
             non_members=cluster.monitor.non_members,
+            virtual_addresses=self._virtual_addresses(),
         )
         lost = ""
         if state in ("ok", "no-quorum"):
             lost = _describe_unavailable_voters(cluster_status, cluster.monitor.diagnoses)
         return replace(cluster_status, detail="; ".join(filter(None, (lost, detail))))
+
+    def _virtual_addresses(self) -> tuple[VirtualAddressStatus, ...]:
+        cluster, config = self._cluster, self._cluster.config()
+        if config is None or not config.virtual_addresses:
+            return ()
+        names = [each.name for each in cluster.registry.members.values()] or list(config.members)
+        answers: dict[str, dict[str, bool]] = {name: {} for name in names}
+        answers |= {name: each.virtual_addresses for name, each in cluster.monitor.reports.items()}
+        answers[cluster.name] = find_local_addresses(config.virtual_addresses)
+        return tuple(find_holders(address, answers) for address in config.virtual_addresses)
 
     def _state_and_detail(self) -> tuple[ClusterState, str]:
         cluster = self._cluster
@@ -384,7 +396,7 @@ class ClusterOperations(LeaderRpc):
         members = tuple(calls.MemberContact(member, name, "") for member, name in names.items())
         return calls.KnownMembers(members, participating=replica is not None and replica.running)
 
-    async def _handle_status(self, _: calls.GetStatus) -> calls.StatusReport:
+    async def _handle_status(self, request: calls.GetStatus) -> calls.StatusReport:
         cluster, config = self._cluster, self._cluster.config()
         return calls.StatusReport(
             identity=self._identity_report(),
@@ -398,6 +410,7 @@ class ClusterOperations(LeaderRpc):
             log_id=cluster.monitor.divergence.log,
             registry_hashes=cluster.monitor.divergence.export_hashes(),
             stops=dict(cluster.stops.records),
+            virtual_addresses=find_local_addresses(request.virtual_addresses),
         )
 
     async def _handle_stop(self, _: calls.AnnounceStop, claim: PeerIdentity) -> Done:

@@ -25,6 +25,7 @@ from lb.config.checks.lint_rewritten_paths import (
 from lb.config.checks.lint_shadowed_routes import find_shadowed_routes
 from lb.config.checks.lint_unprotected_routes import find_unprotected_routes
 from lb.config.checks.tcp_checks import find_tcp_errors, tcp_warnings
+from lb.config.checks.virtual_addresses import virtual_address_warnings
 from lb.config.sections.acme import Certificate
 from lb.config.sections.listeners import ListenerLimits
 from lb.config.sections.runtime_hosts import describe_divided_upstream
@@ -123,6 +124,7 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
         *_unrestricted_token_warnings(config),
         *_first_warnings(_primary_token_warnings(config)),
         *_cluster_warnings(config),
+        *virtual_address_warnings(config),
         *config.kubernetes.warnings(),
         *_first_warnings(unused_section_warnings(config)),
         *_first_warnings(redact_warnings(config)),

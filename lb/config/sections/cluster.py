@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_address
 from typing import Annotated, Literal, get_args
 
-from pydantic import model_validator
+from pydantic import field_validator, model_validator
 
 from lb.config.sections.store import StoreTls, StoreUrl
 from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
@@ -20,8 +21,10 @@ from lb.config.values.value_types import (
     value_error,
 )
 from lb.model import ElectionAlgorithm
+from lb.net.ip import unmap_ipv4
 
 VOTERS_MAX = 7
+VIRTUAL_ADDRESSES_MAX = 64
 
 
 class ClusterListenAddress(ListenAddress):
@@ -58,6 +61,29 @@ class MemberAddress(ValueType):
                 f"{quote_value(value)} is not a valid member address", 'for example "10.0.0.2:9901"'
             )
         return str(address)
+
+
+class VirtualAddress(ValueType):
+    """An IP address that moves between the members."""
+
+    description = 'IP address, such as "10.0.0.100"'
+
+    def parse(self, value: object) -> str:
+        """Return the address in canonical form."""
+        text = self.require_str(value)
+        try:
+            ip = unmap_ipv4(ip_address(text))
+        except ValueError:
+            raise value_error(
+                f"{quote_value(text)} is not an IP address",
+                'write it without a port or a prefix length, for example "10.0.0.100"',
+            ) from None
+        needs_zone = "%" in text or (ip.version == 6 and ip.is_link_local)
+        if ip.is_unspecified or ip.is_loopback or ip.is_multicast or needs_zone:
+            raise value_error(
+                f"{quote_value(text)} cannot move between machines", "use an unused address of their network"
+            )
+        return str(ip)
 
 
 class ClusterTls(Section):
@@ -97,6 +123,12 @@ class Cluster(Section):
         "Addresses of members of an existing cluster to join. You can set this key with or without"
         " `members`.",
         ["10.0.0.2:9901"],
+    )
+    virtual_addresses: OneOrMany[Annotated[str, VirtualAddress()]] = setting(
+        [],
+        "IP addresses that clients use, and that keepalived moves between the members. Accord raises an alarm"
+        " unless exactly one member holds each address. `lb cluster keepalived` prints keepalived's config.",
+        ["10.0.0.100"],
     )
     role: Annotated[str, Choice(("auto", "voter", "learner"))] = restart_only_setting(
         "auto",
@@ -166,6 +198,30 @@ class Cluster(Section):
         if self.tls is not None:
             return "tls"
         return "secret" if self.secret or self.secret_file else "none"
+
+    @field_validator("virtual_addresses", mode="after")
+    @classmethod
+    def _check_virtual_addresses(cls, addresses: list[str]) -> list[str]:
+        if len(addresses) > VIRTUAL_ADDRESSES_MAX:
+            raise value_error(
+                f"too many virtual addresses: {len(addresses)}", f"the maximum is {VIRTUAL_ADDRESSES_MAX}"
+            )
+        for address in addresses:
+            if addresses.count(address) > 1:
+                raise value_error(f"{quote_value(address)} is listed twice", "remove one of them")
+        return addresses
+
+    @model_validator(mode="after")
+    def _check_members_have_own_addresses(self) -> Cluster:
+        own = [parse_listen_address(self.address), *map(parse_backend_address, self.members.values())]
+        for address in own:
+            if address.host in self.virtual_addresses:
+                raise value_error(
+                    f"{quote_value(address.host)} is a member's own address, so it cannot move to another",
+                    "use an unused address of the members' network",
+                    at=("virtual_addresses",),
+                )
+        return self
 
     @model_validator(mode="after")
     def _check_membership(self) -> Cluster:

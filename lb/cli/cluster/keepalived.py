@@ -1,0 +1,99 @@
+"""`lb cluster keepalived`: print this member's keepalived.conf."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_address, ip_network
+from typing import Any, Final
+
+import click
+
+from lb.cli.instance.check import print_warnings, validate_config
+from lb.cli.toolkit.options import CONFIG_HELP, output_option
+from lb.cli.toolkit.output import echo_text, print_result
+from lb.config.checks.virtual_addresses import NO_PROBE_ADDRESS, PROBE_ADDRESS_HINT, local_probe_address
+from lb.config.display.keepalived import render_keepalived_conf
+from lb.config.load import find_config
+from lb.errors import OperatorError
+
+# The check runs as `nobody`, who may be unable to run a program on the caller's PATH.
+SYSTEM_PATH: Final = "/usr/bin:/bin:/usr/sbin:/sbin:/usr/local/bin"
+INTERFACE_NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,15}")
+INTERFACE_HINT: Final = "check cluster.virtual_addresses, or name the interface with --interface"
+IP_TIMEOUT_S: Final = 30.0
+
+
+@click.command()
+@click.option("-c", "--config", "path", metavar="FILE", help=CONFIG_HELP)
+@click.option(
+    "--interface",
+    metavar="NAME",
+    help="Network interface for the addresses. Defaults to the one in each address's network.",
+)
+@output_option
+def keepalived(path: str | None, interface: str | None) -> None:
+    """Print a keepalived.conf for the cluster's virtual addresses.
+
+    With this file, keepalived keeps each address in cluster.virtual_addresses on a member that is ready.
+    Run the command on each member. It reads only the config file, so Accord need not be running.
+
+    \b
+    Examples:
+      lb cluster keepalived > keepalived.conf
+      lb cluster keepalived --interface eth1
+    """
+    if interface is not None and not INTERFACE_NAME.fullmatch(interface):
+        raise click.BadParameter("give the name of an interface, such as eth0", param_hint="--interface")
+    loaded = validate_config(find_config(path, os.environ), None).loaded
+    cluster = loaded.config.cluster
+    if cluster is None or not cluster.virtual_addresses:
+        raise OperatorError(
+            "cluster.virtual_addresses is not set, so keepalived has no address to manage",
+            'add virtual_addresses = ["10.0.0.100"] to [cluster], with an unused address of your network',
+        )
+    if (probe := local_probe_address(loaded.config)) is None:
+        raise OperatorError(NO_PROBE_ADDRESS, PROBE_ADDRESS_HINT)
+    if (curl := shutil.which("curl", path=SYSTEM_PATH)) is None:
+        raise OperatorError("curl is not installed, so keepalived cannot check this instance", "install curl")
+    links = [] if interface else _read_links()
+    interfaces = {each: interface or find_interface(each, links) for each in cluster.virtual_addresses}
+    print_warnings(loaded)
+    text = render_keepalived_conf(interfaces, probe, curl)
+    print_result({"text": text}, lambda: echo_text(text))
+
+
+def find_interface(address: str, links: Sequence[Mapping[str, Any]]) -> str:
+    """
+    Return the name of the interface whose network contains `address`.
+
+    Args:
+        links: The output of `ip -json address`.
+
+    Raises:
+        OperatorError: No interface matches, or several do.
+    """
+    names: set[str] = {
+        link["ifname"]
+        for link in links
+        for own in link.get("addr_info", ())
+        if ip_address(address) in ip_network((own["local"], own["prefixlen"]), strict=False)
+    }
+    if len(names) != 1:
+        found = f"the interfaces {' and '.join(sorted(names))} are" if names else "no interface is"
+        raise OperatorError(f"{found} in the network of the virtual address {address}", INTERFACE_HINT)
+    return names.pop()
+
+
+def _read_links() -> list[dict[str, Any]]:
+    command = [shutil.which("ip", path=SYSTEM_PATH) or "ip", "-json", "address"]
+    try:
+        return list(json.loads(subprocess.check_output(command, timeout=IP_TIMEOUT_S)))
+    except (OSError, ValueError, subprocess.SubprocessError) as error:
+        raise OperatorError(
+            f"cannot list the network interfaces: {error}", "name the interface with --interface"
+        ) from None
