@@ -65,6 +65,7 @@ from lb.telemetry import daemon_log
 log = logging.getLogger(__name__)
 
 FIRST_LOOKUPS_S = 2.0  # Slower DNS lookups are left out of the first config snapshot.
+FIRST_REGISTRY_S = 5.0  # After this long, a new member serves with the backends in its config file.
 TASKS_MAX = 1024
 GC_AFTER_OBJECTS = 20_000
 
@@ -163,6 +164,8 @@ class Controller:
         listen = [config.cluster.address] if config.cluster else []
         socks = await self._supervisor.bind_controller_addresses([*own, *listen])
         self._supervisor.unbind(set(init.listeners) - set(addresses))
+        is_new_member = config.cluster is not None and not components.storage.member.registry.members
+        self._state.workers_wait = saved is None and is_new_member
         components.rules.start()
         components.publisher.publish()
         self._state.started = True
@@ -170,12 +173,24 @@ class Controller:
             self._on_message(message, descriptors)
         admin = await self._start_admin_servers(socks[: len(own)], local)
         await self._start_serving_peers(socks[-1] if listen else None, admin, serving=serving)
+        if self._state.workers_wait:
+            await self._release_workers_after_joining()
         # These objects are long-lived and include almost no garbage. Scanning them would block the
         # event loop on every collection, for milliseconds with thousands of upstreams.
         gc.freeze()
         malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
         self._start_periodic_tasks()
         self._supervisor.notify_ready(log_halted=components.storage.member.halted is not None)
+
+    async def _release_workers_after_joining(self) -> None:
+        """Leave clients in the accept queue briefly, because the file may list backends that are retired."""
+        components = self._components
+        await components.storage.member.wait_for_first_registry(FIRST_REGISTRY_S)
+        self._propagator.on_backends_change()
+        await components.backends.resolver.wait_first_lookups(FIRST_LOOKUPS_S)
+        snapshot = components.publisher.publish()
+        self._state.workers_wait = False
+        components.supervisor.save_snapshot(snapshot)
 
     async def _initial_config(self, saved: ConfigSnapshot | None) -> ActiveConfig:
         """Return the previously active config. The file is read only when the instance starts."""

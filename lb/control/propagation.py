@@ -92,7 +92,8 @@ class ChangePropagator:
 
     def on_new_snapshot(self, snapshot: ConfigSnapshot) -> None:
         """Hand a config snapshot to the supervisor, for processes that start later."""
-        self._components.supervisor.save_snapshot(snapshot)
+        if not self._state.workers_wait:
+            self._components.supervisor.save_snapshot(snapshot)
         # Every change of the config or the host names causes a snapshot.
         if acme := self._components.acme.built:
             acme.host_orders.on_change()
@@ -119,7 +120,7 @@ class ChangePropagator:
             certificates=components.tls.certificates.current,
             ejections=backends.ejections.ejections,
             instances=components.storage.member.connected_instances,
-            isolated=bool(components.isolation.reason),
+            isolated=bool(components.isolation.reason) or components.storage.member.lacks_registry,
             admins=backends.policy.admins.current,
             withheld=backends.policy.withheld(),
             control_addresses=backends.policy.admins.current.control_addresses,

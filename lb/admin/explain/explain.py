@@ -367,7 +367,7 @@ def _with_upstream(
 def _explain_readiness(*, stopping: bool, isolated: bool) -> dict[str, Any]:
     status, because = 200, "the path is the listener's ready_path"
     if stopping or isolated:
-        reason = "stopping" if stopping else "this instance cannot reach any backend"
+        reason = "stopping" if stopping else "this instance cannot reach any backend or has no registry"
         status, because = 503, f"{because}, and the instance is not ready: {reason}"
     return {"action": "respond", "status": status, "reason": because}
 

@@ -202,6 +202,10 @@ class Bootstrap:
         finally:
             self._forced = False  # Do not bootstrap after the operator has seen the command fail.
 
+    async def wait_for_first_decision(self, seconds: float) -> None:
+        """Wait up to `seconds` until the other instances have been queried once."""
+        await self._waiters.wait_until(lambda: self._decisions > 0, seconds)
+
     def warn_if_election_differs(self) -> None:
         """Warn if the configured election algorithm differs from the one the cluster uses."""
         config, registry = self._cluster.config(), self._cluster.registry
