@@ -119,6 +119,9 @@ class RolloutApi(Protocol):
     async def end(self, id_: int, how: str, by: Actor, key: str) -> Rollout:
         """Finish a rollout. `how` is `confirm`, `rollback` or `release`."""
 
+    def warnings(self, id_: int) -> list[str]:
+        """Return the warnings from applying a rollout, if it is the last one that this instance applied."""
+
     async def member_states(self, seconds: float = 0.0) -> dict[str, api.MemberRollout]:
         """
         Return the rollout that each instance runs, waiting up to `seconds` for them to apply it.

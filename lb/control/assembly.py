@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
@@ -61,6 +61,7 @@ from lb.health.probe_targets import ProbeTargetCollector
 from lb.health.prober import Prober
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder
 from lb.ipc.relay_rules import RelayRules
+from lb.registry.values import Rollout
 from lb.storage.data_dir import load_or_store_name, lock_data_dir, store_name
 from lb.storage.quic_reset_key import load_reset_key
 from lb.support.fast_dataclass import dataclass
@@ -153,7 +154,12 @@ async def build_components(
     for close in (backends.prober.close, backends.resolver.close, backends.dns.close, rules.close):
         deps.resources.push_async_callback(close)
     watcher, reloader = _build_watcher_and_reloader(deps, storage, tls, proxy_lists, backends, publisher)
-    rollouts = RolloutManager(member, reloader, deps.parser, wall_time, storage.changes.record_rollout)
+
+    def on_rollout_applied(rollout: Rollout, changed: Sequence[str]) -> None:
+        deps.state.reload_error = None  # A rollout also loads the local file, so it counts as a reload.
+        storage.changes.record_rollout(rollout, changed)
+
+    rollouts = RolloutManager(member, reloader, deps.parser, wall_time, on_rollout_applied)
     member.subscribe(rollouts.on_registry_change)
     return Components(
         current=deps.current,

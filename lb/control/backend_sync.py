@@ -223,6 +223,38 @@ def kept_backend_warnings(
             )
 
 
+def unlisted_backend_warnings(
+    before: FileUpstreams, file: FileUpstreams, registry: Registry
+) -> Iterator[str]:
+    """
+    Yield a warning for each edited backend list that omits active backends which were added at runtime.
+
+    After a deploy, such an edit adds a version instead of replacing one. `before` is the previous config.
+    `kept_backend_warnings` reports the backends that came from a file.
+    """
+    for name, backends in file.upstreams.items():
+        entry, previous = registry.upstreams.get(name), before.upstreams.get(name)
+        if (
+            backends is None
+            or entry is None
+            or name not in before.upstreams
+            or _same_backends(backends, previous)
+        ):
+            continue
+        named = backends_by_key(backends).keys() | backends_by_key(previous or ()).keys()
+        unlisted = [
+            key
+            for key, each in entry.backends.items()
+            if key not in named and each.state is State.ACTIVE and each.source is not Source.FILE
+        ]
+        if unlisted:
+            yield (
+                f"upstream {name} also sends traffic to {_list_first(unlisted)}, which the config does not"
+                " list, because an edit does not remove what a deploy, a command or an agent has added;"
+                f" to take a backend out of service, run `lb backend drain {name} {unlisted[0]}`"
+            )
+
+
 def _list_first(items: Sequence[str]) -> str:
     more = f" and {len(items) - LISTED_MAX} more" if len(items) > LISTED_MAX else ""
     return ", ".join(items[:LISTED_MAX]) + more

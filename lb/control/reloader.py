@@ -40,6 +40,7 @@ from lb.control.backend_sync import (
     plan_sync_file_commands,
     propose_file_commands,
     runtime_change_warnings,
+    unlisted_backend_warnings,
 )
 from lb.control.publisher import SnapshotPublisher
 from lb.control.split_reset import latest_mtime, reset_superseded_splits
@@ -485,7 +486,8 @@ def _kept_backends(
     before: LoadedConfig, after: LoadedConfig, registry: Registry, outcome: FileSyncResult
 ) -> Iterable[str]:
     previous, file = FileUpstreams.from_config(before.config), FileUpstreams.from_config(after.config)
-    return kept_backend_warnings(previous, file, registry, outcome.pending)
+    yield from kept_backend_warnings(previous, file, registry, outcome.pending)
+    yield from unlisted_backend_warnings(previous, file, registry)
 
 
 def _backend_addresses(config: Config) -> Collection[str]:

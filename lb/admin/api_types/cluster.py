@@ -162,6 +162,7 @@ class Rollout(RolloutRef, Confirmation):
     changed: NotRequired[str]
     active: NotRequired[int | None]
     members: NotRequired[dict[str, MemberRollout]]
+    warnings: NotRequired[list[str]]
     skipped_sections: NotRequired[list[str]]
 
 

@@ -110,6 +110,7 @@ class RolloutHandlers(InstanceHandlers):
             )
         data = await self._rollout_dict_with_member_states(rollout, seconds)
         changed = self._changes_by_rollout([rollout]).get(rollout.id, "")
+        data["warnings"] = self._instance.rollouts.warnings(rollout.id)
         return respond({**data, "changed": changed, "skipped_sections": own}, 201)
 
     @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note wait_up_to key")
