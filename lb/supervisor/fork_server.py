@@ -126,6 +126,12 @@ def _serve_fork_requests(sock: socket.socket) -> int:
     gc.disable()  # Imports create no garbage.
     for name in PRELOAD_MODULES:
         import_module(name)
+    with suppress(BrokenPipeError, ConnectionResetError):  # The supervisor exited during a request.
+        _fork_on_request(sock)
+    return 0
+
+
+def _fork_on_request(sock: socket.socket) -> None:
     while data := (received := socket.recv_fds(sock, REQUEST_BYTES_MAX, 1))[0]:
         request = from_json(ForkRequest, json.loads(data))
         if request.args[0] == WORKER:
@@ -136,7 +142,6 @@ def _serve_fork_requests(sock: socket.socket) -> int:
         import_module(WORKER)  # Import it while idle, because a worker will be requested soon.
         if request.args[0] != WORKER and not bytecode.is_complete():
             bytecode.write_missing_pyc()
-    return 0
 
 
 def _apply_environment() -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import Container
 from contextlib import suppress
 from typing import Final
@@ -16,6 +17,8 @@ from typing import Final
 from lb.support.aligned_timers import aligned_delay
 
 REAP_INTERVAL_S: Final = 2.0
+# A thread holds this while it runs a subprocess. If that were reaped here, Python would report status 0.
+REAPING_PAUSED: Final = threading.Lock()
 
 
 def reap_orphans(loop: asyncio.AbstractEventLoop, managed_pids: Container[int]) -> None:
@@ -25,7 +28,7 @@ def reap_orphans(loop: asyncio.AbstractEventLoop, managed_pids: Container[int]) 
             exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             break
-        if exited is None or exited.si_pid in managed_pids:
+        if exited is None or exited.si_pid in managed_pids or REAPING_PAUSED.locked():
             break
         with suppress(ChildProcessError):  # One of our threads has already reaped it.
             os.waitpid(exited.si_pid, os.WNOHANG)

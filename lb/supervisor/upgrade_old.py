@@ -29,6 +29,7 @@ from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor import handover
 from lb.supervisor.children import Child, ChildStage, block_signals, child_environment
 from lb.supervisor.controller import ControllerManager
+from lb.supervisor.reaper import REAPING_PAUSED
 from lb.supervisor.shutdown import Shutdown
 from lb.supervisor.state import InstanceState, Phase
 from lb.supervisor.systemd import SystemdNotifier
@@ -146,7 +147,6 @@ class Upgrader:
             return
         if self._step is not UpgradeStep.PREFLIGHT:
             return
-        # The orphan reaper may have taken the exit status first, so check the output too.
         if result.returncode or not result.stdout.strip():
             last = result.stderr.strip().splitlines()[-1:] or [f"exit status {result.returncode}"]
             self._fail(f"cannot start the installed version: {last[0][:REASON_MAX]}")
@@ -480,7 +480,7 @@ def _leave_failure_to_systemd() -> None:
 
 
 def _run_subprocess(args: list[str]) -> subprocess.CompletedProcess[str]:
-    with block_signals():
+    with REAPING_PAUSED, block_signals():
         return subprocess.run(
             args,
             stdin=subprocess.DEVNULL,
