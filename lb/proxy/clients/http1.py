@@ -60,7 +60,7 @@ from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.request_queue import Ticket
 from lb.net.tls import HTTP2
 from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_pending_bytes
-from lb.proxy.bodies.tunnel import set_tcp_keepalive
+from lb.proxy.bodies.tunnel import set_tcp_keepalive, set_tcp_user_timeout
 from lb.proxy.clients.addresses import (
     UNKNOWN_ADDRESS,
     build_client_info,
@@ -166,6 +166,7 @@ class ClientConnection(Client):
         "_empty_bytes",
         "_fields_max",
         "_half_closed",
+        "_has_user_timeout",
         "_head",
         "_head_started",
         "_header_bytes",
@@ -229,6 +230,7 @@ class ClientConnection(Client):
         self._request_count = 0  # requests so far
         self._last_request = False  # No request follows the current one.
         self._chunked = False  # The response body uses chunked encoding.
+        self._has_user_timeout = False
         self._response_body: BodyReader | None = None  # set if its trailers are forwarded
         self.write_paused = False  # Writing is paused. A new exchange checks this first.
         self.draining = False
@@ -433,6 +435,9 @@ class ClientConnection(Client):
         framing = response_framing_line(head.status, fields, request.minor, open_ended)
         self._chunked = False
         if body is not None:
+            if not framed and not self._has_user_timeout:  # No other timeout ends a stream with heartbeats.
+                self._has_user_timeout = True
+                set_tcp_user_timeout(self._transport, self.listener.timeouts.stall)
             if framing is CHUNKED:
                 self._chunked = True
                 self._response_body = None
@@ -500,6 +505,7 @@ class ClientConnection(Client):
 
     def ensure_dead_peer_detection(self) -> None:
         set_tcp_keepalive(self._transport)
+        set_tcp_user_timeout(self._transport, self.listener.timeouts.stall)
 
     def close_after_response(self) -> None:
         self._last_request = True

@@ -50,6 +50,26 @@ def test_event_streams_are_exempt_from_the_stall_timeout(target: bytes, field: b
         assert b"data: 2" in sock.recv(65_536)
 
 
+def test_stream_that_is_never_silent_limits_the_wait_for_acknowledgements() -> None:
+    """TCP sends no keepalive probes while a heartbeat is unacknowledged."""
+    checked = threading.Event()
+
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.send(b"HTTP/1.1 200 OK\r\n\r\nheartbeat\n")
+        checked.wait(DEADLINE_S)
+        connection.close()
+
+    with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        until(lambda: b"heartbeat" in sock.recv(65_536), "the first heartbeat")
+        (client,) = proxy.http_clients
+        option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+        timeout_ms = proxy.call(lambda: client._transport.get_extra_info("socket").getsockopt(*option))
+        checked.set()
+    assert timeout_ms == 120_000
+
+
 @pytest.mark.parametrize(
     ("target", "follows"),
     [
