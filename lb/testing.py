@@ -22,6 +22,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
+from time import monotonic
 from typing import Any, ParamSpec
 
 from lb.config.plugins.plugin_settings import check_settings
@@ -166,6 +167,7 @@ class FakeRequestSource:
     route_labels: tuple[str, str, str]
     request_id: bytes
     backends: tuple[str, ...]
+    started: float = field(default_factory=monotonic)
 
     def backend_keys(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(map(_backend_key, self.backends)))

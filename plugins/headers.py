@@ -2,7 +2,7 @@
 Sets, appends, removes and renames request and response headers.
 
 Values can contain the placeholders `{client}`, `{host}`, `{id}`, `{scheme}`, `{route}`,
-`{upstream}` and, in a response, `{backend}`.
+`{upstream}`, `{request_start}` and, in a response, `{backend}`.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ _VARIABLES: Final = {
     "scheme": "scheme",
     "route": "route",
     "upstream": "upstream",
+    "request_start": "_request_start",
     "backend": "backend",
 }
 _DUMMY: Final = SimpleNamespace(**dict.fromkeys(_VARIABLES.values(), "x"))  # For validating the settings.

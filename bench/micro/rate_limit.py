@@ -46,6 +46,7 @@ class Exchange:
     _client_info: ClientInfo
     request_id: bytes = b"bench"
     route_labels: tuple[str, str, str] = ("web", "api", "app")
+    started: float = 0.0
 
     @property
     def head(self) -> RequestHead:

@@ -31,6 +31,7 @@ import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, make_dataclass
 from logging import Logger
+from time import monotonic
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from lb.errors import ClientError
@@ -42,6 +43,7 @@ from lb.http.reply import Reply
 from lb.plugin.identity import AccessRule, Identity
 from lb.plugin.message_state import RequestState, ResponseState, canonical_host
 from lb.plugin.protocols import Transform, Watcher
+from lb.support.wall_clock import wall_time
 
 if TYPE_CHECKING:
     import random
@@ -206,6 +208,11 @@ class Request(RequestState):
         return bool(self._head.fields.upgrade)
 
     # Changing the request.
+
+    @property
+    def _request_start(self) -> str:
+        """The `{request_start}` of the `headers` plugin. rack-timeout accepts only exactly three decimals."""
+        return f"t={wall_time() - (monotonic() - self._origin.started):.3f}"
 
     @property
     def request_id(self) -> str:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from lb.errors import OperatorError
+from lb.support.wall_clock import wall_time
 from lb.testing import call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "headers.py"
@@ -35,6 +37,16 @@ def test_request_headers_are_modified() -> None:
         ("X-Plain", "p"),
         ("X-More", "2"),
     ]
+
+
+def test_request_start_replaces_the_clients_value_with_three_decimals() -> None:
+    config = {"request": {"set": {"X-Request-Start": "{request_start}"}}}
+    before = wall_time()
+    sent = call(PLUGIN, "GET /\nX-Request-Start: t=1", config=config).sent
+    assert sent is not None
+    [(_, value)] = sent.headers
+    assert re.fullmatch(r"t=\d+\.\d{3}", value)
+    assert before - 1 <= float(value[2:]) <= wall_time() + 1
 
 
 def test_response_headers_can_use_the_backend_placeholder() -> None:
