@@ -621,8 +621,8 @@ def test_drift_from_the_config_file_is_shown_with_its_author(admin_api: AdminHar
     assert result.exit_code == 1
     first, second = result.stdout.splitlines()
     assert "127.0.0.1:9001: state is draining in the running instance, but active in" in first
-    assert "but active in the config file (changed by a via api " in first
-    assert "10.9.9.9:80: in the running instance, but not in the config file (changed by a via api " in second
+    assert "but active in the config file (changed by api via a " in first
+    assert "10.9.9.9:80: in the running instance, but not in the config file (changed by api via a " in second
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")])

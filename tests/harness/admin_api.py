@@ -273,6 +273,9 @@ class Rollouts:
         await self._do(EndRollout(rollout=id_, action=how, by=by, at=1.0, idempotency_key=key))
         return self._rollout(id_)
 
+    def warnings(self, id_: int) -> list[str]:
+        return []
+
     async def member_states(self, seconds: float = 0.0) -> dict[str, api.MemberRollout]:
         active = self._store.registry.active_rollout
         return {name: {"rollout": active.id if active else 0, "problem": ""} for name in "ab"}

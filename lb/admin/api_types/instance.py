@@ -35,6 +35,7 @@ class ActiveConfig(ConfigSource):
     """The active config."""
 
     config: Annotated[JsonDict, "The settings, with the keys of the config file and without secrets."]
+    state_directory: NotRequired[Annotated[str, "The instance's $STATE_DIRECTORY, or empty if it has none."]]
 
 
 class ConfigStatus(ConfigSource):

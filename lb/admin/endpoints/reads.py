@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -167,6 +168,7 @@ class ReadHandlers:
             "generation": status.generation,
             "source": status.source,
             "files": list(status.files),
+            "state_directory": os.environ.get("STATE_DIRECTORY", ""),
             # Serialising takes a second with thousands of upstreams.
             "config": cast(Any, orjson.Fragment(await run_in_thread(config.model_dump_json))),
         }

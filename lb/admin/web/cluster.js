@@ -100,8 +100,9 @@ export async function followInstances() {
   if (cluster) drawCluster(cluster);
   const responding = Object.entries(summaries).filter(([, each]) => !each.error);
   const sum = (of) => responding.reduce((all, [, each]) => all + of(each), 0);
+  const connections = sum((each) => each.connections);
   setText(byId("cluster-sum"), `Cluster total: ${number(sum(sumOf))} requests/s, `
-    + `${number(sum((each) => each["5xx"]))} of them 5xx, ${count(sum((each) => each.connections))} connections, `
+    + `${number(sum((each) => each["5xx"]))} of them 5xx, ${count(connections)} connection${connections === 1 ? "" : "s"}, `
     + `${responding.length} of ${Object.keys(summaries).length} instances responding.`);
   drawUnusable(responding);
 }

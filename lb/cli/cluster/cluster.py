@@ -200,7 +200,7 @@ def ok_to_stop() -> None:
 
     \b
     Examples:
-      lb cluster ok-to-stop && systemctl restart lb && lb status --wait 60s
+      lb check && lb cluster ok-to-stop && systemctl restart lb && lb status --wait 60s
     """
     data = resolve_admin_client().get(api.OkToStop, "/v1/cluster/ok-to-stop")
     message = data["reason"] if data["ok"] else f"do not stop this instance now: {data['reason']}"

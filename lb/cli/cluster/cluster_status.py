@@ -148,7 +148,7 @@ def _describe_member_lag(member: api.Member, in_store: bool) -> Iterator[str]:
     elif contact is not None and contact > NO_CONTACT_WARN_MS:
         yield f"{member['name']} has not responded for {format_short_duration(contact / 1000)}"
     elif member["role"] == "learner" and not in_store:
-        behind = f", {lag} entries behind" if lag else ""
+        behind = f", {lag} {'entry' if lag == 1 else 'entries'} behind" if lag else ""
         yield f"{member['name']} is a learner{behind}: it replicates the log but does not vote"
     elif lag is not None and lag > LAG_WARN_ENTRIES:
         yield f"{member['name']} is {lag} entries behind"

@@ -476,9 +476,9 @@ def _print_traffic(data: api.Status) -> None:
     traffic, coverage = data["traffic"], data["coverage"]
     latency = traffic["latency_ms"]
     echo(
-        f"traffic    {format_scope(coverage)}: {traffic['recent_requests']} requests,"
+        f"traffic    {format_scope(coverage)}: {format_count(traffic['recent_requests'], 'request')},"
         f" {traffic['recent_errors']} failed, p50 {format_ms(latency['p50'])}, p99"
-        f" {format_ms(latency['p99'])}; {traffic['connections']} connections"
+        f" {format_ms(latency['p99'])}; {format_count(traffic['connections'], 'connection')}"
     )
     for line in (*missing_member_warnings(coverage), *traffic["slowdowns"]):
         echo(f"  {line}")

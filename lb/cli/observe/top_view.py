@@ -17,7 +17,7 @@ from lb.cli.toolkit.formats import (
     format_backend_state,
 )
 from lb.cli.toolkit.options import ALL_INSTANCES
-from lb.cli.toolkit.output import format_ms, format_short_duration, format_utc
+from lb.cli.toolkit.output import format_count, format_ms, format_short_duration, format_utc
 
 KEY_HELP: Final = "enter info  d drain  e enable  +- weight  / find  c clients  q quit"
 CLIENT_KEY_HELP: Final = "enter info  b block for an hour  u unblock  c backends  q quit"
@@ -135,7 +135,7 @@ class TopViewState:
         yield Line(
             f"{total:.1f} requests/s{versions}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
             f" 5xx  p50 {format_ms(traffic['p50_ms'])}  p99 {format_ms(traffic['p99_ms'])} "
-            f" {traffic['connections']} connections"
+            f" {format_count(traffic['connections'], 'connection')}"
         )
         coverage = overview["coverage"]
         switch = " (i: next instance)" if len(cluster["members"]) > 1 else ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from time import monotonic
 from typing import Any, ClassVar, Final
@@ -31,6 +31,7 @@ from lb.cli.toolkit.formats import (
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import (
     ALL_INSTANCES,
+    QUERY_META_KEY,
     api_options,
     combine_options,
     instance_option,
@@ -56,7 +57,7 @@ from lb.cli.toolkit.writes import (
     wait_option,
     wait_option_with_help,
 )
-from lb.errors import UnconfirmedError, UsageError
+from lb.errors import OperatorError, UnconfirmedError, UsageError
 from lb.model import HOST_LABEL
 
 HEADERS = (
@@ -137,6 +138,10 @@ read_options = combine_options(
 backend_arguments = combine_options(
     click.argument("upstream", shell_complete=upstream_names),
     click.argument("address", shell_complete=backend_names),
+)
+several_backends_arguments = combine_options(
+    click.argument("upstream", shell_complete=upstream_names),
+    click.argument("addresses", metavar="ADDRESS...", nargs=-1, required=True, shell_complete=backend_names),
 )
 
 for_option = query_param_option(
@@ -255,7 +260,9 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
             state = format_admin_state(format_backend_state(each), each["changed"], each["until"])
             echo_err(f"{each['name'] or each['address']}: {state}")
     for removed in data["leaving"]:
-        echo_err(f"being removed: {removed['address']}, {removed['in_flight']} requests in flight")
+        echo_err(
+            f"being removed: {removed['address']}, {format_count(removed['in_flight'], 'request')} in flight"
+        )
 
 
 @upstream.command()
@@ -373,26 +380,55 @@ ttl_option = click.option(
     "--label", "labels", type=LABEL, multiple=True, help="Label, written as key=value. Can be repeated."
 )
 @click.option("--new", is_flag=True, help="Fail if the backend already exists.")
-@backend_arguments
-def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) -> None:
-    """Add a backend to an upstream.
+@several_backends_arguments
+def add(upstream: str, addresses: Sequence[str], name: str | None, new: bool, **words: Any) -> None:
+    """Add backends to an upstream.
 
-    If the backend already exists, its settings are replaced.
+    If a backend already exists, its settings are replaced. Several backends are added in order, and the
+    command stops at the first error. JSON output describes the last change.
 
     \b
     Examples:
-      lb backend add app 10.0.0.4:8080
+      lb backend add app 10.0.0.3:8080 10.0.0.4:8080
       lb backend add app 10.0.0.5:8080 --name web-2 --weight 2 --wait 30s
     """
     body = _fields_from_options(words)
     if name:
-        body["address"] = address
+        if len(addresses) > 1:
+            raise UsageError("--name cannot name several backends", "run the command once for each address")
+        body["address"] = addresses[0]
     headers = {"If-None-Match": "*"} if new else {}
-    response = send_write_request(
-        api.WriteResult, "PUT", _backend_path(upstream, name or address), body, headers=headers
-    )
-    message = "added" if response.status == 201 else "updated existing backend"
-    print_write_result(response, f"{message} {name or address}")
+
+    def put(key: str) -> tuple[ApiResponse[api.WriteResult], str]:
+        response = send_write_request(
+            api.WriteResult, "PUT", _backend_path(upstream, key), body, headers=headers
+        )
+        return response, f"{'added' if response.status == 201 else 'updated existing backend'} {key}"
+
+    _write_each([name] if name else addresses, put)
+
+
+def _write_each(
+    keys: Sequence[str], write: Callable[[str], tuple[ApiResponse[api.WriteResult], str]]
+) -> None:
+    """
+    Change backends in order. `write` changes one, and returns the response and a description.
+
+    `--wait` applies to the last revision, because an instance that has it also has the earlier ones.
+    """
+    keys = list(dict.fromkeys(keys))
+    if len(keys) > 1 and click.get_current_context().meta[QUERY_META_KEY]["if_match"]:
+        raise UsageError("--if-match applies to one backend", "run the command once for each address")
+    done: list[str] = []
+    for key in keys:
+        try:
+            response, description = write(key)
+        except OperatorError:
+            if done:
+                echo_err(f"{', '.join(done)}, but stopped at {key}")
+            raise
+        done.append(description)
+    print_write_result(response, ", ".join(done))
 
 
 @backend.command("set")
@@ -483,19 +519,23 @@ def enable(upstream: str, address: str) -> None:
 @write_options
 @wait_option
 @query_param_option("--now", is_flag=True, help="Abort the backend's in-flight requests.")
-@backend_arguments
-def remove(upstream: str, address: str) -> None:
-    """Remove a backend from an upstream.
+@several_backends_arguments
+def remove(upstream: str, addresses: Sequence[str]) -> None:
+    """Remove backends from an upstream.
 
-    ADDRESS is the backend's name or address. In-flight requests are allowed to finish unless you
-    use --now.
+    ADDRESS is a backend's name or address. In-flight requests are allowed to finish unless you use --now.
+    Several backends are removed in order, and the command stops at the first error. JSON output describes
+    the last change.
 
     \b
     Examples:
-      lb backend remove app 10.0.0.4:8080
+      lb backend remove app 10.0.0.3:8080 10.0.0.4:8080
     """
-    response = send_write_request(api.WriteResult, "DELETE", _backend_path(upstream, address))
-    print_write_result(response, f"removed {address}")
+
+    def delete(key: str) -> tuple[ApiResponse[api.WriteResult], str]:
+        return send_write_request(api.WriteResult, "DELETE", _backend_path(upstream, key)), f"removed {key}"
+
+    _write_each(addresses, delete)
 
 
 @backend.command()

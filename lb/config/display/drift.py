@@ -59,6 +59,7 @@ def _format_changed_by(backend: Mapping[str, Any]) -> str:
     if backend["changed"] is None:
         return ""
     by = backend["changed"]["by"]
-    actor = by["token"] or by["member"] or "an unknown user"
+    actor = by["token"] or by["source"] or "an unknown user"
+    via = f" via {by['member']}" if by["member"] else ""
     note = f": {by['note']}" if by["note"] else ""
-    return f" (changed by {actor} via {by['source']} at revision {backend['changed']['revision']}{note})"
+    return f" (changed by {actor}{via} at revision {backend['changed']['revision']}{note})"

@@ -164,6 +164,58 @@ def test_dry_run_only_reports(daemon: Make, backends: list[Backend]) -> None:
     assert one.admin("/v1/status").json()["config"]["error"] is None
 
 
+def test_several_backends_are_added_and_removed_by_one_command(
+    shared: Shared, backends: list[Backend]
+) -> None:
+    one = shared(config_of(backends))
+    extra = ["127.0.0.1:1", "127.0.0.1:2"]
+
+    def added() -> list[str]:
+        listed = one.admin("/v1/upstreams/app").json()["backends"]
+        return [each["address"] for each in listed if each["address"] in extra]
+
+    assert lb(one, "backend", "add", "app", *extra, "--name", "web").status == 2
+    assert lb(one, "backend", "add", "app", *extra, "--if-match", "1").status == 2
+    assert lb(one, "backend", "add", "app", *extra, "--wait", "30s").status == 0
+    assert added() == extra
+    result = lb(one, "backend", "remove", "app", *extra, "127.0.0.1:3")
+    assert result.status != 0
+    assert "removed 127.0.0.1:1, removed 127.0.0.1:2, but stopped at 127.0.0.1:3" in result.err
+    assert added() == []
+
+
+def test_edits_name_unlisted_backends_and_a_rollout_clears_a_failed_reload(
+    make: Make, backends: list[Backend]
+) -> None:
+    one = make(config_of(backends)).start()
+    warning = "upstream app also sends traffic to 127.0.0.1:1, which"
+    assert lb(one, "backend", "add", "app", "127.0.0.1:1").status == 0
+    assert lb(one, "backend", "add", "app", "127.0.0.1:2", "--state", "draining").status == 0
+    assert warning not in lb(one, "reload").err
+    one.write(config_of(backends[:1]))
+    assert warning in lb(one, "reload", "--dry-run").err
+    assert warning in lb(one, "reload").err
+    one.write(config_of(backends[1:]))
+    assert warning in lb(one, "rollout", "apply", str(one.path)).err
+
+    one.write(config_of(backends))
+    assert "lb rollout apply" in lb(one, "reload").err
+    assert one.admin("/v1/status").json()["config"]["error"]
+    assert lb(one, "rollout", "apply", str(one.path)).status == 0
+    assert one.admin("/v1/status").json()["config"]["error"] is None
+
+
+def test_config_diff_uses_the_instances_state_directory(make: Make, backends: list[Backend]) -> None:
+    one = make(config_of(backends))
+    one.path.write_text(one.path.read_text().replace(f'data_dir = "{one.data_dir}"', ""))
+    one.environ = {"STATE_DIRECTORY": str(one.data_dir)}
+    one.start()
+    one.environ = {}  # The operator's shell lacks the variable.
+    assert lb(one, "config", "diff").status == 0
+    one.path.write_text(one.path.read_text().replace("[instance]", '[instance]\ndata_dir = "moved"'))
+    assert "instance.data_dir" in lb(one, "config", "diff").out
+
+
 def test_change_that_empties_an_upstream_is_rejected_and_the_rest_applied(
     shared: Shared, backends: list[Backend]
 ) -> None:
@@ -400,7 +452,7 @@ def test_removed_backend_finishes_its_requests_and_shows_as_leaving(
         assert {one.ask().text for _ in range(10)} == {"b"}
         leaving = [{"address": backends[0].address, "in_flight": 1}]
         until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == leaving, "it is leaving")
-        assert f"being removed: {backends[0].address}, 1 requests" in lb(one, "backend", "list", "app").err
+        assert f"being removed: {backends[0].address}, 1 request in" in lb(one, "backend", "list", "app").err
     assert [(response.status, response.text) for response in responses] == [(200, "a")]
     until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "the backend is removed")
 
