@@ -21,7 +21,7 @@ HTTP3_CADDY ?= out/caddy/bin/caddy
 BASE ?=
 BUILDS = --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--also base=$(BASE))
 
-.PHONY: balancing compare cluster footprint instructions instructions-python php reloads servers worst-request
+.PHONY: balancing compare cluster failover footprint instructions instructions-python php reloads servers worst-request
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -46,6 +46,9 @@ balancing: compiled balancing-packages ## Compare how well Accord, nginx and HAP
 
 cluster: $(VENV)/.installed etcd-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
 	$(BIN)/python bench/clustering/cluster_vs_etcd.py --out out/cluster.md $(OPTIONS)
+
+failover: $(VENV)/.installed-dev test-packages ## Measure how quickly keepalived moves a virtual address (needs root; about 4 minutes)
+	$(BIN)/python bench/clustering/virtual_address.py $(OPTIONS)
 
 php: compiled php-packages ## Compare Accord with nginx in front of PHP-FPM (needs root; about 2 minutes)
 	$(BIN)/python bench/proxying/php.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)

@@ -97,7 +97,6 @@ need_integration_programs() {
   need dockerd docker.io busybox-static
   need gpg gpg
   need gpg-agent gpg-agent
-  need keepalived keepalived
   need lintian lintian
   need logrotate logrotate
   need mariadbd mariadb-server galera-4

@@ -54,7 +54,7 @@ def _format_new_upstreams_line(entries: Sequence[AppliedEntry]) -> str:
     names = ", ".join(each.command.upstream for each in entries if each.command is not None)
     first, last = entries[0], entries[-1]
     return _format_line_with_author(
-        f"{len(entries)} new upstream{'s' * (len(entries) != 1)} added with backends from a config file: {names}",
+        f"{len(entries)} new upstreams added with their backends from a config file: {names}",
         f"revisions {first.revision} to {last.revision}",
         last,
     )

@@ -9,6 +9,7 @@ which drops packets silently.
 from __future__ import annotations
 
 import ctypes
+import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterable
@@ -17,6 +18,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 NEW_MOUNTS, NEW_NETWORK = 0x00020000, 0x40000000  # CLONE_NEWNS and CLONE_NEWNET of sched.h
+NEW_HOST_NAME = 0x04000000  # CLONE_NEWUTS
 NETWORK = "10.77.0"
 NOWHERE = "02:00:00:00:00:99"
 
@@ -75,6 +77,11 @@ class MemberNamespace:
         _unshare(NEW_NETWORK)
         ip("link", "set", "lo", "up")
         return threading.get_native_id()
+
+    def set_host_name(self, name: str) -> None:
+        """Give this member's processes a host name of their own."""
+        self.within(lambda: _unshare(NEW_HOST_NAME))
+        self.within(lambda: socket.sethostname(name))
 
     def within(self, work: Callable[[], T]) -> T:
         """Run `work` in this network namespace."""

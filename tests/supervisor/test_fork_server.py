@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from lb.ipc import channel
+from lb.ipc.message import encode_message
 from lb.supervisor.children import Process
-from lb.supervisor.fork_server import ForkServer
+from lb.supervisor.fork_server import ForkRequest, ForkServer
 
 ROOT = Path(__file__).parents[2]
 
@@ -89,3 +90,17 @@ _run_and_exit(lambda: print("on its way") or 3)
     )
 
     assert (ended.returncode, ended.stdout) == (3, "on its way\nat its end\n")
+
+
+def test_fork_server_exits_normally_if_the_supervisor_leaves_during_a_request(
+    fork_server: ForkServer,
+) -> None:
+    ours, theirs = channel.make_channel_sockets()
+    with ours, theirs:
+        fd = theirs.fileno()
+        request = ForkRequest(["lb.proxy.worker", "--slot", "0", "--fd", str(fd)], fd)
+        fork_server._sock.shutdown(socket.SHUT_RD)
+        socket.send_fds(fork_server._sock, [encode_message(request)], [fd])
+        ended = os.waitid(os.P_PID, fork_server._pid, os.WEXITED | os.WNOWAIT)
+    assert ended is not None
+    assert ended.si_status == 0

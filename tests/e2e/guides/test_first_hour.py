@@ -1,7 +1,7 @@
 """
 Follow the tutorials in docs/start in order, with one config file, as a reader would.
 
-Each of the three machines is a directory with its own free ports on the loopback address.
+Each of the three machines is a directory with its own host name and network namespace.
 """
 
 from __future__ import annotations
@@ -13,26 +13,28 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from string import Template
 
 import pytest
+from soak.netns import NETWORK, MemberNamespace, isolate_thread_network
 
-from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, free_ports, started, until
+from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, started, until
 
 PAGES = ("first-site", "release", "cluster")
 NEEDS_THE_INTERNET = "## Use a real domain"
 BLOCK = re.compile(r"^```(toml|console)\n(?:# On (\w)\n)?(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 TABLE = re.compile(r"^(\[.*\])\n((?:.+\n)*)", re.MULTILINE)
-MACHINES = {"a": "10.0.0.1", "b": "10.0.0.2", "c": "10.0.0.3"}
-BACKEND_PORTS = ("9001", "9002", "9003", "9004", "9005")
-PORT_VARIABLES = ("HTTP_PORT", "HTTPS_PORT", "ADMIN_PORT", "CLUSTER_PORT")
-TEST_SETTINGS = {"[instance]": "workers = 1\n", "[admin]": 'address = "127.0.0.1:${ADMIN_PORT}"\n'}
+TEST_SETTINGS = {"[instance]": "workers = 1\n"}
 TOOLS = {
     "lb": f'exec {sys.executable} -m lb.cli "$@"',
     "python3": f'exec {sys.executable} "$@"',
+    "sudo": 'exec "$@"',
+    "apt": "",
+    "install": "",  # keepalived reads the file from the machine's directory instead.
+    "systemctl": 'keepalived -nlGP -f "$PWD/keepalived.conf" -p "$PWD/main" -r "$PWD/vrrp" > vrrp.log 2>&1 &',
     "scp": 'cp "$1" "$2" "$3" "../${4%:}"',  # A machine's directory is named after its address.
 }
 
@@ -40,10 +42,10 @@ TOOLS = {
 class Machine:
     """A reader's terminal on one machine."""
 
-    def __init__(self, directory: Path, tools: Path) -> None:
+    def __init__(self, directory: Path, tools: Path, place: MemberNamespace) -> None:
         directory.mkdir()
         self.directory, self.tools = directory, tools
-        self.ports = dict(zip(PORT_VARIABLES, map(str, free_ports(len(PORT_VARIABLES))), strict=True))
+        self._place = place
         self._tables = dict.fromkeys(TEST_SETTINGS, "")
         self._shells: list[subprocess.Popen[bytes]] = []
 
@@ -55,7 +57,6 @@ class Machine:
 
     def check(self, command: str, shown: str) -> None:
         """Run a command until it succeeds and prints `shown`, in which "..." matches any text."""
-        command, shown = (Template(text).safe_substitute(self.ports) for text in (command, shown))
         parts = re.split(r"\s*\.\.\.\s*", shown.strip() or "...")
         expected = re.compile(".*".join(map(re.escape, parts)), re.DOTALL)
         output = ""
@@ -79,13 +80,16 @@ class Machine:
             shell.wait()
 
     def _run(self, command: str) -> tuple[int, str]:
-        environ = {**self.ports, "PATH": f"{self.tools}:{os.environ['PATH']}", "no_proxy": "*"}
+        environ = {"PATH": f"{self.tools}:{os.environ['PATH']}", "no_proxy": "*"}
         # A pipe would stay open for as long as a background job runs.
         with tempfile.NamedTemporaryFile("w+", dir=self.tools, delete=False) as output:
-            shell = started(["sh", "-c", command], self.directory, environ, output.fileno(), output.fileno())
+            fd = output.fileno()
+            shell = self._place.within(
+                lambda: started(["sh", "-c", command], self.directory, environ, fd, fd)
+            )
             self._shells.append(shell)
             status = shell.wait(3 * WAIT_TIMEOUT_S)
-            if "&" not in command:
+            if "&" not in command and "systemctl" not in command:
                 self._shells.pop()
             output.seek(0)
             return status, output.read()
@@ -98,34 +102,30 @@ def machines(tmp_path: Path) -> Iterator[dict[str, Machine]]:
     for name, script in TOOLS.items():
         (tools / name).write_text(f"#!/bin/sh\n{script}\n")
         (tools / name).chmod(0o755)
-    with contextlib.ExitStack() as stack:
-        yield {
-            name: stack.enter_context(contextlib.closing(Machine(tmp_path / address, tools)))
-            for name, address in MACHINES.items()
-        }
+    with ThreadPoolExecutor(1) as switch, contextlib.ExitStack() as stack:
+        switch.submit(isolate_thread_network).result()
+        made = {}
+        for number, name in enumerate("abc", 1):
+            place = switch.submit(MemberNamespace, number).result()
+            stack.callback(place.close)
+            place.set_host_name(name)
+            made[name] = Machine(tmp_path / place.address, tools, place)
+            stack.callback(made[name].close)
+        yield made
 
 
-def tutorials_for(machines: Iterable[Machine]) -> str:
-    """Return the text of the pages, with the test's addresses and with shorter deploy steps."""
-    free = dict(zip(BACKEND_PORTS, free_ports(len(BACKEND_PORTS)), strict=True))
-    replacements = {
-        **{f"{each.directory.name}:9901": f"127.0.0.1:{each.ports['CLUSTER_PORT']}" for each in machines},
-        **{port: str(free[port]) for port in BACKEND_PORTS},
-        MACHINES["a"]: "127.0.0.1",
-        ":9901": "127.0.0.1:${CLUSTER_PORT}",
-        ":8080": ":${HTTP_PORT}",
-        ":8443": ":${HTTPS_PORT}",
-        "--step-time 10s": "--step-time 2s",
-    }
+def read_tutorials() -> str:
+    """Return the text of the pages, with the test's network and with shorter deploy steps."""
     pages = [(ROOT / f"docs/start/{page}.md").read_text() for page in PAGES]
     text = "".join(page.partition(NEEDS_THE_INTERNET)[0] for page in pages)
-    return re.sub("|".join(map(re.escape, replacements)), lambda found: replacements[found[0]], text)
+    return text.replace("10.0.0.", f"{NETWORK}.").replace("--step-time 10s", "--step-time 2s")
 
 
-@pytest.mark.needs("curl", "openssl")
+@pytest.mark.needs("curl", "openssl", "keepalived")
+@pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
 @pytest.mark.timeout(600)
 def test_every_step_has_the_documented_result(machines: dict[str, Machine]) -> None:
-    for language, name, block in BLOCK.findall(tutorials_for(machines.values())):
+    for language, name, block in BLOCK.findall(read_tutorials()):
         machine = machines[name or "a"]
         if language == "toml":
             machine.edit_config(block)

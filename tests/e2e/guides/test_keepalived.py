@@ -1,108 +1,101 @@
-"""Virtual IP failover with keepalived, using two machines and a client on one network."""
+"""Failover of virtual addresses, with real keepalived and the config that Accord generates."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
-import subprocess
-import sys
+import socket
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
+from itertools import count
 
 import pytest
-from soak.netns import NETWORK, MemberNamespace, isolate_thread_network
+from soak.keepalived import IPV4, IPV6, FailoverCluster, Machine, failover_cluster
 
-from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, until
-from harness.needs import program
-from harness.tested_build import IMPORT_PATH
+from harness.daemons.daemon import until
 
-CONFIG = """\
-[instance]
-name = "{name}"
-data_dir = "{directory}/data"
-workers = 1
-shutdown_delay = "4s"
-drain_timeout = "1s"
-[listener.web]
-address = ":80"
-[route.all]
-respond = {{ status = 200, body = "{name}" }}
-"""
-MACHINES = "abc"  # The last is the client.
-CURL_RECEIVE_ERROR = 56
+pytestmark = [
+    pytest.mark.needs("keepalived", "curl"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
+    pytest.mark.timeout(300),
+]
 
 
-@contextlib.contextmanager
-def machines() -> Iterator[dict[str, MemberNamespace]]:
-    """Connect the namespaces with a bridge, using the interface name from the config file."""
-    with ThreadPoolExecutor(1) as switch, contextlib.ExitStack() as stack:
-        switch.submit(isolate_thread_network).result()
-        places = {}
-        for number, name in enumerate(MACHINES, 1):
-            places[name] = switch.submit(MemberNamespace, number).result()
-            stack.callback(places[name].close)
-        yield places
+@pytest.fixture(scope="module")
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FailoverCluster]:
+    with failover_cluster(tmp_path_factory.mktemp("keepalived")) as made:
+        yield made
 
 
-@contextlib.contextmanager
-def running(place: MemberNamespace, log: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
-    environ = {**os.environ, "PYTHONPATH": str(IMPORT_PATH)}
-    with log.open("ab") as out:
-        process = place.within(
-            lambda: subprocess.Popen(command, stdout=out, stderr=out, env=environ, start_new_session=True)
-        )
+@pytest.fixture
+def cluster(started: FailoverCluster) -> FailoverCluster:
+    """The cluster, after starting whatever an earlier test has stopped."""
+    for each in started.machines:
+        if each.accord.poll() is not None:
+            each.start_accord()
+        if each.keepalived.poll() is not None:
+            each.start_keepalived()
+    return started
+
+
+def wait_for_status(machine: Machine, text: str, status: int) -> None:
+    def is_shown() -> bool:
+        result = machine.lb("cluster", "status")
+        return f"virtual address {text}" in result.stdout and result.returncode == status
+
+    until(is_shown, lambda: f"{text!r} in {machine.lb('cluster', 'status')}")
+
+
+def test_status_reports_one_holder_several_and_none(cluster: FailoverCluster) -> None:
+    holder = cluster.settled_holder()
+    other = next(each for each in cluster.machines if each is not holder)
+    wait_for_status(other, f"{IPV4} is held by {holder.name}\n", 0)
+
+    other.ip("address", "add", IPV4, "dev", "lo")
+    wait_for_status(other, f"{IPV4} has SEVERAL HOLDERS", 1)
+    other.ip("address", "delete", f"{IPV4}/32", "dev", "lo")
+
+    for each in cluster.machines:
+        each.keepalived.terminate()
+    until(lambda: all(each.keepalived.poll() is not None for each in cluster.machines), "keepalived exits")
+    wait_for_status(other, f"{IPV4} has NO HOLDER", 1)
+
+
+def test_virtual_addresses_are_not_the_source_of_outgoing_connections(cluster: FailoverCluster) -> None:
+    cluster.settled_holder()
+    for address, family in ((IPV4, socket.AF_INET), (IPV6, socket.AF_INET6)):
+        holder = until(partial(cluster.holders, address), "a holder")[0]
+        with holder.place.within(partial(socket.socket, family, socket.SOCK_DGRAM)) as sock:
+            sock.connect((address.replace("100", "101"), 80))
+            assert sock.getsockname()[0] != address
+
+
+def test_restart_refuses_no_connection_and_the_address_does_not_return(cluster: FailoverCluster) -> None:
+    holder = cluster.settled_holder()
+    holder.accord.terminate()
+    assert "refused" not in cluster.request_until(lambda _: holder.accord.poll() is not None)
+    holder.start_accord()
+    cluster.settled_holder()
+    requests = count()  # A takeover would need fewer than 20 requests' time.
+    assert holder.name not in cluster.request_until(lambda _: next(requests) == 50)
+
+
+def test_address_leaves_a_frozen_instance(cluster: FailoverCluster) -> None:
+    holder = cluster.settled_holder()
+    holder.signal_accord(signal.SIGSTOP)
     try:
-        yield process
+        cluster.request_until_moved(holder)
+        until(lambda: not holder.holds(), "the frozen member gives up the address")
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait(WAIT_TIMEOUT_S)
+        holder.signal_accord(signal.SIGCONT)
 
 
-@pytest.mark.long("needs keepalived")
-@pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces are for root")
-def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: Path) -> None:
-    address = f"{NETWORK}.100"
-    conf = (ROOT / "conf/keepalived.conf").read_text().replace("10.0.0.100", address)
-    with machines() as places, contextlib.ExitStack() as stack:
-
-        def serve(name: str) -> subprocess.Popen[bytes]:
-            path = tmp_path / f"{name}.toml"
-            path.write_text(CONFIG.format(name=name, directory=tmp_path / name))
-            words = (sys.executable, "-m", "lb.cli", "run", "-c", str(path))
-            return stack.enter_context(running(places[name], tmp_path / f"{name}.log", *words))
-
-        def answer() -> str:
-            words = ("curl", "--silent", "--max-time", "2", f"http://{address}/")
-            asked = partial(subprocess.run, words, capture_output=True, text=True, check=False)
-            result = places["c"].within(asked)
-            return "reset" if result.returncode == CURL_RECEIVE_ERROR else str(result.stdout)
-
-        instances = {name: serve(name) for name in "ab"}
-        for name, priority in (("a", 100), ("b", 90)):
-            path = tmp_path / f"{name}.conf"
-            path.write_text(conf.replace("priority 100 ", f"priority {priority} "))
-            pids = [f"-{kind}{tmp_path}/{name}.{kind}" for kind in "prc"]
-            words = (program("keepalived"), "-n", "-l", "-f", str(path), *pids)
-            stack.enter_context(running(places[name], tmp_path / f"{name}.vrrp", *words))
-        until(lambda: answer() == "a", "the first has the address")
-
-        instances["a"].send_signal(signal.SIGTERM)
-        responders = [answer()]
-
-        def moved() -> bool:
-            responders.append(answer())
-            return "b" in responders
-
-        until(moved, "the second has it")
-        assert "" not in responders  # No request was refused during the move.
-        assert responders.count("reset") <= 1  # The second machine resets a connection that was open then.
-        instances["a"].wait(WAIT_TIMEOUT_S)
-
-        instances["a"] = serve("a")
-        until(lambda: answer() == "a", "the first has it again")
-        os.killpg(instances["a"].pid, signal.SIGKILL)
-        until(lambda: answer() == "b", "the second instance takes over without a handover")
+def test_address_leaves_killed_instances_and_outlasts_the_last(cluster: FailoverCluster) -> None:
+    holder = cluster.settled_holder()
+    survivor, third = (each for each in cluster.machines if each is not holder)
+    third.signal_accord(signal.SIGKILL)
+    holder.accord.kill()  # This kills only the supervisor.
+    assert cluster.request_until_moved(holder)[-1] == survivor.name  # It needs no quorum.
+    survivor.signal_accord(signal.SIGKILL)
+    until(lambda: all(each.priority() == 100 for each in cluster.machines), "every check fails")
+    until(lambda: len(cluster.holders()) == 1, "one machine keeps the address")

@@ -185,9 +185,9 @@ def test_several_backends_are_added_and_removed_by_one_command(
 
 
 def test_edits_name_unlisted_backends_and_a_rollout_clears_a_failed_reload(
-    make: Make, backends: list[Backend]
+    daemon: Make, backends: list[Backend]
 ) -> None:
-    one = make(config_of(backends)).start()
+    one = daemon(config_of(backends)).start()
     warning = "upstream app also sends traffic to 127.0.0.1:1, which"
     assert lb(one, "backend", "add", "app", "127.0.0.1:1").status == 0
     assert lb(one, "backend", "add", "app", "127.0.0.1:2", "--state", "draining").status == 0
@@ -205,8 +205,8 @@ def test_edits_name_unlisted_backends_and_a_rollout_clears_a_failed_reload(
     assert one.admin("/v1/status").json()["config"]["error"] is None
 
 
-def test_config_diff_uses_the_instances_state_directory(make: Make, backends: list[Backend]) -> None:
-    one = make(config_of(backends))
+def test_config_diff_uses_the_instances_state_directory(daemon: Make, backends: list[Backend]) -> None:
+    one = daemon(config_of(backends))
     one.path.write_text(one.path.read_text().replace(f'data_dir = "{one.data_dir}"', ""))
     one.environ = {"STATE_DIRECTORY": str(one.data_dir)}
     one.start()

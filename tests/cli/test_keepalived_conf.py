@@ -1,0 +1,120 @@
+"""`lb cluster keepalived`, and the validation of the settings that it depends on."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+from pydantic import ValidationError
+
+from lb.cli.cluster.keepalived import find_interface, keepalived
+from lb.config.checks.virtual_addresses import local_probe_address, virtual_address_warnings
+from lb.config.display.keepalived import assign_router_ids, render_keepalived_conf
+from lb.config.sections.schema import Config
+from lb.config.values.addresses import Address
+from lb.errors import OperatorError
+
+TLS = {"cert": "a.pem", "key": "a.key"}
+FILE = """
+[route.all]
+respond = { status = 204 }
+[listener.web]
+address = ":80"
+[cluster]
+address = "10.0.0.1:9901"
+join = "10.0.0.2:9901"
+secret = "a-secret-for-the-keepalived-tests"
+"""
+
+
+def config_with(addresses: object = "10.0.0.100", **sections: Any) -> Config:
+    cluster = {"address": ":9901", "members": {"a": "10.0.0.1:9901"}, "virtual_addresses": addresses}
+    return Config.model_validate({"cluster": cluster, "listener": {"web": {"address": ":80"}}, **sections})
+
+
+@pytest.mark.parametrize(
+    ("admin", "expected"),
+    [
+        ({}, "127.0.0.1:9900"),
+        ({"address": "[::1]:1"}, "[::1]:1"),
+        ({"tls": TLS}, None),
+        ({"address": "0.0.0.0:9900", "tls": TLS}, None),
+        ({"address": "unix:/run/admin.sock"}, None),
+        ({"probe_address": ":2"}, "127.0.0.1:2"),
+        ({"probe_address": "[::]:2", "tls": TLS}, "[::1]:2"),
+        ({"probe_address": "10.0.0.1:2", "tls": TLS}, "10.0.0.1:2"),
+        ({"probe_address": "10.0.0.100:2", "tls": TLS}, None),
+        ({"probe_address": "unix:/run/probe.sock"}, "127.0.0.1:9900"),
+    ],
+)
+def test_check_has_a_plain_address_or_the_config_has_a_warning(
+    admin: dict[str, Any], expected: str | None
+) -> None:
+    config = config_with(admin=admin)
+    probe = local_probe_address(config)
+    assert (probe and str(probe)) == expected
+    assert ("admin.probe_address" in "".join(virtual_address_warnings(config))) is (expected is None)
+
+
+def test_settings_that_refuse_clients_have_warnings() -> None:
+    listener = {"web": {"address": "0.0.0.0:80"}}
+    config = config_with(["10.0.0.100", "FD00::1"], listener=listener, instance={"shutdown_delay": "1s"})
+    delay, unserved = virtual_address_warnings(config)
+    assert "instance.shutdown_delay" in delay
+    assert "no listener accepts connections on the virtual address fd00::1" in unserved
+
+
+@pytest.mark.parametrize(
+    ("addresses", "error"),
+    [
+        ("fd00::1/64", "not an IP address"),
+        ("10.0.0.100:80", "not an IP address"),
+        ("0.0.0.0", "cannot move"),
+        ("127.0.0.2", "cannot move"),
+        ("fe80::1", "cannot move"),
+        ("10.0.0.1", "own address"),
+        (["fd00::1", "fd00:0::1"], "listed twice"),
+        ([f"10.1.0.{n}" for n in range(65)], "too many"),
+    ],
+)
+def test_invalid_addresses_are_rejected(addresses: object, error: str) -> None:
+    with pytest.raises(ValidationError, match=error):
+        config_with(addresses)
+
+
+@pytest.mark.parametrize(
+    ("more", "key"),
+    [
+        ("", "virtual_addresses"),
+        ('virtual_addresses = "10.0.0.100"\n[admin]\naddress = "unix:/run/a.sock"', "admin.probe_address"),
+    ],
+)
+def test_command_names_the_key_that_it_needs(tmp_path: Path, more: str, key: str) -> None:
+    (tmp_path / "lb.toml").write_text(FILE + more)
+    result = CliRunner().invoke(keepalived, ["-c", str(tmp_path / "lb.toml")])
+    assert isinstance(result.exception, OperatorError)
+    assert key in result.exception.hint
+    assert not result.stdout
+
+
+def test_interface_is_the_only_one_in_the_network() -> None:
+    own = {"eth0": "10.0.0.1", "eth1": "fd00::1", "eth2": "10.0.2.1", "eth3": "10.0.2.2"}
+    links = [{"ifname": name, "addr_info": [{"local": ip, "prefixlen": 24}]} for name, ip in own.items()]
+    assert find_interface("10.0.0.100", links) == "eth0"
+    assert find_interface("fd00::100", links) == "eth1"
+    with pytest.raises(OperatorError, match="no interface"):
+        find_interface("10.0.1.100", links)
+    with pytest.raises(OperatorError, match="eth2 and eth3"):
+        find_interface("10.0.2.100", links)
+
+
+def test_router_ids_are_valid_and_distinct_in_any_order() -> None:
+    expected = {"10.0.0.100": 100, "10.0.1.100": 101, "fd00::64": 100, "fd00::100": 255, "fd00::ff": 1}
+    assert assign_router_ids(expected) == assign_router_ids(reversed(expected)) == expected
+
+
+def test_shipped_sample_is_what_the_command_generates() -> None:
+    generated = render_keepalived_conf({"10.0.0.100": "eth0"}, Address("127.0.0.1", 9902), "/usr/bin/curl")
+    assert (Path(__file__).parents[2] / "conf/keepalived.conf").read_text() == generated
