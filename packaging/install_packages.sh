@@ -54,6 +54,7 @@ need_test_programs() {
   need haproxy haproxy
   need ip iproute2
   need jq jq
+  need keepalived keepalived
   need named bind9
   need nginx nginx-light
   need openssl openssl

@@ -235,6 +235,19 @@ def test_routes_cache_and_status_classes_are_shown(view: View) -> None:
     assert view.errors == []
 
 
+def test_holders_of_virtual_addresses_are_shown(view: View, fake: SampleAdmin) -> None:
+    addresses = [
+        {"address": "10.0.0.100", "holders": ["lb-2"], "unknown": []},
+        {"address": "fd00::100", "holders": [], "unknown": ["lb-3"]},
+    ]
+    fake.respond("GET /v1/overview", with_group(virtual_addresses=addresses))
+    view.open("cluster")
+
+    expect(view.tab.locator("#virtual-addresses")).to_be_visible()
+    for text in ("10.0.0.100", "lb-2", "no holder", "no answer from lb-3"):
+        view.expect_text("#virtual-addresses", text)
+
+
 def test_cluster_that_tolerates_no_failure_is_not_green(view: View, fake: SampleAdmin) -> None:
     fake.respond(
         "GET /v1/overview", with_group(members=[member("lb-1"), member("lb-2")], failure_tolerance=0)

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -93,14 +94,14 @@ _run_and_exit(lambda: print("on its way") or 3)
 
 
 def test_fork_server_exits_normally_if_the_supervisor_leaves_during_a_request(
-    fork_server: ForkServer,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    ours, theirs = channel.make_channel_sockets()
-    with ours, theirs:
-        fd = theirs.fileno()
-        request = ForkRequest(["lb.proxy.worker", "--slot", "0", "--fd", str(fd)], fd)
-        fork_server._sock.shutdown(socket.SHUT_RD)
-        socket.send_fds(fork_server._sock, [encode_message(request)], [fd])
-        ended = os.waitid(os.P_PID, fork_server._pid, os.WEXITED | os.WNOWAIT)
+    monkeypatch.setattr(
+        "lb.supervisor.fork_server._double_fork", lambda _: b"1"
+    )  # Nobody could reap a child.
+    with closing(ForkServer()) as server, socket.socket() as passed:
+        server._sock.shutdown(socket.SHUT_RD)
+        socket.send_fds(server._sock, [encode_message(ForkRequest(["lb.control"], 3))], [passed.fileno()])
+        ended = os.waitid(os.P_PID, server._pid, os.WEXITED | os.WNOWAIT)
     assert ended is not None
     assert ended.si_status == 0
