@@ -46,6 +46,10 @@ def ensure_self_signed_cert(name: str, cert: Path, key: Path) -> None:
         .add_extension(key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False)
+        # Each member has a certificate with this subject. Without this, OpenSSL tries only the first one.
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(private_key.public_key()), critical=False
+        )
         .sign(private_key, hashes.SHA256())
     )
     write_atomically(key, key_to_pem(private_key))
