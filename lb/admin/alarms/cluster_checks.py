@@ -21,6 +21,7 @@ def cluster_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]
         yield Finding("no-quorum", own_name, text, f"its state is {cluster.state}")
     if cluster.state in ("ok", "no-quorum"):  # In the other states, it does not poll the members.
         yield from _member_findings(cluster)
+        yield from _virtual_address_findings(cluster)
     if cluster.conflict:
         yield Finding("cluster-conflict", CLUSTER, cluster.conflict)
     if cluster.clock_skew:
@@ -50,3 +51,26 @@ def _member_findings(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("member-down", each.name, text)
     for name, advice in cluster.non_members.items():
         yield Finding("member-missing", name, f"{name}: {advice}")
+
+
+def _virtual_address_findings(cluster: ClusterStatus) -> Iterator[Finding]:
+    for each in cluster.virtual_addresses:
+        if not each.holders:
+            detail = f"no answer from {', '.join(each.unknown)}" if each.unknown else ""
+            problem = (
+                f"no known holder ({detail}), so clients may not"
+                if detail
+                else "no holder, so clients cannot"
+            )
+            text = (
+                f"the virtual address {each.address} has {problem} reach it; run `systemctl status"
+                " keepalived` on each member, and compare its config with `lb cluster keepalived`"
+            )
+            yield Finding("address-no-holder", each.address, text, detail)
+        elif len(each.holders) > 1:
+            detail = f"held by {' and '.join(each.holders)}"
+            text = (
+                f"the virtual address {each.address} is {detail}, so connections may be reset; allow VRRP"
+                " (IP protocol 112) between the members, and give them the same virtual_router_id"
+            )
+            yield Finding("address-several-holders", each.address, text, detail)

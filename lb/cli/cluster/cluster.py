@@ -318,12 +318,15 @@ def replace_cookie_secret(yes: bool) -> None:
 
 def is_healthy(data: api.Cluster) -> bool:
     """Return whether a cluster status needs no attention."""
-    is_reachable = all(len(each["holders"]) == 1 for each in data.get("virtual_addresses", []))
-    return data["state"] == "ok" and data["quorum"] and not data["detail"] and is_reachable
+    return data["state"] == "ok" and data["quorum"] and not data["detail"] and not _has_address_problem(data)
+
+
+def _has_address_problem(data: api.Cluster) -> bool:
+    return any(len(each["holders"]) != 1 for each in data.get("virtual_addresses", []))
 
 
 def _print_cluster_status(data: api.Cluster) -> None:
-    state = "ok" if is_healthy(data) else data["state"]
+    state = "degraded" if data["state"] == "ok" and _has_address_problem(data) else data["state"]
     echo(
         f"cluster {data['id'] or '(none yet)'}  {colourize_state(state)}  leader"
         f" {data['leader'] or 'none'}, term {data['term']}, revision {data['revision']}"

@@ -53,12 +53,14 @@ def test_status_reports_one_holder_several_and_none(cluster: FailoverCluster) ->
 
     other.ip("address", "add", IPV4, "dev", "lo")
     wait_for_status(other, f"{IPV4} has SEVERAL HOLDERS", 1)
+    until(lambda: "address-several-holders" in other.lb("status", "-o", "json").stdout, "the alarm")
     other.ip("address", "delete", f"{IPV4}/32", "dev", "lo")
 
     for each in cluster.machines:
         each.keepalived.terminate()
     until(lambda: all(each.keepalived.poll() is not None for each in cluster.machines), "keepalived exits")
     wait_for_status(other, f"{IPV4} has NO HOLDER", 1)
+    until(lambda: f"{IPV4} has no holder" in other.lb("status").stdout, "the alarm")
 
 
 def test_virtual_addresses_are_not_the_source_of_outgoing_connections(cluster: FailoverCluster) -> None:
