@@ -22,11 +22,9 @@ if TYPE_CHECKING:
 
 STREAM_KEY: Final = b"stream"  # The key of a WebSocket, an event stream or a TCP connection.
 STREAM_SLACK: Final = 2.0  # The additional load that a stream accepts, to reach a candidate with fewer.
-# If a candidate keeps losing turns, a client may be timing bad requests to them. The turns are then drawn
-# at random for a while, which spreads such requests over all candidates.
-LOSSES_MAX: Final = 2.0
+LOSSES_MAX: Final = 2.0  # The recently lost turns of one candidate at which the turns become random.
 LOSSES_KEPT: Final = 0.75  # The part of a candidate's losses that remains after it has had its turn.
-RANDOM_S: Final = 5.0
+DOUBTFUL_REDRAWS: Final = 0.1  # This keeps chance from giving a doubtful candidate more than its share.
 REDRAWS_MAX: Final = 8
 _GOLDEN_SECTION: Final = 0.381966
 
@@ -106,6 +104,8 @@ class Auto(Balancer[C]):
         due = self._random_turn()
         if is_ordered:
             due = self._next_turn()
+        elif due.load.is_doubtful and self._draw() < DOUBTFUL_REDRAWS:
+            due = self._random_turn()
         if due.candidate in tried:
             untried = self._draw_untried(tried)
             if untried is None:
@@ -156,7 +156,7 @@ class Auto(Balancer[C]):
             cost = (load + (1.0 if entry.weight < due.weight else MARGIN)) / entry.weight
             if cost >= lowest or entry.candidate in tried:
                 continue
-            if not entry.load.is_doubtful or due.load.is_failing(now):
+            if not entry.load.is_doubtful or due.load.is_broken(now):
                 best, lowest = entry, cost
                 if not load:
                     break
@@ -185,4 +185,4 @@ def _count_turn(load: EndpointLoad, now: float, *, is_lost: bool) -> None:
     elif losses + 1.0 < LOSSES_MAX:
         load.words[LOSSES] = losses + 1.0
     else:
-        load.upstream.words[RANDOM_UNTIL] = now + RANDOM_S
+        load.upstream.randomise_turns(now)

@@ -9,7 +9,7 @@ Every `now` and `started` argument is monotonic time in seconds.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import exp, log
+from math import exp, inf, log
 from typing import Final
 
 from lb.balance import load_figures as figures
@@ -28,7 +28,7 @@ DEBT_S_MAX: Final = 20.0  # The time constant of errors that only this endpoint 
 MARK_S: Final = 20.0  # Any slowness has faded to `TOLERANCE` after this time.
 AGE_FACTOR: Final = 20.0  # A request is old after one to two periods of this many typical durations.
 AGE_MIN_S: Final = 1.0
-OVERDUE_FACTOR: Final = 4.0  # A cancelled request shows slowness after this many typical durations.
+OVERDUE_FACTOR: Final = 3.0  # A request is unusually slow after this many typical durations.
 # An endpoint is doubtful if it is faster by one of these log durations than the others.
 DOUBT: Final = 1.5
 SUDDEN_DOUBT: Final = 0.9
@@ -36,6 +36,9 @@ BASELINE_SAMPLES: Final = 16
 # An avoided endpoint gets a request after this many lost turns, and a second for each unit of its load.
 PROBE_TURNS: Final = 10
 PROBE_S_MAX: Final = 5.0
+# How long the turns are random after lost turns, and after bad requests that may have caused the losses.
+RANDOM_MIN_S: Final = 0.25
+RANDOM_S: Final = 10.0
 
 
 class UpstreamLoad(Record):
@@ -86,6 +89,20 @@ class UpstreamLoad(Record):
             peers = peers[self._next_peer :: step]
         return sorted([each.words[word] for each in peers if each is not endpoint])
 
+    def randomise_turns(self, now: float) -> None:
+        """
+        Make the turns unpredictable for a moment, because one endpoint stands out.
+
+        If a client is timing bad requests to that endpoint's turn, they then reach all endpoints alike.
+        """
+        until = now + RANDOM_MIN_S + OVERDUE_FACTOR * figures.typical_s(self.words)
+        self.words[figures.RANDOM_UNTIL] = max(until, self.words[figures.RANDOM_UNTIL])
+
+    def note_bad_request(self, now: float) -> None:
+        """If the turns were random just now, keep them so, because a request has failed or was very slow."""
+        if now - AGE_MIN_S < self.words[figures.RANDOM_UNTIL] < now + RANDOM_S:
+            self.words[figures.RANDOM_UNTIL] = now + RANDOM_S
+
     def add_sample(self, log_duration: float) -> None:
         """Include a successful request in the typical duration."""
         words = self.words
@@ -122,7 +139,7 @@ class EndpointLoad(Record):
         # What has not been written yet.
         self._selections = self._skipped = self._successes = self._samples = 0
         self._sample_at = 0.0
-        self._probe_allowed_until = self._probed_at = -1.0
+        self._avoided_until = self._probed_at = -1.0
 
     # Counting attempts.
 
@@ -209,11 +226,15 @@ class EndpointLoad(Record):
         others = self.upstream.figures_of_peers(self, figures.ERROR_RATE) or [1.0]
         excess = max(0.0, rate - GAIN - 2 * others[len(others) // 4])  # One error is no evidence.
         certainty = min(1.0, 4 * excess)
-        fade_s = figures.typical_s(self.upstream.words) + DEBT_S_MAX * certainty * certainty
+        request_s = max(FRESH_S, figures.typical_s(self.upstream.words) - figures.FLOOR_S)
+        fade_s = request_s + DEBT_S_MAX * certainty * certainty
         words[figures.DEBT] = figures.debt(words, now) + 1.0
         words[figures.ERROR_RATE], words[figures.DEBT_S], words[figures.FAILED_AT] = rate, fade_s, now
         self._successes, self._sample_at = 0, 0.0
         self._mark(now + 8 * fade_s)
+        if excess > GAIN / 2:
+            self.upstream.randomise_turns(now)
+        self.upstream.note_bad_request(now)
 
     def record_cancellation(self, started: float, now: float) -> None:
         """Learn from a request that ended without a response, and so would have taken even longer."""
@@ -232,11 +253,14 @@ class EndpointLoad(Record):
         typical: float = self.upstream.words[figures.TYPICAL]
         slowness = figures.slowness(words, now)
         slowness += GAIN * (_clamp(log_duration - typical) - slowness)
-        words[figures.LATENCY] = latency + GAIN * _clamp(log_duration - latency)
+        words[figures.LATENCY] = latency + 2 * GAIN * _clamp(log_duration - latency)
         words[figures.SLOWNESS], words[figures.SAMPLED_AT] = slowness, now
         self._samples += 1
         if slowness > figures.TOLERANCE:
             self._mark(now + MARK_S)
+            self.upstream.randomise_turns(now)
+        if log_duration - typical > log(OVERDUE_FACTOR):
+            self.upstream.note_bad_request(now)
 
     def _mark(self, until: float) -> None:
         self.words[figures.MARKED_UNTIL] = max(until, self.words[figures.MARKED_UNTIL])
@@ -283,6 +307,10 @@ class EndpointLoad(Record):
         """Whether the endpoint fails clearly more than the others, and has not succeeded since."""
         return figures.is_failing(self.words, self.upstream.words, now)
 
+    def is_broken(self, now: float) -> bool:
+        """Whether the endpoint is failing or has stopped responding."""
+        return self.is_failing(now) or figures.is_silent(self.words, self.upstream.words, now)
+
     def is_filled_by_errors(self, limit: int, now: float) -> bool:
         """
         Whether a request should wait for a full endpoint rather than go to this one.
@@ -291,19 +319,34 @@ class EndpointLoad(Record):
         """
         if now == self._probed_at or not self.is_failing(now):
             return False
-        return figures.error_load(self.words, now) >= limit and self.try_skip(now)
+        # A waiting request asks again and again, so the number of lost turns says little.
+        return figures.error_load(self.words, now) >= limit and self._skip_or_probe(now, inf)
 
     def try_skip(self, now: float) -> bool:
         """Count a lost turn. Return False instead if the endpoint is due a request, as it may be well."""
-        if now < self._probe_allowed_until and self._is_due_probe(now):  # Another worker may have been first.
-            self.words[figures.SELECTED_AT], self.words[figures.SKIPPED] = now, 0.0
-            self._probed_at = now
-            return False
-        self._skipped += 1
-        return True
+        if not self._errors and now >= self._avoided_until:
+            self._skipped += 1  # It is only busy, which is too common for a write to shared memory.
+            return True
+        words = self.words
+        if self._errors <= figures.MARGIN or words[figures.ACTIVE]:
+            return self._skip_or_probe(now, inf)
+        # A few errors may be chance or a client's doing, so the pause starts short, and doubles with each.
+        return self._skip_or_probe(
+            now, 2.0 ** min(words[figures.ERROR_RATE] / GAIN, 2 + words[figures.DEBT_S])
+        )
 
-    def _is_due_probe(self, now: float) -> bool:
-        if self._selections > 0 or self.words[figures.SKIPPED] < PROBE_TURNS:
+    def _skip_or_probe(self, now: float, skips_max: float) -> bool:
+        words = self.words
+        skipped: float = words[figures.SKIPPED] + 1.0
+        if skipped <= skips_max and (skipped <= PROBE_TURNS or not self._is_long_unused(now)):
+            words[figures.SKIPPED] = skipped
+            return True
+        words[figures.SELECTED_AT], words[figures.SKIPPED] = now, 0.0
+        self._probed_at = now
+        return False
+
+    def _is_long_unused(self, now: float) -> bool:
+        if self._selections > 0:
             return False
         unused_s: float = now - self.words[figures.SELECTED_AT]
         return unused_s >= max(self.upstream.age_period_s(), min(PROBE_S_MAX, self.cost(now)))
@@ -320,13 +363,15 @@ class EndpointLoad(Record):
             words[figures.SELECTED_AT], words[figures.SKIPPED] = now, 0.0
         elif self._skipped:
             words[figures.SKIPPED] += self._skipped
-            self._probe_allowed_until = now + DEBT_S_MAX
+            self._avoided_until = now + PROBE_S_MAX
         if self._samples:
             self._review_doubt(now)
         self._selections = self._skipped = self._samples = 0
         # The requests of an endpoint that has stopped answering are not idle streams.
         if should_age and (not self._active or words[figures.ANSWERED_AT] > self._old_before):
             self._old_before, self._young_from = self._young_from, now
+            if self._active > self._young:
+                self.upstream.note_bad_request(now)
             self._lasting += self._active - self._young
             self._active, self._young = self._young, 0.0
         if self._active or words[figures.ACTIVE]:

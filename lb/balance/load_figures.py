@@ -82,6 +82,12 @@ def is_failing(endpoint: Words, upstream: Words, now: float) -> bool:
     return fade_s > typical_s(upstream) + FAILING_S and error_load(endpoint, now) > MARGIN / 2
 
 
+def is_silent(endpoint: Words, upstream: Words, now: float) -> bool:
+    """Whether an endpoint holds requests, and has not responded for far longer than they should take."""
+    silence_s: float = now - endpoint[ANSWERED_AT]
+    return silence_s > FAILING_S + 10 * typical_s(upstream) and endpoint[ACTIVE] > 0
+
+
 def slowness(endpoint: Words, now: float) -> float:
     """Return an endpoint's SLOWNESS as it has faded by `now`."""
     value: float = endpoint[SLOWNESS]
@@ -98,7 +104,6 @@ def avoidance_reason(endpoint: Words, upstream: Words, now: float) -> str:
     """
     if is_failing(endpoint, upstream, now):
         return "failing"
-    is_overdue = now - endpoint[ANSWERED_AT] > FAILING_S + 10 * typical_s(upstream)
-    if is_overdue and endpoint[ACTIVE] > 0 and endpoint[SKIPPED]:
+    if endpoint[SKIPPED] and is_silent(endpoint, upstream, now):
         return "silent"
     return "slow" if slowness(endpoint, now) > TOLERANCE else ""

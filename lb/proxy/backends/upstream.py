@@ -22,7 +22,7 @@ from lb.balance.client_deadline_failures import ClientDeadlineHistory
 from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
 from lb.balance.load import NOT_ACTIVE, EndpointLoad, UpstreamLoad
-from lb.balance.load_figures import typical_s
+from lb.balance.load_figures import FLOOR_S, typical_s
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
@@ -416,7 +416,7 @@ class LiveUpstream(EndpointSelector):
         """Tell the balancer that an endpoint that it selected has failed, or returned an error status."""
         endpoint.load.record_failure(now)
         if self._balancer_observes:  # A quick error must not make the endpoint look fast.
-            usual_s = endpoint.latency or typical_s(self.load.words)
+            usual_s = max(endpoint.latency, typical_s(self.load.words) - FLOOR_S)
             self.balancer.observe(endpoint, max(now - started, usual_s), now)
 
     @property
