@@ -184,7 +184,7 @@ def carry(raw: list[bytes], kind: str) -> None:
         if cached_path
         else (),
         cache_memory=16 * 1024**2 if cached_path else 0,
-        upstreams=(Upstream("app", keepalive=Keepalive(STREAMS, 3600.0)),),  # Valgrind is slow.
+        upstreams=(Upstream("app", "auto", keepalive=Keepalive(STREAMS, 3600.0)),),  # Valgrind is slow.
         access_log=AccessLog(output=os.devnull),
     )
     server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.

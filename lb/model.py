@@ -540,7 +540,7 @@ class Upstream:
     """An upstream's settings. Its backends come separately, from the registry."""
 
     name: str
-    balance: str = "auto"
+    balance: str = "round_robin"  # The snapshot format fixes this default. That of the config is "auto".
     hash_by: str = "client_ip"
     checked: bool = False  # has an active health check; endpoints are `checking` until a result
     panic_threshold: float = 0.3

@@ -9,7 +9,7 @@ Every `now` and `started` argument is monotonic time in seconds.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import exp, inf, log
+from math import exp, inf, log, sqrt
 from typing import Final
 
 from lb.balance import load_figures as figures
@@ -49,10 +49,9 @@ class UpstreamLoad(Record):
         peers: The endpoints that receive traffic, with which each endpoint is compared.
         is_watched: Whether a balancer reads the counts. Otherwise they are published only on ticks.
         has_lasting: Whether any worker had a stream or another lasting attempt at the last tick.
-        unshared: The endpoints for which the table had no room at the last tick.
     """
 
-    __slots__ = ("_aged_at", "_next_peer", "has_lasting", "is_watched", "name", "peers", "unshared")
+    __slots__ = ("_aged_at", "_next_peer", "has_lasting", "is_watched", "name", "peers")
 
     def __init__(self, table: RecordTable, name: str, now: float) -> None:
         super().__init__(table, figures.upstream_record_name(name), now)
@@ -60,9 +59,15 @@ class UpstreamLoad(Record):
         self.peers: list[EndpointLoad] = []
         self.is_watched = True
         self.has_lasting = False
-        self.unshared = 0
         self._aged_at = now
         self._next_peer = 0
+
+    def set_watched(self, is_watched: bool) -> None:
+        """Set `is_watched`, and publish the counts that were waiting for a tick."""
+        if is_watched and not self.is_watched:
+            for each in self.peers:
+                each.publish_counts()
+        self.is_watched = is_watched
 
     def age_period_s(self) -> float:
         """Return a time within which nearly all of the upstream's ordinary requests end."""
@@ -75,10 +80,9 @@ class UpstreamLoad(Record):
         should_age = now > self._aged_at + self.age_period_s()
         if should_age:
             self._aged_at = now
-        self.has_lasting, self.unshared = False, 0
+        self.has_lasting = False
         for each in endpoints:
             each.on_tick(now, should_age=should_age)
-            self.unshared += not each.is_shared
 
     def figures_of_peers(self, endpoint: EndpointLoad, word: int) -> list[float]:
         """Return one word of up to `PEERS_MAX` other endpoints, in ascending order."""
@@ -224,7 +228,9 @@ class EndpointLoad(Record):
         words = self.words
         rate = self._error_rate() * (1 - GAIN) + GAIN
         others = self.upstream.figures_of_peers(self, figures.ERROR_RATE) or [1.0]
-        excess = max(0.0, rate - GAIN - 2 * others[len(others) // 4])  # One error is no evidence.
+        usual = others[len(others) // 4]
+        # One error is no evidence, and chance makes a rate vary in proportion to its square root.
+        excess = max(0.0, rate - GAIN - usual - sqrt(usual * (1 - usual)))
         certainty = min(1.0, 4 * excess)
         request_s = max(FRESH_S, figures.typical_s(self.upstream.words) - figures.FLOOR_S)
         fade_s = request_s + DEBT_S_MAX * certainty * certainty
@@ -374,6 +380,11 @@ class EndpointLoad(Record):
                 self.upstream.note_bad_request(now)
             self._lasting += self._active - self._young
             self._active, self._young = self._young, 0.0
+        self.publish_counts()
+
+    def publish_counts(self) -> None:
+        """Write this worker's counts, and correct the totals."""
+        words = self.words
         if self._active or words[figures.ACTIVE]:
             self._recount(figures.ACTIVE, self._active)
         if self._lasting or words[figures.LASTING]:

@@ -1033,7 +1033,7 @@ class Exchange(FilterExchange):
         waited_s = self._backend_wait_s(now)
         if waited_s > 0 and self._endpoint is not None and not self._is_set_aside:
             if waited_s > ABANDONED_S:
-                self._upstream.record_failure(self._endpoint, now - waited_s, now)
+                self._endpoint.load.record_failure(now)
             else:
                 self._endpoint.load.record_cancellation(now - waited_s, now)
         if waited_s > ABANDONED_S and self._endpoint is not None:

@@ -273,7 +273,7 @@ def test_route_timeout_counts_unless_the_request_is_incomplete(
 
 
 @protocols
-@pytest.mark.parametrize("policy", ["least_requests", "two_choices", "peak_ewma"])
+@pytest.mark.parametrize("policy", ["auto", "least_requests", "two_choices", "peak_ewma"])
 def test_fast_failing_backend_does_not_attract_most_traffic(protocol: str, policy: str) -> None:
     go = threading.Event()
 

@@ -14,6 +14,7 @@ from harness.wire.proxy import Connection, Origin, Proxy, response, response_scr
 from http2.harness import h2_script
 from http2.test_attribution import ask, standing, upstream
 from lb.balance.client_deadline_failures import EVIDENCE_S, ClientDeadlineHistory, failed_at_client_deadline
+from lb.balance.load_figures import DEBT
 from lb.balance.retry import Failure
 from lb.http1.client_timeout import client_timeout
 from lb.model import Retries
@@ -106,7 +107,7 @@ def test_a_failure_at_the_deadline_is_neither_counted_nor_retried(how: str) -> N
             ask(proxy, "h2", SHORT)
 
         assert standing(proxy) == (0, 0)
-        assert proxy.call(lambda: [each.failure_penalty.count for each in proxy.backends]) == [0, 0]
+        assert proxy.call(lambda: [each.load.words[DEBT] for each in proxy.backends]) == [0, 0]
         assert proxy.reading.refresh().total("lb_retries_total") == 0
 
 

@@ -556,7 +556,7 @@ class LiveUpstream(EndpointSelector):
         serving = [live for live in usable if live.weight and not live.backup] or usable
         self.load.peers = [live.load for live in serving]
         balance = self.policy.balance
-        self.load.is_watched = len(usable) > 1 if balance == "auto" else balance not in LOAD_BLIND_POLICIES
+        self.load.set_watched(len(usable) > 1 if balance == "auto" else balance not in LOAD_BLIND_POLICIES)
 
     def _open_primary(self) -> list[LiveEndpoint]:
         """Return the agreed primary if it may get connections. This instance's own check has no say."""

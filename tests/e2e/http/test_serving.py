@@ -343,7 +343,7 @@ def shares(daemon: Daemon, count: int, path: str = "/", **fields: str) -> Counte
 
 def test_policies(daemon: Make) -> None:
     """One daemon, one upstream for each policy, weights 3 and 1 and a backup."""
-    policies = ("round_robin", "weighted", "random", "least_requests", "two_choices", "peak_ewma")
+    policies = ("round_robin", "weighted", "random", "least_requests", "two_choices", "peak_ewma", "auto")
     with contextlib.ExitStack() as stack:
         made = []
         for name in ("heavy", "light", "backup"):

@@ -135,7 +135,7 @@ def test_all_in_flight_requests_of_a_dead_backend_are_retried() -> None:
     with (
         Origin(dying) as one,
         Origin(response_script(response(b"good"))) as good,
-        Proxy([one, good], upstream=Upstream("app", balance="round_robin")) as proxy,
+        Proxy([one, good]) as proxy,
         ThreadPoolExecutor(40) as clients,
     ):
         responses = list(clients.map(proxy.talk, [GET_CLOSE] * 40))
