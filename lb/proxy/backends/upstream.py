@@ -90,7 +90,7 @@ class LiveUpstream(EndpointSelector):
         self.dispatcher = Dispatcher(name, name, worker)
         self._limit = 0  # concurrent requests per endpoint in all workers together; 0 means no limit
         self.load = UpstreamLoad(worker.loads, name, monotonic())
-        self.stream_key = b""  # What a stream or a TCP connection adds to its key for the balancer.
+        self.stream_key = b""  # The key that tells `auto` about a stream or a TCP connection.
         self.serves_non_grpc = False  # The upstream has served a response that was not gRPC.
         self.policy = Upstream(name)
         self._pool_class = _pool_class_for(self.policy.protocol)

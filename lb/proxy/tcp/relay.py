@@ -137,7 +137,7 @@ class Relay(SocketOwner):
 
     def start(self, upstream: LiveUpstream, key: bytes, kind: StreamKind, data: bytes) -> None:
         """Connect to a backend. `key` is for hash balancing, and `data` has already been read."""
-        self._upstream, self._key, self._kind = upstream, key + upstream.stream_key, kind
+        self._upstream, self._key, self._kind = upstream, upstream.stream_key or key, kind
         upstream.active += 1
         self._record.status = CLIENT_CLOSED_STATUS
         self._worker.deadlines.watch(self)
