@@ -449,12 +449,14 @@ class Retries:
         budget: The retry budget, as a fraction of active requests.
         statuses: Response statuses that are retried on another backend.
         non_idempotent: Retry requests of any method.
+        timed_out: Retry idempotent requests whose response headers have timed out.
     """
 
     attempts: int = 2
     budget: float = 0.2
     statuses: tuple[int, ...] = ()
     non_idempotent: bool = False
+    timed_out: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -542,6 +544,7 @@ class Upstream:
     name: str
     balance: str = "round_robin"  # The snapshot format fixes this default. That of the config is "auto".
     hash_by: str = "client_ip"
+    hash_load_factor: float = 0.0  # The bound on load, as a multiple of the fair share, or 0 for none.
     checked: bool = False  # has an active health check; endpoints are `checking` until a result
     panic_threshold: float = 0.3
     retries: Retries = field(default_factory=Retries)

@@ -99,6 +99,8 @@ class Sticky(Plugin["Sticky.Config"]):
 
     def on_request(self, req: Request) -> None:
         """Prefer the endpoint that the session header or the cookie identifies."""
+        if req.wants_upgrade:
+            req.upgrade_hooks += (self.on_response,)
         token = self._pop_session_token(req) or req.cookie(self.config.cookie)
         if token is None or not token.isascii():
             return
@@ -115,9 +117,10 @@ class Sticky(Plugin["Sticky.Config"]):
             return
         session = res.headers.get(self._header)
         if session:
-            token = self._make_token(0, req.upstream, res.endpoint)
+            is_echo = req.keeps_affinity and session == req.headers.get(self._header)
+            token = self._make_token(0, req.upstream, req.preferred if is_echo else res.endpoint)
             res.headers.set(self._header, f"{session}{SEPARATOR}{token}")
-        if req.state.get(self._state) != res.endpoint:
+        if req.state.get(self._state) != res.endpoint and not req.keeps_affinity:
             token = self._make_token(0, req.upstream, res.endpoint)
             value = f"{self.config.cookie}={token}{self._attributes[req.scheme]}"
             res.headers.append("Set-Cookie", value)

@@ -3,8 +3,8 @@ Decides whether a failed attempt may be retried (RFC 9110 9.2.2).
 
 The decision depends on whether the request may have had an effect. If nothing was written, any
 request may be retried. If something was written, only an idempotent request that can be replayed in
-full may be. Once a response has started, no request may be. A response timeout is never retried,
-because the work may still be running and a second copy would slow it down further.
+full may be. Once a response has started, no request may be. A response timeout is retried only
+on request, because the work may still be running and a second copy would slow it down further.
 """
 
 from __future__ import annotations
@@ -46,9 +46,13 @@ _UNSENT: Final = frozenset(
 )
 # With `limits.wait_for_backend`, a request returns to the queue after these failures.
 CONNECT_FAILURES: Final = frozenset({Failure.REFUSED, Failure.CONNECT_TIMEOUT})
-_CONNECT_OUTCOMES: Final = frozenset(each.value for each in CONNECT_FAILURES)
+CONNECT_OUTCOMES: Final = frozenset(each.value for each in CONNECT_FAILURES)
 _STALE_OUTCOME: Final = Failure.STALE.value
 _RETRIABLE: Final = frozenset({Failure.STALE, Failure.RESET, Failure.CLOSED, Failure.STREAM, Failure.STATUS})
+# The operator has asked for another backend after these failures, although the first one is still up.
+CONFIGURED_FAILURES: Final = frozenset({Failure.STATUS, Failure.TIMEOUT})
+# These failures happen to healthy backends, so they are no reason to use a backup.
+ROUTINE_FAILURES: Final = frozenset({Failure.STALE, Failure.UNPROCESSED, Failure.LIMITED})
 
 
 class RetryDecision(Enum):
@@ -115,9 +119,21 @@ def decide_retry(
     return RetryDecision.NO
 
 
+def ends_affinity(failure: Failure, *, wrote: bool) -> bool:
+    """
+    Whether the retry of a request with affinity goes to another backend.
+
+    One broken connection does not show that a backend is down. If it is, the retry cannot connect, and
+    moves then. `wrote` means that at least one byte was written to the connection.
+    """
+    if failure in ROUTINE_FAILURES:
+        return False
+    return not wrote or failure in _UNSENT or failure in CONFIGURED_FAILURES
+
+
 def without_connect_failures(outcomes: Sequence[str]) -> list[str]:
     """Return the outcomes that count as attempts for a request that may still wait for a backend."""
-    return [each for each in outcomes if each not in _CONNECT_OUTCOMES]
+    return [each for each in outcomes if each not in CONNECT_OUTCOMES]
 
 
 # The metric label of each failure. `FAILURE_STATUSES` has the response status if it is not 502.
@@ -165,7 +181,11 @@ class RetryBudget:
         if now - self._since >= BURST_INTERVAL_S:
             self._since = now
             self._burst = active
-        return self._burst > 0 or self.retrying < max(RETRIES_MIN, int(active * self.ratio))
+        return self._burst > 0 or self.is_below_ratio(active)
+
+    def is_below_ratio(self, active: int) -> bool:
+        """Like `allows_retry`, but without the allowance for a backend that has died."""
+        return self.retrying < max(RETRIES_MIN, int(active * self.ratio))
 
     def acquire(self) -> None:
         """Count a retry. The caller decrements `retrying` when it ends."""

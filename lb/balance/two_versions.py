@@ -16,6 +16,11 @@ FIRST_ATTEMPT: Final = b"\x00"
 RETRY: Final = b"\x01"
 
 
+def without_group(key: bytes) -> bytes:
+    """Return the key for the upstream's own algorithm, whether or not the request began during a deploy."""
+    return key[2:] if key[:1] in (FIRST_ATTEMPT, RETRY) else key
+
+
 class TwoVersions(Balancer[C]):
     """Selects from the old or the new version by the client's group. Retries prefer the old version."""
 
@@ -41,8 +46,7 @@ class TwoVersions(Balancer[C]):
         first, second = self.old, self.new
         if tag == FIRST_ATTEMPT and key[1] < self._new_groups:
             first, second = second, first
-        if tag in (FIRST_ATTEMPT, RETRY):
-            key = key[2:]
+        key = without_group(key)
         found = first.pick(tried, key, now)
         return second.pick(tried, key, now) if found is None else found
 

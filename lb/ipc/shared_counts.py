@@ -28,6 +28,7 @@ _SALT_WORDS: Final = 8
 _COUNT_BITS: Final = 32
 _COUNT_MASK: Final = (1 << _COUNT_BITS) - 1
 _TAG_MASK: Final = (1 << 29) - 1  # A word then fits in mypyc's unboxed integers.
+_CLOCK_PERIOD_MS: Final = 1 << 30  # A `SharedTime` wraps around after twelve days.
 
 
 def _memory_bytes(workers: int) -> int:
@@ -50,6 +51,7 @@ class SharedCounts:
         if fd >= 0 and os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)  # Pages use no memory until they are touched.
         memory = mmap.mmap(fd, size)
+        self.worker = worker
         self.workers = workers
         self.words = memoryview(memory).cast("q")
         self.own_block = worker * _BLOCK_WORDS
@@ -116,17 +118,36 @@ class SharedCount:
         """Return the sum of all other parts."""
         total = 0
         for worker in range(self._counts.workers):
-            total += self._count_of(worker)
+            total += self.of_worker(worker)
         return total - self._published
 
-    def workers_above(self, value: int) -> int:
-        """Return the number of workers whose count exceeds `value`."""
-        return sum(self._count_of(worker) > value for worker in range(self._counts.workers))
-
-    def _count_of(self, worker: int) -> int:
+    def of_worker(self, worker: int) -> int:
+        """Return the part that a worker has published."""
         words, start = self._counts.words, self._bucket + worker * _BLOCK_WORDS
         for index in range(start, start + BUCKET_WORDS):
             word: int = words[index]
             if word >> _COUNT_BITS == self._tag:
                 return word & _COUNT_MASK
         return 0
+
+
+class SharedTime:
+    """A recent moment that each worker may publish. Times are monotonic, in seconds."""
+
+    __slots__ = ("_count",)
+
+    def __init__(self, count: SharedCount) -> None:
+        self._count = count
+
+    def set(self, moment: float) -> None:
+        """Publish this worker's moment, to the millisecond."""
+        self._count.set(int(moment * 1000) % _CLOCK_PERIOD_MS + 1)
+
+    def clear(self) -> None:
+        """Withdraw this worker's moment. Call this before discarding the object."""
+        self._count.set(0)
+
+    def is_before(self, worker: int, moment: float) -> bool:
+        """Whether `worker` has published a moment that is earlier than `moment`."""
+        published = self._count.of_worker(worker)
+        return published > 0 and (int(moment * 1000) - published) % _CLOCK_PERIOD_MS < _CLOCK_PERIOD_MS // 2

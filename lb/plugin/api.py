@@ -283,7 +283,8 @@ class Request(RequestState):
         """
         Send the request to the backend or endpoint named by `key`.
 
-        If that backend or endpoint is unavailable, Accord selects another one.
+        If it is at `limits.requests_per_backend`, the request waits for it. If it is out of service, or is a
+        backup while a regular backend is in service, Accord selects another one.
         """
         if key and not isinstance(key, str):
             raise TypeError(f"a backend key must be a string, not {type(key).__name__}")

@@ -63,10 +63,13 @@ class RequestState:
     _identity: Identity | None = None
     route_rules: tuple[AccessRule, ...] = ()  # The access rules of all plugins of the route.
     front_controller: str = ""  # The PHP fallback, as `paths_to_check` needs it, or else "".
-    upgrade_lines: bytes = b""  # Headers for a 101 response, which no hook sees. Each follows a CRLF.
+    upgrade_lines: bytes = b""  # Headers for a 101 response, which skips `on_response`. Each follows a CRLF.
+    # Built-in plugins' functions that get the request and its 101 response, and may change the headers.
+    upgrade_hooks: tuple[Callable[[Any, Any], None], ...] = ()
     new_target: bytes | None = None
     new_host: bytes | None = None
     preferred: str = ""
+    keeps_affinity: bool = False  # A configured retry has left `preferred`, which is still up.
     forbidden: frozenset[str] = _NO_NAMES
     transforms: tuple[Transform, ...] = ()
     resized: bool = False  # A transform may change the body's length.

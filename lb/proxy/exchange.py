@@ -34,16 +34,20 @@ from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcom
 from lb.balance.load import NOT_ACTIVE
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
+    CONFIGURED_FAILURES,
     CONNECT_FAILURES,
+    CONNECT_OUTCOMES,
     ERROR_KINDS,
     FAILURE_STATUSES,
     REFUSALS_MAX,
     REPLAY_BYTES_MAX,
     RETRY_STEP_S,
+    ROUTINE_FAILURES,
     SAME_BACKEND_DELAY_S,
     Failure,
     RetryDecision,
     decide_retry,
+    ends_affinity,
     without_connect_failures,
 )
 from lb.errors import InternalError
@@ -247,7 +251,7 @@ class Exchange(FilterExchange):
 
         Args:
             key: The hash key, for hash load balancing.
-            preferred: The endpoint to use for the first attempt.
+            preferred: The endpoint that the request must use while that is in service.
             excluded: Endpoints that must not receive the request.
             now: Monotonic time, or 0 to read the clock. The request's arrival time would not do,
                 because slow request headers and plugins would then count as the backend's latency.
@@ -466,17 +470,24 @@ class Exchange(FilterExchange):
 
     def _start_first_attempt(self, now: float) -> None:
         """Select the endpoint for the first attempt."""
-        upstream, endpoint, pinned = self._upstream, self._preferred, self._client.pinned
+        upstream, preferred, pinned = self._upstream, self._preferred, self._client.pinned
+        endpoint = None
         if pinned is not None:
             pinned.switch_to_client(self.client_info.verified_address)
             pinned_endpoint = pinned.pinned_endpoint(upstream)  # A plugin may have excluded it.
             if pinned_endpoint is not None and pinned_endpoint not in self.excluded:
                 endpoint = pinned_endpoint
-        if upstream.trials and endpoint is None and not self.excluded:
+        # The clients of a backup must make trial requests, or they might never return from it.
+        if (
+            upstream.trials
+            and endpoint is None
+            and not self.excluded
+            and (preferred is None or preferred.backup)
+        ):
             safe = self.request_complete and self.is_retryable
             endpoint = upstream.pick_ejected_for_trial(now, safe=safe, key=self._key)
         if endpoint is None:
-            endpoint = upstream.pick(self.excluded, self._key, now)
+            endpoint = upstream.pick(self.excluded, self._key, now, preferred)
         if endpoint is None:
             self._enqueue(upstream, now)
         else:
@@ -485,14 +496,23 @@ class Exchange(FilterExchange):
 
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
         """Queue the request if it may wait for an endpoint, or else return 503."""
-        self._wait_ends_at = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
-        self._queue_entry = upstream.dispatcher.enqueue(
-            upstream, self, self.client_info.address, self._key, self._wait_ends_at
-        )
-        if self._queue_entry is None:
-            self.respond(QUEUE_FULL if upstream.dispatcher.is_worth_waiting() else NO_BACKEND)
-        else:
-            delays_of(self).queued_at = monotonic()
+        entry = self._make_queue_entry(self.excluded, now)
+        if not self._try_enqueue(entry, now):
+            self.respond(QUEUE_FULL if upstream.dispatcher.is_worth_waiting(entry) else NO_BACKEND)
+
+    def _make_queue_entry(self, avoided: Sequence[LiveEndpoint], now: float) -> QueuedRequest:
+        upstream, address = self._upstream, self.client_info.address
+        deadline = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
+        return QueuedRequest(upstream, self, address, self._key, deadline, self._preferred, avoided)
+
+    def _try_enqueue(
+        self, entry: QueuedRequest, now: float, unreachable: Sequence[LiveEndpoint] = ()
+    ) -> bool:
+        if not self._upstream.dispatcher.enqueue(entry, now, unreachable):
+            return False
+        self._state, self._queue_entry, self._wait_ends_at = _CONNECTING, entry, entry.deadline
+        delays_of(self).queued_at = monotonic()
+        return True
 
     def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
         """Leave the upstream's queue and start an attempt on `endpoint`."""
@@ -896,33 +916,68 @@ class Exchange(FilterExchange):
         if decision is RetryDecision.YES and self._request_sent and not self._retrying:
             self._retrying = True
             upstream.budget.acquire()
-        tried = [*self._tried, endpoint]
-        other = upstream.pick(tried, self._key, now)
-        if other is None and failure is Failure.REFUSED:
-            other = upstream.pick_ejected_as_fallback(tried)
-        if other is None and decision is RetryDecision.ELSEWHERE:
-            return False
+        may_wait = may_wait and decision is RetryDecision.YES
+        if self._must_retry_in_place(failure, endpoint, now):
+            self._retry_in_place(failure, endpoint, now)
+        elif not self._try_retry_elsewhere(failure, endpoint, now, may_wait=may_wait):
+            if decision is RetryDecision.ELSEWHERE or may_wait or failure is Failure.TIMEOUT:
+                return False
+            self._retry_in_place(failure, endpoint, now)
+        self.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
+        return True
+
+    def _must_retry_in_place(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
+        """Whether a failure is too little reason to leave the client's own endpoint, or to use a backup."""
+        upstream = self._upstream
+        is_range_mismatch = failure is Failure.STATUS and self.effective_status == 206
+        if upstream.affinity_endpoint(self._preferred, self._tried, self._key, now) is endpoint:
+            return is_range_mismatch or not ends_affinity(failure, wrote=self._request_sent)
+        if is_range_mismatch or failure in ROUTINE_FAILURES:
+            has_regular = upstream.dispatcher.has_regular
+            return has_regular(self._tried) and not has_regular([*self._tried, endpoint])
+        return False
+
+    def _retry_in_place(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> None:
+        """Replace a stale connection at once, and otherwise give the endpoint a moment to recover."""
+        self._state, self._request_sent = _CONNECTING, False
+        if failure is Failure.STALE and self._upstream.dispatcher.places.claim(endpoint):
+            self._upstream.count_attempt_start(endpoint)
+            self._start_attempt(endpoint, now, fresh=True)
+            return
+        delay = self.worker.rng.uniform(*SAME_BACKEND_DELAY_S)
+        due = ceil((now + delay) / RETRY_STEP_S) * RETRY_STEP_S
+        self.worker.loop.call_at(due, self._retry_after_backoff)
+
+    def _try_retry_elsewhere(
+        self, failure: Failure, endpoint: LiveEndpoint, now: float, *, may_wait: bool
+    ) -> bool:
+        """
+        Start or queue an attempt on an endpoint that has not been tried. Return False if there is none.
+
+        With `may_wait`, the request may also wait for the return of an endpoint that it could not reach.
+        """
+        upstream, preferred, tried = self._upstream, self._preferred, [*self._tried, endpoint]
+        is_stale, has_untried = failure is Failure.STALE, upstream.dispatcher.has_usable(tried)
+        if not is_stale:  # A stale connection is no reason to avoid its backend.
+            self._tried = tried
+        if endpoint is preferred and failure in CONFIGURED_FAILURES and self.hooks is not None:
+            self.hooks.keep_affinity()
+        refused = {each[0] for each in self.tries if each[2] in CONNECT_OUTCOMES}
         if may_wait and len(self.tries) >= REFUSALS_MAX and now < self._wait_ends_at:
             self.tries.pop()  # A long wait must not make the log record grow.
-        if failure is not Failure.STALE:
-            self._tried = tried  # A stale connection is no reason to avoid its backend.
-        self.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
         self._request_sent = False
-        if other is not None or failure is Failure.STALE:
-            upstream.count_attempt_start(other or endpoint)
-            self._start_attempt(other or endpoint, now, fresh=failure is Failure.STALE)
-        elif may_wait:
-            self._state, self._tried = _CONNECTING, self.excluded
-            self._queue_entry = upstream.dispatcher.enqueue(
-                upstream, self, self.client_info.address, self._key, self._wait_ends_at, tried
-            )
-            return self._queue_entry is not None
-        else:
-            self._state = _CONNECTING
-            delay = self.worker.rng.uniform(*SAME_BACKEND_DELAY_S)
-            due = ceil((now + delay) / RETRY_STEP_S) * RETRY_STEP_S
-            self.worker.loop.call_at(due, self._retry_after_backoff)
-        return True
+        other = upstream.pick(tried, self._key, now, preferred)
+        if other is None and failure is Failure.REFUSED and not has_untried:
+            other = upstream.pick_ejected_as_fallback(tried)
+        if other is not None:
+            upstream.count_attempt_start(other)
+            self._start_attempt(other, now, fresh=is_stale)
+            return True
+        if may_wait:
+            self._tried = self.excluded
+            unreachable = [live for live in tried if live is endpoint or live.key in refused]
+            return self._try_enqueue(self._make_queue_entry(self.excluded, now), now, unreachable)
+        return has_untried and not is_stale and self._try_enqueue(self._make_queue_entry(tried, now), now)
 
     def _decide_retry(self, failure: Failure, outcomes: list[str], now: float) -> RetryDecision:
         """
@@ -932,6 +987,8 @@ class Exchange(FilterExchange):
         retries = upstream.policy.retries
         if now < self._wait_ends_at and upstream.policy.limits.wait_for_backend:
             outcomes = without_connect_failures(outcomes)
+        if failure is Failure.TIMEOUT and retries.timed_out and self._may_retry_timeout():
+            failure = Failure.CLOSED  # The same rules apply: the request was sent, and got no response.
         decision = decide_retry(
             failure,
             outcomes,
@@ -946,13 +1003,19 @@ class Exchange(FilterExchange):
             return decision if upstream.budget.allows_retry(upstream.active, now) else RetryDecision.NO
         return decision
 
+    def _may_retry_timeout(self) -> bool:
+        """The first attempt may still be running, so neither `non_idempotent` nor a burst applies."""
+        upstream = self._upstream
+        within_budget = self._retrying or upstream.budget.is_below_ratio(upstream.active)
+        return within_budget and self.method in IDEMPOTENT and self._response_head is None
+
     def _retry_after_backoff(self) -> None:
         """Retry after the backoff delay. Endpoints that were already tried are eligible again."""
         if self._state is not _CONNECTING or self._endpoint is not None:
             return
         upstream = self._upstream
         now = monotonic()
-        endpoint = upstream.pick(self.excluded, self._key, now)
+        endpoint = upstream.pick(self.excluded, self._key, now, self._preferred)
         if endpoint is None:
             self._enqueue(upstream, now)
         else:
@@ -986,7 +1049,7 @@ class Exchange(FilterExchange):
             return False
         if range_mismatch:
             self.outgoing_head = with_headers(outgoing, strip_range_headers(outgoing.fields.forwarded))
-        elif upstream.pick([*self._tried, endpoint], self._key, now) is None:
+        elif not upstream.dispatcher.can_serve(self._make_queue_entry([*self._tried, endpoint], now), now):
             return False
         backend.close()
         self.worker.view[endpoint.responses.slots[self.effective_status // 100]] += 1

@@ -568,6 +568,10 @@ class ProxyServer(AdmissionServer):
             return b",".join(header_values(fields.block, name.encode()))
         if kind == "cookie":
             return (cookie_value(fields.block, name.encode()) or b"").strip(b'"')
+        if kind == "query":
+            # Clients differ in what they percent-encode. The prefix keeps the key apart from a deploy's.
+            values = HeaderCookieQueryLookup(b"", target).get(source)
+            return b"=" + values[0].encode(errors="backslashreplace") if values and values[0] else b""
         if kind == "path":
             return target.split(b"?", 1)[0]
         return _client_address_hash_key(info)

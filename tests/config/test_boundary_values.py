@@ -137,6 +137,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "site.tls": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": PAIR}}},
     "site.tls.acme": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": {}}}},
     "site.tls.self_signed": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": {}}}},
+    "upstream.hash_load_factor": {"upstream": {"x": {"balance": "hash"}}},
     "upstream.hash_by": {"upstream": {"x": {"balance": "hash"}}},
     "upstream.health": {"upstream": {"x": {"health": {"path": "/"}}}},
     "upstream.health.service": {"upstream": {"x": {"health": {"type": "grpc"}}}},

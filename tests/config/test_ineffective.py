@@ -31,6 +31,8 @@ def config_with(settings: str) -> str:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
+        ("u.hash_load_factor = 1.25", "hash_load_factor has no effect"),
+        ("u.retries = { attempts = 1, timed_out = true }", "retries.timed_out has no effect"),
         ("u.hash_by = 'path'", "hash_by has no effect"),
         ("u.balance = 'hash'; u.slow_start = '5s'", "slow_start has no effect"),
         ("upstream_defaults.balance = 'hash'; u.slow_start = '5s'", "slow_start has no effect"),

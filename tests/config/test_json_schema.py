@@ -58,6 +58,8 @@ def test_every_plugin_setting_is_described() -> None:
         ("health.expect = %s", "204", "'2xx'"),
         ("health.path = '%s'", "/up", "up"),
         ("hash_by = '%s'", "cookie:id", "uri"),
+        ("hash_by = '%s'", "query:WOPISrc", "query:"),
+        ("hash_load_factor = %s", "1.25", "125"),
         ("host_header = '%s'", "backend", "http://a"),
         ("protocol = '%s'", "h2", "h3"),
         ("panic_threshold = '%s'", "100%", "101%"),

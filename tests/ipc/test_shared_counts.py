@@ -23,7 +23,7 @@ def test_claims_of_all_workers_share_one_limit(memory: int) -> None:
     assert not other.claim(2, 4)
     assert one.others() == 0
     assert other.claim(1, 4)
-    assert (one.others(), other.others(), other.workers_above(1)) == (1, 3, 1)
+    assert (one.others(), other.others(), other.of_worker(0)) == (1, 3, 3)
 
 
 def test_parts_in_one_worker_add_up(memory: int) -> None:

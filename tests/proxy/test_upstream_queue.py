@@ -42,9 +42,10 @@ def add(queue: UpstreamQueue, clients: str, now: float = 0.0) -> int:
 
 
 def serve(queue: UpstreamQueue, now: float = 0.0) -> str:
-    entry = queue.first()
+    (subqueue,) = queue.subqueues()
+    entry = subqueue.first()
     assert entry is not None
-    queue.end_turn(entry.client, now)
+    subqueue.end_turn(entry.client, now)
     queue.remove(entry)
     return entry.client
 
@@ -53,7 +54,7 @@ def test_clients_take_turns(queues: list[UpstreamQueue]) -> None:
     count = add(queues[0], "aaaabbc")
 
     assert "".join(serve(queues[0]) for _ in range(count)) == "abcabaa"
-    assert queues[0].first() is None
+    assert queues[0].subqueues() == []
 
 
 @pytest.mark.parametrize("worker", [0, 1])
@@ -96,4 +97,4 @@ def test_a_backlog_gives_a_worker_no_priority_over_another_client(
     add(queues[1], second, now=3.0)
     serve(queues[0], now=4.0)
 
-    assert [each.waited_s(TIMEOUT_S, 5.0) for each in queues] == waits
+    assert [5.0 - each.waiting_since(each.entries()[0]) for each in queues] == waits

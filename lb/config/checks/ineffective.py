@@ -380,19 +380,24 @@ def _upstream_findings(upstream: Upstream, defaults: Upstream) -> tuple[Ineffect
 
 def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
     own = partial(overridden_keys, upstream, defaults)
-    if upstream.balance != "hash" and own("hash_by"):
-        yield no_effect_finding("hash_by", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
+    for key in own("hash_by", "hash_load_factor") if upstream.balance != "hash" else ():
+        yield no_effect_finding(key, f'with balance = "{upstream.balance}"', 'add balance = "hash"')
     if upstream.balance == "hash" and own("slow_start"):
         yield no_effect_finding(
             "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
         )
     yield from _check_queue(upstream, defaults)
-    if upstream.retries.attempts == 1 and upstream.retries.statuses and own("retries.statuses"):
-        yield no_effect_finding(
-            "retries.statuses",
-            "with attempts = 1, which counts the first attempt and so disables retries",
-            "set retries.attempts to 2 or more",
-        )
+    retries = upstream.retries
+    for key, is_on in (
+        ("retries.statuses", bool(retries.statuses)),
+        ("retries.timed_out", retries.timed_out),
+    ):
+        if retries.attempts == 1 and is_on and own(key):
+            yield no_effect_finding(
+                key,
+                "with attempts = 1, which counts the first attempt and so disables retries",
+                "set retries.attempts to 2 or more",
+            )
     if not upstream.outlier.errors and not defaults.outlier.errors:
         for key in own("outlier.within", "outlier.eject", "outlier.ejected_max"):
             yield no_effect_finding(

@@ -15,6 +15,7 @@ from lb.config.values.http_types import (
     HeaderName,
     HostHeader,
     KeywordOrPluginName,
+    LoadFactor,
     Method,
     RequestHashKey,
     StatusCodeRanges,
@@ -285,6 +286,11 @@ class Retries(Section):
         "Also retry non-idempotent requests, such as POST. Enable this only if the backends can"
         " safely receive a request twice. FastCGI backends never do.",
     )
+    timed_out: Bool = setting(
+        False,
+        "Retry an idempotent request on another backend if its response headers time out. The first backend"
+        " may still be working on it, so this never applies to POST, and never exceeds the budget.",
+    )
 
 
 class UpstreamTimeouts(Section):
@@ -508,10 +514,17 @@ class UpstreamKeys(Section):
             " `auto` also avoids backends that are busy, slow or failing, and may improve in any version.",
         )
     )
-    hash_by: Annotated[str, RequestHashKey(("client_ip", "path"))] = setting(
+    hash_by: Annotated[str, RequestHashKey(("client_ip", "path"), ("header", "cookie", "query"))] = setting(
         "client_ip",
         'Request attribute to hash when balance is "hash": "client_ip", "header:NAME",'
-        ' "cookie:NAME" or "path".',
+        ' "cookie:NAME", "query:NAME" or "path".',
+    )
+    hash_load_factor: Annotated[float, LoadFactor()] = setting(
+        0.0,
+        'Load bound when balance is "hash". If a backend has this multiple of its fair share of the in-flight'
+        " requests, or is at `limits.requests_per_backend`, its keys overflow to other backends. 0 means that"
+        " keys never overflow.",
+        1.25,
     )
     backends: OneOrMany[Backend] | None = setting(
         None,

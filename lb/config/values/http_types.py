@@ -58,6 +58,7 @@ _RATE_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 NUMBER_MAX = 1e15
 TYPO_CUTOFF = 0.75  # Names this similar to a built-in option are typos, not plugins.
 _STATUSES = re.compile(r"(\d{3})(?:-(\d{3}))?")
+LOAD_FACTOR_MAX = 10
 
 
 class KeywordOrPluginName(Choice):
@@ -422,6 +423,25 @@ class Number(ValueType):
         return {"type": "number"}
 
 
+class LoadFactor(Number):
+    """A multiple of a backend's fair share of the load, or 0 for no bound."""
+
+    description = f"number, 1 to {LOAD_FACTOR_MAX}, or 0"
+
+    def parse(self, value: object) -> float:
+        """Reject a factor below 1, with which the backends together could not take all requests."""
+        factor = Number.parse(self, value)
+        if factor and not 1 <= factor <= LOAD_FACTOR_MAX:
+            raise value_error(
+                f"{quote_value(value)} is out of range",
+                f"it must be between 1 and {LOAD_FACTOR_MAX}; for 125% of the fair share, write 1.25",
+            )
+        return factor
+
+    def schema(self) -> dict[str, Any]:
+        return {"anyOf": [{"const": 0}, {"type": "number", "minimum": 1, "maximum": LOAD_FACTOR_MAX}]}
+
+
 class StatusCodeRanges(ValueType):
     """A comma-separated list of status codes and ranges."""
 
@@ -545,22 +565,22 @@ def _suggest_list(values: list[str]) -> str:
 
 
 class RequestHashKey(ValueType):
-    """A request attribute for hashing or splitting: client IP, header, cookie or path."""
+    """A request attribute for hashing or splitting: a keyword, or a named value from one of `sources`."""
 
     keywords: tuple[str, ...]
+    sources: tuple[str, ...] = ("header", "cookie")
     description = 'request attribute, such as "client_ip", "header:NAME" or "cookie:NAME"'
 
     def parse(self, value: object) -> str:
-        """Accept a keyword from `keywords`, `header:NAME` or `cookie:NAME`."""
+        """Accept a keyword from `keywords`, or `SOURCE:NAME`."""
         text = self.require_str(value)
         if text in self.keywords:
             return text
         source, _, name = text.partition(":")
-        if source not in {"header", "cookie"}:
-            known = ", ".join((*self.keywords, "header:NAME", "cookie:NAME"))
+        if source not in self.sources:
+            known = [*self.keywords, *(f"{each}:NAME" for each in self.sources)]
             raise value_error(
-                f"{quote_value(text)} is not one of {known}",
-                did_you_mean(text, [*self.keywords, "header:NAME", "cookie:NAME"]),
+                f"{quote_value(text)} is not one of {', '.join(known)}", did_you_mean(text, known)
             )
         if not TOKEN.fullmatch(name):
             raise value_error(
@@ -570,5 +590,5 @@ class RequestHashKey(ValueType):
 
     def schema(self) -> dict[str, Any]:
         return enum_or_other_schema(
-            self.keywords, {"type": "string", "pattern": f"^(header|cookie):{TOKEN.pattern}$"}
+            self.keywords, {"type": "string", "pattern": f"^({'|'.join(self.sources)}):{TOKEN.pattern}$"}
         )

@@ -1,20 +1,26 @@
 """
 Decides which request gets a free place on an upstream's endpoints, and queues the others.
 
-Every `now` argument is monotonic time in seconds.
+A full endpoint is not a failed one, so the limit changes when a request starts, but not where it may go:
+
+- A request with affinity waits for its own endpoint.
+- A backup gets no request that a regular endpoint could take later.
+- A free place belongs to the request that has waited longest for its turn, and not to a new one.
+
+Every `now` argument is monotonic time in seconds. `key`, `preferred` and `avoided` are as in `QueuedRequest`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
+from heapq import heappop, heappush
 from time import monotonic
 
 from lb.model import UpstreamLimits
-from lb.net.ip import subscriber_network
-from lb.proxy.backends.endpoint import EndpointSelector, EndpointWaiter, LiveEndpoint, QueuedRequest
+from lb.proxy.backends.endpoint import EndpointSelector, LiveEndpoint, QueuedRequest
 from lb.proxy.backends.request_limit import POLL_S, RequestLimit
-from lb.proxy.backends.upstream_queue import UpstreamQueue
+from lb.proxy.backends.upstream_queue import Subqueue, UpstreamQueue
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.worker_state import WorkerState
 
@@ -28,7 +34,7 @@ class Dispatcher:
     Attributes:
         places: Applies `limits.requests_per_backend`.
         queue: The requests that wait for an endpoint.
-        unreachable: Endpoints that queued requests failed to connect to. One request per tick tries them.
+        unreachable: Endpoints that queued requests failed to connect to. They are retried at each tick.
     """
 
     def __init__(self, upstream_id: str, upstream_name: str, worker: WorkerState) -> None:
@@ -37,7 +43,9 @@ class Dispatcher:
         self.unreachable: set[LiveEndpoint] = set()
         self._worker = worker
         self._limits = UpstreamLimits()
-        self._usable: Sequence[LiveEndpoint] = ()
+        self._regular: set[LiveEndpoint] = set()  # The usable endpoints, except for backups.
+        self._backups: set[LiveEndpoint] = set()
+        self._is_dispatch_due = False
         self._poll_timer: asyncio.TimerHandle | None = None
         self._queue_rejections = worker.meters.counter("lb_queue_rejections_total", upstream=upstream_name)
 
@@ -50,53 +58,93 @@ class Dispatcher:
 
     def set_usable(self, usable: Sequence[LiveEndpoint]) -> None:
         """Take note of the endpoints that the upstream's new balancer selects from."""
-        self._usable = usable
+        before = self._regular | self._backups
+        self._regular = {live for live in usable if not live.backup}
+        self._backups = {live for live in usable if live.backup}
         if self.queue:
-            self._worker.loop.call_soon(self._dispatch_queued)  # The change may have added capacity.
+            self.places.awaited.update(live for live in usable if live not in before)
+            self.reassign_queued()
+
+    def reassign_queued(self) -> None:
+        """Find out again what each queued request waits for, because endpoints have come or gone."""
+        if any(self._is_misplaced(entry) for entry in self.queue.entries()):
+            self.queue.regroup(self._reassign)
+        self._dispatch_soon()
+
+    def _is_misplaced(self, entry: QueuedRequest) -> bool:
+        return _affinity_of(entry) is not entry.affinity or not self.has_usable(entry.avoided)
+
+    def _reassign(self, entry: QueuedRequest) -> None:
+        if not self.has_usable(entry.avoided):  # A retry has nothing left but the endpoints that it tried.
+            entry.avoided = frozenset(entry.exchange.excluded)
+        entry.affinity = _affinity_of(entry)
 
     def on_tick(self, now: float) -> None:
-        """Do the periodic work."""
+        """Retry unreachable endpoints, and offer the queue any place that became free without an event."""
         if self.unreachable:
             self._retry_unreachable(now)
         if self.places.limit:
             self.places.release_unused_claim()
-            self._start_polling()  # A reload may have added the limit.
+            self._dispatch_soon()
 
-    def pick_below_limit(
+    # Selecting an endpoint.
+
+    def has_regular(self, avoided: Collection[LiveEndpoint] = ()) -> bool:
+        """Whether a regular endpoint outside `avoided` is in service, even if it is full."""
+        return any(live not in avoided for live in self._regular)
+
+    def has_usable(self, avoided: Collection[LiveEndpoint] = ()) -> bool:
+        """Like `has_regular`, but a backup also counts."""
+        return self.has_regular(avoided) or any(live not in avoided for live in self._backups)
+
+    def pick(
         self,
         upstream: EndpointSelector,
-        preferred: str,
-        tried: Collection[LiveEndpoint],
+        preferred: LiveEndpoint | None,
+        avoided: Collection[LiveEndpoint],
         key: bytes,
         now: float,
     ) -> LiveEndpoint | None:
-        """Select an endpoint and claim a place on it. Another worker may have filled the first choice."""
+        """Claim a place that no queued request waits for, and return its endpoint, or else None."""
         self.places.refresh(now)
+        affinity = upstream.affinity_endpoint(preferred, avoided, key, now)
+        busy = self.places.saturated | self.places.awaited
+        return self._claim(upstream, affinity, avoided, key, busy, now, now)
+
+    def _claim(
+        self,
+        upstream: EndpointSelector,
+        affinity: LiveEndpoint | None,
+        avoided: Collection[LiveEndpoint],
+        key: bytes,
+        busy: set[LiveEndpoint],
+        since: float,
+        now: float,
+    ) -> LiveEndpoint | None:
+        """
+        Claim a place for a request that has waited `since` then, and return its endpoint, or else None.
+
+        The endpoints in `busy` have no place for it. Any others that turn out to have none are added.
+        """
+        if affinity is None and self._backups and self.has_regular(avoided):
+            avoided = self._backups.union(avoided)
         while True:
-            avoided = self.places.saturated.union(tried) if tried else self.places.saturated
-            live = upstream.select(preferred, avoided, key, now)
-            if live is None or live in avoided:
+            live = affinity
+            if live is None:
+                live = upstream.select(busy.union(avoided) if avoided else busy, key, now)
+            if live is None or live in busy or live in avoided:
                 return None
-            if self.places.claim(live):
+            if not self.places.is_awaited_elsewhere(live, since, now) and self.places.claim(live):
                 return live
+            busy.add(live)
 
     def release_place(self, endpoint: LiveEndpoint) -> None:
         """Publish the end of an attempt, and offer its place to the queue."""
         self.places.update(endpoint)
-        if self.queue and endpoint not in self.places.saturated:
-            self._worker.loop.call_soon(self._dispatch_queued)
+        if endpoint not in self.places.saturated:
+            self._dispatch_soon()
 
-    def _start_polling(self) -> None:
-        if self.places.limit and self.queue and self.places.is_shared and self._poll_timer is None:
-            self._poll_timer = self._worker.loop.call_later(POLL_S, self._poll_for_capacity)
-
-    def _poll_for_capacity(self) -> None:
-        """Give queued requests the places that other workers have freed."""
-        self._poll_timer = None
-        self._dispatch_queued()
-        timeout = self._limits.queue_timeout
-        self.places.set_wait(self.queue.waited_s(timeout, monotonic()) if self.places.saturated else 0.0)
-        self._start_polling()
+    # Entering and leaving the queue.
 
     def wait_deadline(self, previous: float, now: float) -> float:
         """
@@ -108,90 +156,140 @@ class Dispatcher:
         limits = self._limits
         return previous if previous and limits.wait_for_backend else now + limits.queue_timeout
 
-    def is_worth_waiting(self, unreachable: Collection[LiveEndpoint] = ()) -> bool:
+    def is_worth_waiting(self, entry: QueuedRequest, unreachable: Collection[LiveEndpoint] = ()) -> bool:
         """Whether a request that got no endpoint has something to wait for in the queue."""
-        is_waiting = self._limits.wait_for_backend and (bool(unreachable) or not self._usable)
-        return is_waiting or bool(self.places.saturated)
+        if self._limits.wait_for_backend and (unreachable or not self.has_usable()):
+            return True
+        return self.places.limit > 0 and (self.has_usable(entry.avoided) or _affinity_of(entry) is not None)
 
-    def enqueue(
-        self,
-        upstream: EndpointSelector,
-        exchange: EndpointWaiter,
-        address: str,
-        key: bytes,
-        deadline: float,
-        unreachable: Collection[LiveEndpoint] = (),
-    ) -> QueuedRequest | None:
-        """
-        Queue a request. Return None if there is nothing to wait for, or if the queue is full.
+    def can_serve(self, entry: QueuedRequest, now: float) -> bool:
+        """Whether a request would get either an endpoint or a place in the queue."""
+        if not self.has_usable(entry.avoided):
+            return False
+        entry.affinity = _affinity_of(entry)
+        if not self.places.limit or self.queue.has_room(entry, self._limits.queue):
+            return True
+        endpoint = self.pick(entry.upstream, entry.preferred, entry.avoided, entry.key, now)
+        self.places.release_unused_claim()
+        return endpoint is not None
 
-        Args:
-            address: The client's address.
-            key: The hash key, for hash load balancing.
-            deadline: The result of `wait_deadline`.
-            unreachable: The endpoints that the request has just tried in vain.
+    def enqueue(self, entry: QueuedRequest, now: float, unreachable: Collection[LiveEndpoint] = ()) -> bool:
         """
-        if not self.is_worth_waiting(unreachable):
-            return None
-        entry = QueuedRequest(upstream, exchange, subscriber_network(address), key, deadline)
-        if not self.queue.add(entry, self._limits.queue, monotonic()):
+        Queue a request. Return False if there is nothing to wait for, or if the queue is full.
+
+        `unreachable` holds the endpoints to which the request has just failed to connect.
+        """
+        if not self.is_worth_waiting(entry, unreachable):
+            return False
+        entry.affinity = _affinity_of(entry)
+        if not self.queue.add(entry, self._limits.queue, now):
             self._worker.view[self._queue_rejections] += 1
-            return None
-        self.unreachable.update(each for each in unreachable if each not in exchange.excluded)
+            return False
+        self.unreachable.update(unreachable)
         self._worker.deadlines.watch(entry)
+        self.places.awaited.update(self._awaited_by(entry, self.places.saturated))
         self._start_polling()
-        return entry
-
-    def mark_reachable(self, endpoint: LiveEndpoint) -> None:
-        """Release the requests that wait for `endpoint`, because it has accepted a connection."""
-        if endpoint in self.unreachable:
-            self.unreachable.remove(endpoint)
-            self._worker.loop.call_soon(self._dispatch_queued)
+        return True
 
     def leave_queue(self, entry: QueuedRequest) -> None:
         """Remove a request from the queue."""
         self.queue.remove(entry)
         entry.deadline = NEVER  # Its deadline may already be due in the current tick.
         self._worker.deadlines.unwatch(entry)
+        if not self.queue:
+            self.places.set_waits({}, 0.0)
+
+    def mark_reachable(self, endpoint: LiveEndpoint) -> None:
+        """Release the requests that wait for `endpoint`, because it has accepted a connection."""
+        if endpoint in self.unreachable:
+            self.unreachable.remove(endpoint)
+            self._dispatch_soon()
+
+    # Giving free places to queued requests.
+
+    def _dispatch_soon(self) -> None:
+        if self.queue and not self._is_dispatch_due:
+            self._is_dispatch_due = True
+            self._worker.loop.call_soon(self._dispatch_queued)
+
+    def _start_polling(self) -> None:
+        if self.places.limit and self.queue and self.places.is_shared and self._poll_timer is None:
+            self._poll_timer = self._worker.loop.call_later(POLL_S, self._poll_for_capacity)
+
+    def _poll_for_capacity(self) -> None:
+        """Give queued requests the places that other workers have freed."""
+        self._poll_timer = None
+        self._dispatch_queued()
 
     def _dispatch_queued(self) -> None:
-        """Assign endpoints with free capacity to queued requests. Their clients take turns."""
-        queue, now = self.queue, monotonic()
-        for _ in range(len(queue)):
-            entry = queue.first()
-            if entry is None:
-                return
-            if not self._dispatch(entry, self.unreachable, now):
-                if self._may_overtake(entry):
-                    self._dispatch_out_of_turn(now)
-                return
+        """Start queued requests in the order of their turns, and publish what the others wait for."""
+        self._is_dispatch_due, now = False, monotonic()
+        self.places.refresh(now)
+        busy, subqueues = set(self.places.saturated), self.queue.subqueues()
+        waits: dict[LiveEndpoint, float] = {}
+        turns: list[tuple[float, int]] = []  # A heap of waiting times, each with an index in `subqueues`.
+        for index, subqueue in enumerate(subqueues):
+            self._add_turn(turns, subqueue, index)
+        while turns:
+            since, index = heappop(turns)
+            subqueue = subqueues[index]
+            if self._start_first(subqueue, self.unreachable, busy, since, now):
+                self._add_turn(turns, subqueue, index)
+            elif (entry := subqueue.first()) is not None:
+                for live in self._awaited_by(entry, busy):
+                    waits.setdefault(live, since)
+        self.places.set_waits(waits if self.queue else {}, now)
+        self._start_polling()
 
-    def _dispatch_out_of_turn(self, now: float) -> None:
-        for entry in self.queue.entries():
-            is_left = entry in self.queue and not self._dispatch(entry, self.unreachable, now)
-            if is_left and not self._may_overtake(entry):
-                return
+    def _add_turn(self, turns: list[tuple[float, int]], subqueue: Subqueue, index: int) -> None:
+        entry = subqueue.first()
+        if entry is not None:
+            heappush(turns, (self.queue.waiting_since(entry), index))
 
-    def _dispatch(self, entry: QueuedRequest, avoided: set[LiveEndpoint], now: float) -> bool:
-        """Start a queued request if an endpoint can take it, and return whether one could."""
-        endpoint = entry.upstream.pick(avoided.union(entry.exchange.excluded), entry.key, now)
+    def _start_first(
+        self,
+        subqueue: Subqueue,
+        unreachable: set[LiveEndpoint],
+        busy: set[LiveEndpoint],
+        since: float,
+        now: float,
+    ) -> bool:
+        """Start a subqueue's first request if an endpoint can take it, and return whether one could."""
+        entry = subqueue.first()
+        if entry is None:
+            return False
+        upstream, affinity, avoided = entry.upstream, entry.affinity, entry.avoided
+        if unreachable:
+            avoided = avoided.union(unreachable)
+            affinity = upstream.affinity_endpoint(entry.preferred, avoided, entry.key, now)
+        endpoint = self._claim(upstream, affinity, avoided, entry.key, busy, since, now)
         if endpoint is None:
             return False
-        self.queue.end_turn(entry.client, now)
-        entry.upstream.count_attempt_start(endpoint)
+        subqueue.end_turn(entry.client, now)
+        upstream.count_attempt_start(endpoint)
+        if endpoint in self.places.saturated:
+            busy.add(endpoint)
         entry.exchange.on_dequeued(endpoint, now)
         return True
 
-    def _may_overtake(self, entry: QueuedRequest) -> bool:
-        """Whether later requests may get an endpoint although `entry` got none, because it excludes some."""
-        return bool(entry.exchange.excluded) and not self.places.saturated
+    def _awaited_by(self, entry: QueuedRequest, busy: set[LiveEndpoint]) -> list[LiveEndpoint]:
+        """Return those of the `busy` endpoints whose next place a request would take."""
+        affinity = entry.affinity
+        if affinity is not None and affinity not in self.unreachable:
+            return [affinity]
+        avoided = entry.avoided.union(self.unreachable)
+        tier = self._regular if self.has_regular(avoided) else self._backups
+        return [live for live in busy if live in tier and live not in avoided]
 
     def _retry_unreachable(self, now: float) -> None:
-        """Let one queued request find out whether an unreachable endpoint has returned."""
+        """Let one request of each subqueue find out whether an unreachable endpoint has returned."""
         if not self.queue:
             self.unreachable.clear()
         for live in [each for each in self.unreachable if each.pool.idle_count]:
             self.mark_reachable(live)
-        entry = self.queue.first()
-        if entry is not None and not self._dispatch(entry, set(), now) and self._may_overtake(entry):
-            self.queue.postpone(entry, now)
+        for subqueue in self.queue.subqueues():
+            self._start_first(subqueue, set(), self.places.saturated | self.places.awaited, now, now)
+
+
+def _affinity_of(entry: QueuedRequest) -> LiveEndpoint | None:
+    return entry.upstream.affinity_endpoint(entry.preferred, entry.avoided, entry.key, entry.queued_at)

@@ -11,8 +11,9 @@ from typing import Final, Protocol
 
 from lb.balance.load import EndpointLoad
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
-from lb.ipc.shared_counts import SharedCount
+from lb.ipc.shared_counts import SharedCount, SharedTime
 from lb.model import FAILING, HTTPS, Drain, Endpoint, Health, State, endpoint_authority
+from lb.net.ip import subscriber_network
 from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
@@ -75,6 +76,7 @@ class LiveEndpoint:
         "responses",
         "retries",
         "shared_requests",
+        "shared_wait",
         "soft_drain_at",
         "state",
         "version",
@@ -103,6 +105,7 @@ class LiveEndpoint:
         # After `drain.soft_timeout`, when and how to close each long-lived connection. The next one is last.
         self._closings: list[tuple[float, Callable[[], None]]] = []
         self.shared_requests: SharedCount | None = None  # set while `limits.requests_per_backend` applies
+        self.shared_wait: SharedTime | None = None  # since when each worker has waited for a place
         self.cold = False  # new or out of service, so slow start applies
         # times of consecutive failures: see `record_failure_is_outlier`
         self.failures: deque[float] = deque(maxlen=FAILURES_MAX)
@@ -244,14 +247,19 @@ class LiveEndpoint:
 class EndpointSelector:
     """An upstream, as seen by its dispatcher. `key` is a request's hash key."""
 
-    def pick(self, tried: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
-        """Select an endpoint that is below its limit and not in `tried`, or return None."""
+    def affinity_endpoint(
+        self, preferred: LiveEndpoint | None, avoided: Collection[LiveEndpoint], key: bytes, now: float
+    ) -> LiveEndpoint | None:
+        """
+        Return the endpoint that a request must use however busy it is, or None if any will do.
+
+        This is the endpoint that a plugin has `preferred`, or else the owner of the hash key. It is never
+        one that is out of service or in `avoided`.
+        """
         raise NotImplementedError
 
-    def select(
-        self, preferred: str, avoided: Collection[LiveEndpoint], key: bytes, now: float
-    ) -> LiveEndpoint | None:
-        """Select an endpoint regardless of limits. It must have the name `preferred`, if that is set."""
+    def select(self, avoided: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
+        """Select an endpoint for a request without affinity. `avoided` includes those that are full."""
         raise NotImplementedError
 
     def count_attempt_start(self, endpoint: LiveEndpoint) -> None:
@@ -272,18 +280,42 @@ class EndpointWaiter(Protocol):
 
 
 class QueuedRequest:
-    """A request that is queued because no endpoint can take it yet."""
+    """
+    A request that is queued because no endpoint can take it yet.
 
-    __slots__ = ("client", "deadline", "exchange", "key", "upstream")
+    Attributes:
+        client: The `subscriber_network` of the client's address.
+        key: The hash key, for hash load balancing.
+        preferred: The endpoint that a plugin has asked for.
+        avoided: The endpoints that are excluded, or that a retry has already tried.
+        affinity: The only endpoint that the request waits for, if it has one. The dispatcher sets it.
+        queued_at: When the request entered the queue, in monotonic time.
+        deadline: The result of `Dispatcher.wait_deadline`.
+    """
+
+    __slots__ = (
+        "affinity", "avoided", "client", "deadline", "exchange", "key", "preferred", "queued_at", "upstream",
+    )  # fmt: skip
 
     def __init__(
-        self, upstream: EndpointSelector, exchange: EndpointWaiter, client: str, key: bytes, deadline: float
+        self,
+        upstream: EndpointSelector,
+        exchange: EndpointWaiter,
+        address: str,
+        key: bytes,
+        deadline: float,
+        preferred: LiveEndpoint | None = None,
+        avoided: Collection[LiveEndpoint] = (),
     ) -> None:
         self.upstream = upstream
-        self.client = client
         self.exchange = exchange
+        self.client = subscriber_network(address)
         self.key = key
         self.deadline = deadline
+        self.preferred = preferred
+        self.avoided = frozenset(avoided)
+        self.affinity: LiveEndpoint | None = None
+        self.queued_at = 0.0
 
     def on_deadline(self, now: float) -> None:
         """Fail the request, because `limits.queue_timeout` has expired."""

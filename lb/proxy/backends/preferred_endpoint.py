@@ -20,6 +20,7 @@ class PreferredEndpointIndex:
         self._policy = "hash" if policy == "hash" else "round_robin"
         self._rng = rng
         self._balancers: dict[str, Balancer[LiveEndpoint]] = {}  # At most one per backend.
+        self._after_return: dict[int, Balancer[LiveEndpoint]] = {}  # See `owner_after_return`.
         self._by_name: dict[str, list[LiveEndpoint]] = {}
         for live in endpoints:
             self._by_name.setdefault(live.key, []).append(live)
@@ -46,3 +47,14 @@ class PreferredEndpointIndex:
         if balancer is None:
             balancer = self._balancers[name] = make_balancer(self._policy, matches, self._rng)
         return balancer.pick(skipped, key, now)
+
+    def owner_after_return(
+        self, ejected: Sequence[LiveEndpoint], version: int, key: bytes
+    ) -> LiveEndpoint | None:
+        """Return the endpoint of a version that would own a hash key if the `ejected` ones returned."""
+        balancer = self._after_return.get(version)
+        if balancer is None:
+            endpoints = {*self.endpoints, *(live for live in ejected if live.can_serve)}
+            peers = [live for live in endpoints if live.version == version]
+            balancer = self._after_return[version] = make_balancer("hash", peers, self._rng)
+        return balancer.pick((), key)

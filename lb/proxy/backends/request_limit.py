@@ -1,7 +1,8 @@
 """
 Applies an upstream's `limits.requests_per_backend` to all workers together.
 
-No event tells a worker that another one has freed a place, so a worker with queued requests polls.
+No event tells a worker that another one has freed a place, so a worker with queued requests polls. It also
+publishes since when it has waited for each endpoint, so that the others leave it the next place.
 Every `now` argument is monotonic time in seconds.
 """
 
@@ -9,13 +10,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from lb.ipc.shared_counts import SharedCount, SharedCounts
+from lb.ipc.shared_counts import SharedCount, SharedCounts, SharedTime
 from lb.proxy.backends.endpoint import LiveEndpoint
 
 POLL_S: Final = 0.005  # The interval at which a worker with queued requests looks for a free place.
 REFRESH_S: Final = 0.000_1  # The minimum interval between two looks, for each saturated endpoint.
-# A worker leaves a place for one whose first request has waited this much longer.
-OVERTAKE_MAX_MS: Final = 50
+# A worker leaves a place for one whose request has waited this much longer. A place is unused until that
+# worker polls, so a strict order would cost a fast backend most of its throughput.
+OVERTAKE_S_MAX: Final = 0.05
+STALLED_S: Final = 0.25  # No place is left for a worker that has not polled for this long.
 
 
 class RequestLimit:
@@ -25,23 +28,24 @@ class RequestLimit:
     Attributes:
         limit: The maximum for the whole instance, or 0 for none.
         saturated: The endpoints that were at the limit when this worker last looked.
+        awaited: The endpoints whose next place belongs to a request in this worker's queue.
         is_shared: Whether there are other workers.
     """
 
     def __init__(self, upstream: str, counts: SharedCounts) -> None:
         self.limit = 0
         self.saturated: set[LiveEndpoint] = set()
+        self.awaited: set[LiveEndpoint] = set()
         self.is_shared = counts.workers > 1
         self._upstream = upstream
         self._counts = counts
-        self._waited_ms = counts.count(f"wait {upstream}")  # See `UpstreamQueue.waited_s`.
-        self._reserved = 0  # The places on each endpoint that are left for workers that have waited longer.
+        self._polled_at = SharedTime(counts.count(f"polled {upstream}"))
         self._refresh_at = 0.0
         self._claimed: LiveEndpoint | None = None  # It has a place for a request that has not started yet.
 
     def configure(self, limit: int, endpoints: list[LiveEndpoint]) -> None:
         """Apply a new limit to all of the upstream's endpoints, including those that are draining."""
-        self.limit, self._reserved, self._claimed = limit, 0, None
+        self.limit, self._claimed = limit, None
         self.saturated.clear()
         for live in endpoints:
             if limit:
@@ -52,8 +56,10 @@ class RequestLimit:
 
     def claim(self, live: LiveEndpoint) -> bool:
         """Take a place for a request that is about to start, or else mark the endpoint as saturated."""
+        if not self.limit:
+            return True
         self.release_unused_claim()
-        if self._count_of(live).claim(live.active_requests + 1, self.limit - self._reserved):
+        if self._count_of(live).claim(live.active_requests + 1, self.limit):
             self._claimed = live
             return True
         self.saturated.add(live)
@@ -70,7 +76,7 @@ class RequestLimit:
             self._claimed = None
         count = self._count_of(live)
         count.set(live.active_requests)
-        if count.value + count.others() >= self.limit - self._reserved:
+        if count.value + count.others() >= self.limit:
             self.saturated.add(live)
         else:
             self.saturated.discard(live)
@@ -80,14 +86,38 @@ class RequestLimit:
         if now < self._refresh_at:
             return
         self._refresh_at = now + REFRESH_S * len(self.saturated)
-        # Without this, a worker would pass each free place to its own queue, and starve the others.
-        self._reserved = self._waited_ms.workers_above(self._waited_ms.value + OVERTAKE_MAX_MS)
         for live in tuple(self.saturated):
             self.update(live)
 
-    def set_wait(self, seconds: float) -> None:
-        """Publish how long this worker's first queued request has waited for a place."""
-        self._waited_ms.set(max(0, int(seconds * 1000)))
+    def set_waits(self, waits: dict[LiveEndpoint, float], now: float) -> None:
+        """Publish all endpoints that this worker's queued requests wait for, and since when."""
+        for live in self.awaited:
+            if live not in waits:
+                self._wait_of(live).clear()
+        for live, since in waits.items():
+            self._wait_of(live).set(since)
+        self.awaited = set(waits)
+        if waits:
+            self._polled_at.set(now)
+        else:
+            self._polled_at.clear()
+
+    def is_awaited_elsewhere(self, live: LiveEndpoint, since: float, now: float) -> bool:
+        """Whether another worker's request has a better right to a place than one that waits `since` then."""
+        wait, counts = self._wait_of(live), self._counts
+        return any(
+            worker != counts.worker
+            and wait.is_before(worker, since - OVERTAKE_S_MAX)
+            and not self._polled_at.is_before(worker, now - STALLED_S)
+            for worker in range(counts.workers)
+        )
+
+    def _wait_of(self, live: LiveEndpoint) -> SharedTime:
+        wait = live.shared_wait
+        if wait is None:
+            name = f"wait {self._upstream} {live.key} {live.address}"
+            wait = live.shared_wait = SharedTime(self._counts.count(name))
+        return wait
 
     def _count_of(self, live: LiveEndpoint) -> SharedCount:
         count = live.shared_requests

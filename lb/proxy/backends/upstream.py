@@ -26,6 +26,7 @@ from lb.balance.load_figures import FLOOR_S, typical_s
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
+from lb.balance.two_versions import without_group
 from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.relay_rules import UNRESTRICTED, RelayRule
 from lb.model import (
@@ -257,19 +258,31 @@ class LiveUpstream(EndpointSelector):
             if live.key == key:
                 live.force_drain_at = 0.0
 
-    def pick(self, tried: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
-        """Select an endpoint that is below its limit and not in `tried`, or return None."""
-        if not self._limit:
-            return self.balancer.pick(tried, key, now)
-        return self.dispatcher.pick_below_limit(self, "", tried, key, now)
-
-    def select(
-        self, preferred: str, avoided: Collection[LiveEndpoint], key: bytes, now: float
+    def pick(
+        self, tried: Collection[LiveEndpoint], key: bytes, now: float, preferred: LiveEndpoint | None = None
     ) -> LiveEndpoint | None:
-        if preferred:
-            return self._get_preferred_index().pick(preferred, avoided, key, now)
+        """Select an endpoint that is not in `tried`. Return None if the request must wait or fail."""
+        if self._limit:
+            return self.dispatcher.pick(self, preferred, tried, key, now)
+        if preferred is not None and (live := self.affinity_endpoint(preferred, tried, key, now)) is not None:
+            return live
+        return self.balancer.pick(tried, key, now)
+
+    def affinity_endpoint(
+        self, preferred: LiveEndpoint | None, avoided: Collection[LiveEndpoint], key: bytes, now: float
+    ) -> LiveEndpoint | None:
+        if preferred is not None:
+            live = self._get_preferred_index().pick(preferred.name, avoided, key, now)
+            if live is not None and not (live.backup and self.dispatcher.has_regular(avoided)):
+                return live
+        if self.policy.balance != "hash" or self.policy.hash_load_factor or not without_group(key):
+            return None
+        return self.balancer.pick(avoided, without_group(key) if self.deploy is None else key, now)
+
+    def select(self, avoided: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
         live = self.balancer.pick(avoided, key, now)
-        if self.dispatcher.places.saturated and self.policy.balance not in LOAD_BLIND_POLICIES:
+        places = self.dispatcher.places
+        if (places.saturated or places.awaited) and self.policy.balance not in LOAD_BLIND_POLICIES:
             while live is not None and live.load.is_filled_by_errors(self._limit, now):
                 avoided = {*avoided, live}
                 live = self.balancer.pick(avoided, key, now)
@@ -279,7 +292,7 @@ class LiveUpstream(EndpointSelector):
         """Return an ejected endpoint as a last resort, since it may have recovered, or None."""
         ejected = (live for live in self._ejected if live.can_serve and live.full_weight)
         untried = (live for live in ejected if live not in tried)
-        return next((live for live in untried if not self._limit or self.dispatcher.places.claim(live)), None)
+        return next((live for live in untried if self.dispatcher.places.claim(live)), None)
 
     def pick_ejected_for_trial(self, now: float, *, safe: bool, key: bytes = b"") -> LiveEndpoint | None:
         """
@@ -288,16 +301,27 @@ class LiveUpstream(EndpointSelector):
         `trials` must not be empty. `safe` means that the request can be retried. Other requests get
         None until `UNSAFE_AFTER_S` after the ejection has expired. A client tries only its own version.
         """
-        live = self.versions.first_assigned(self.trials, key)
+        live = self.versions.first_assigned(self._trials_for(key), key)
         if live is None or live.ejection is None:
             return None
         if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
             return None
-        if self._limit and not self.dispatcher.places.claim(live):
+        if not self.dispatcher.places.claim(live):
             return None
         self.trials.remove(live)
         live.in_trial = True
         return live
+
+    def _trials_for(self, key: bytes) -> list[LiveEndpoint]:
+        """Return those of `trials` that a request could reach if they were in service."""
+        trials = self.trials
+        if self.dispatcher.has_regular():
+            trials = [live for live in trials if not live.backup]
+        if self.policy.balance != "hash" or not without_group(key):
+            return trials
+        index, version = self._get_preferred_index(), self.versions.assigned(key)
+        owner = index.owner_after_return(self._ejected, version, without_group(key))
+        return [live for live in trials if live is owner]
 
     def record_outcome(self, live: LiveEndpoint, fault: Fault, cause: str, now: float) -> None:
         """Report the result of an attempt to outlier detection."""
@@ -337,33 +361,29 @@ class LiveUpstream(EndpointSelector):
 
     def usable_backend_keys(self) -> tuple[str, ...]:
         """Return the keys of the backends that may take a request that prefers them."""
-        endpoints = self._get_preferred_index().endpoints
-        if self.dispatcher.places.saturated:
-            self.dispatcher.places.refresh(monotonic())
-        return tuple(
-            dict.fromkeys(live.key for live in endpoints if live not in self.dispatcher.places.saturated)
-        )
+        return tuple(dict.fromkeys(live.key for live in self._get_preferred_index().endpoints))
 
     def usable_endpoint_names(self) -> tuple[str, ...]:
         """Return the names of the endpoints that may take a request that prefers them."""
-        index = self._get_preferred_index()
-        if not self.dispatcher.places.saturated:
-            return index.names
-        self.dispatcher.places.refresh(monotonic())
-        return tuple(live.name for live in index.endpoints if live not in self.dispatcher.places.saturated)
+        return self._get_preferred_index().names
 
     def pick_preferred(
         self, name: str, excluded: Collection[LiveEndpoint], key: bytes, now: float
     ) -> LiveEndpoint | None:
-        """Return an endpoint for a request that prefers `name`, or None if none may take it."""
-        if not self._limit:
-            return self._get_preferred_index().pick(name, excluded, key, now)
-        return self.dispatcher.pick_below_limit(self, name, excluded, key, now)
+        """Return the endpoint for a request that prefers `name`, even a full one, or None if all are down."""
+        index, full = self._get_preferred_index(), self.dispatcher.places.saturated
+        if full and self.policy.balance != "hash":  # A backend may have another endpoint with a free place.
+            live = index.pick(name, full.union(excluded), key, now)
+            if live is not None:
+                return live
+        return index.pick(name, excluded, key, now)
 
     def can_serve_pinned(self, live: LiveEndpoint) -> bool:
         """Whether `live` may still take requests from clients that are pinned to it."""
         known = self._endpoints.get((live.key, live.address)) is live
         if self.deploy is not None and not self.deploy.may_keep_clients(live):
+            return False
+        if live.backup and self.dispatcher.has_regular():
             return False
         return known and live.can_serve and live.ejection is None
 
@@ -486,6 +506,7 @@ class LiveUpstream(EndpointSelector):
                 self.dispatcher.places.saturated.discard(live)
         if self.deploy is not None and self.deploy.is_move_due(now):
             self._preferred_index = None
+            self.dispatcher.reassign_queued()
             soft_drained += self.deploy.start_move(self.old_endpoints(self.deploy))
         return force_drained, soft_drained
 

@@ -128,6 +128,10 @@ class HookFilter(ResponseFilter):
         """Record an attempt for the `on_finish` hooks. `began` and `now` are monotonic times."""
 
     @abstractmethod
+    def keep_affinity(self) -> None:
+        """Tell the plugins that the preferred endpoint is still up, although a retry goes to another."""
+
+    @abstractmethod
     def cancel_pending_hook(self) -> None:
         """Cancel any pending hook, just before the request is counted and logged."""
 

@@ -301,6 +301,10 @@ class PluginHooks(HookFilter):
         return "" if identity is None else identity.user
 
     def modify_upgrade(self, head: ResponseHead) -> ResponseHead:
+        for hook in self._state.upgrade_hooks:
+            res = Response(head, self._exchange.backend_key, False, self._exchange.endpoint_name)
+            hook(self._req, res)
+            head = _apply_response_changes(head, res, has_body=False)
         lines = self._state.upgrade_lines
         if not lines:
             return head
@@ -440,6 +444,9 @@ class PluginHooks(HookFilter):
         if self._chain.has_finish_hooks:
             since = began - self._exchange.started
             self._tries += (_new_tuple(Attempt, (backend, cause, since, now - began)),)
+
+    def keep_affinity(self) -> None:
+        self._state.keeps_affinity = True
 
     def cancel_pending_hook(self) -> None:
         self._take_early_body()

@@ -26,6 +26,7 @@ from lb.balance.retry import (
     ERROR_KINDS,
     FAILURE_STATUSES,
     REFUSALS_MAX,
+    ROUTINE_FAILURES,
     SAME_BACKEND_DELAY_S,
     Failure,
     RetryDecision,
@@ -148,7 +149,7 @@ class Relay(SocketOwner):
             self.client.forward = self._on_data_after_cancel_request
         now = monotonic()
         self._try_or_enqueue(
-            upstream.pick_ejected_for_trial(now, safe=True) if upstream.trials else None, now
+            upstream.pick_ejected_for_trial(now, safe=True, key=key) if upstream.trials else None, now
         )
 
     def reject(self, status: int, outcome: str) -> None:
@@ -220,18 +221,25 @@ class Relay(SocketOwner):
         if endpoint is not None:
             upstream.count_attempt_start(endpoint)
             self._connect(endpoint, now)
-        elif not self._enqueue(now):
-            self._give_up(503, "resource_limited" if upstream.dispatcher.is_worth_waiting() else "no_backend")
+            return
+        entry = self._make_queue_entry((), now)
+        if not self._try_enqueue(entry, now):
+            self._give_up(
+                503, "resource_limited" if upstream.dispatcher.is_worth_waiting(entry) else "no_backend"
+            )
 
-    def _enqueue(self, now: float, unreachable: Sequence[LiveEndpoint] = ()) -> bool:
+    def _make_queue_entry(self, avoided: Sequence[LiveEndpoint], now: float) -> QueuedRequest:
+        upstream, address = self._upstream, self._record.client_address
+        deadline = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
+        return QueuedRequest(upstream, self, address, self._key, deadline, avoided=avoided)
+
+    def _try_enqueue(
+        self, entry: QueuedRequest, now: float, unreachable: Sequence[LiveEndpoint] = ()
+    ) -> bool:
         """Enter the upstream's queue. Return False if the connection cannot wait."""
-        self._wait_ends_at = self._upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
-        address = self._record.client_address
-        self._queue_entry = self._upstream.dispatcher.enqueue(
-            self._upstream, self, address, self._key, self._wait_ends_at, unreachable
-        )
-        if self._queue_entry is None:
+        if not self._upstream.dispatcher.enqueue(entry, now, unreachable):
             return False
+        self._queue_entry, self._wait_ends_at = entry, entry.deadline
         self.deadline = now + ERROR_POLL_S
         self._finish_if_abandoned()
         return True
@@ -369,24 +377,37 @@ class Relay(SocketOwner):
         decision = decide_retry(
             failure, outcomes, attempts, wrote=False, idempotent=False, replayable=True, responded=False
         )
-        other = None
-        if decision is not RetryDecision.NO:
-            self._tried = [*self._tried, endpoint]
-            other = upstream.pick(self._tried, self._key, now)
-            if other is None and failure is Failure.REFUSED:
-                other = upstream.pick_ejected_as_fallback(self._tried)
-        if other is None and decision is not RetryDecision.YES:
-            self._give_up(FAILURE_STATUSES.get(failure, 502), failure.value)
-            return
-        self._worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
-        if other is None and may_wait:
-            tried, self._tried = self._tried, ()
-            if not self._enqueue(now, tried):
-                self._give_up(FAILURE_STATUSES.get(failure, 502), failure.value)
-        elif other is None:  # Every backend has been tried, so wait before one is tried again.
-            self.deadline = now + self._worker.rng.uniform(*SAME_BACKEND_DELAY_S)
+        if decision is not RetryDecision.NO and self._try_retry(
+            endpoint, failure, decision, now, may_wait=may_wait
+        ):
+            self._worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
         else:
-            self._try_or_enqueue(other, now)
+            self._give_up(FAILURE_STATUSES.get(failure, 502), failure.value)
+
+    def _try_retry(
+        self, endpoint: LiveEndpoint, failure: Failure, decision: RetryDecision, now: float, *, may_wait: bool
+    ) -> bool:
+        """Start, queue or schedule the next attempt. Return False if the connection has nowhere to go."""
+        upstream = self._upstream
+        if failure not in ROUTINE_FAILURES:
+            tried = self._tried = [*self._tried, endpoint]
+            other, has_untried = upstream.pick(tried, self._key, now), upstream.dispatcher.has_usable(tried)
+            if other is None and failure is Failure.REFUSED and not has_untried:
+                other = upstream.pick_ejected_as_fallback(tried)
+            if other is not None:
+                self._try_or_enqueue(other, now)
+                return True
+            if may_wait and decision is RetryDecision.YES:
+                self._tried = ()
+                return self._try_enqueue(self._make_queue_entry((), now), now, tried)
+            if has_untried and self._try_enqueue(self._make_queue_entry(tried, now), now):
+                return True
+        if decision is not RetryDecision.YES:
+            return False
+        self.deadline = now + self._worker.rng.uniform(
+            *SAME_BACKEND_DELAY_S
+        )  # Then any endpoint may be tried.
+        return True
 
     def _give_up(self, status: int, outcome: str) -> None:
         self._record.status = status

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -87,8 +88,9 @@ def test_free_place_goes_to_the_worker_that_has_waited_much_longer() -> None:
     with two_workers(upstream=Upstream("app", limits=limits)) as (one, other, sockets):
         holder = served(one, sockets)
         first = sockets.enter_context(other.connect())
-        waits = one.server.worker.counts.count("wait app")
-        until(lambda: waits.workers_above(500), "a long wait")
+        upstream = one.server.config.upstreams["app"]
+        places, (live,) = upstream.dispatcher.places, upstream.endpoints_named(upstream.backend_keys)
+        until(lambda: places.is_awaited_elsewhere(live, monotonic() - 0.5, monotonic()), "a long wait")
         second = sockets.enter_context(one.connect())
         until(lambda: queued(one), "the queue")
         holder.close()
