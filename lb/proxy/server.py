@@ -89,7 +89,7 @@ class ProxyServer(AdmissionServer):
     ) -> None:
         self.worker = WorkerState(loop, meters, rng, worker)
         if counts is not None:
-            self.worker.counts = counts
+            self.worker.use_counts(counts)
         self.worker.buffers = BufferBudget(loop, workers)
         self.ready = True
         self._peak_clients = 0  # The peak since disconnects last caused the heap to be trimmed.

@@ -16,6 +16,7 @@ from lb.ipc.load_memory import map_load_memory
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import Listener, TicketSecrets
 from lb.proxy.access_log import AccessLogWriter
+from lb.proxy.backends.connection_limit import ConnectionPoller
 from lb.proxy.bodies.buffer_store import BufferBudget
 from lb.proxy.bodies.transform_turns import TransformTurns
 from lb.proxy.own_sockets import OwnSockets
@@ -57,6 +58,7 @@ class WorkerState:
         self.worker = worker
         self.deadlines = DeadlineTimer(loop)
         self.read_poller = ReadPoller(loop)
+        self.connection_poller = ConnectionPoller(loop, self.counts)
         self.own_sockets = OwnSockets()
         self.via = b"lb"
         self.log: AccessLogWriter | None = None
@@ -91,6 +93,11 @@ class WorkerState:
             )
         )
         self.on_tick(monotonic())
+
+    def use_counts(self, counts: SharedCounts) -> None:
+        """Share the limits with the other workers. Call this before any upstream is created."""
+        self.counts = counts
+        self.connection_poller = ConnectionPoller(self.loop, counts)
 
     def on_tick(self, now: float) -> None:
         """Refresh the cached wall clock and flush metrics and logs. Runs four times per second."""

@@ -10,6 +10,7 @@ from lb.balance.retry import Failure
 from lb.errors import InternalError
 from lb.model import FASTCGI_HINT
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
+from lb.proxy.backends.connection_limit import WAIT_S_MAX, ConnectionLimit
 from lb.proxy.backends.http1 import BackendConnection
 from lb.proxy.backends.pool import CONNECTS_MAX, TIMED_OUT, ConnectionWaiter, Pool, format_connect_error
 from lb.proxy.sockets.deadlines import NEVER
@@ -155,6 +156,10 @@ class Http1Pool(Pool):
         self._leader: Http1ConnectAttempt | None = None  # the pending attempt that new ones may follow
         # The request counts at the last `close_unused_connections`.
         self._last_request_counts: dict[BackendConnection, int] = {}
+        self._poller = worker.connection_poller
+        self._limit: ConnectionLimit | None = None
+        # The attempts in `_connecting` that wait for room below `_limit`, and since when.
+        self._waiting: dict[Http1ConnectAttempt, float] = {}
         super().__init__(address, worker)
 
     @property
@@ -203,14 +208,22 @@ class Http1Pool(Pool):
         if len(self._connecting) >= CONNECTS_MAX:
             return None
         connecting = Http1ConnectAttempt(self, exchange, self.connect_timeout, pool_key)
+        self._connecting.add(connecting)
+        self._deadlines.watch(connecting)
+        if self._limit is None or (not self._waiting and self._limit.claim(monotonic())):
+            self._start_connecting(connecting)
+        else:
+            connecting.deadline = NEVER  # The wait is not the backend's fault.
+            now = self._waiting[connecting] = monotonic()
+            self.apply_connection_limit(now)
+        return connecting
+
+    def _start_connecting(self, connecting: Http1ConnectAttempt) -> None:
         if not self.is_refusing:
             connecting.start()
         elif self._leader is None or not self._leader.try_add_follower(connecting):
             connecting.start()
             self._leader = connecting
-        self._connecting.add(connecting)
-        self._deadlines.watch(connecting)
-        return connecting
 
     def release(self, connection: BackendConnection, now: float) -> None:
         """Return a connection to the pool after a complete response, or close it if unusable."""
@@ -242,6 +255,10 @@ class Http1Pool(Pool):
             seconds = min(seconds, SURPLUS_IDLE_S)
         connection.mark_idle(now, now + seconds)
         self._idle.append(connection)
+        if self._limit is not None:
+            self._poller.watch_idle(self, now)
+            if self._limit.excess(now) > 0:
+                self._poller.poll_soon(self, now)  # Until then, a queued request may take the connection.
 
     def park_pinned_connection(self, connection: BackendConnection, now: float) -> bool:
         """Reserve an authenticated connection for its client. If False, it has been closed."""
@@ -250,6 +267,7 @@ class Http1Pool(Pool):
             return False
         connection.mark_idle(now, NEVER)  # No idle timeout: closing would lose the authentication.
         self._pinned.add(connection)
+        self._publish_connections()
         return True
 
     def acquire_pinned(self, connection: BackendConnection, now: float) -> bool:
@@ -300,11 +318,55 @@ class Http1Pool(Pool):
         for attempt in self._connecting:
             attempt.prevent_reuse()
 
+    # The limit on the connections of all workers: see `connection_limit.py`.
+
+    def set_connection_limit(self, name: str, limit: int) -> None:
+        if self._limit is not None:
+            if self._limit.limit == limit:
+                return
+            self._limit.publish(0, 0)
+        self._limit = ConnectionLimit(name, limit, self._poller) if limit else None
+        if self._all or self._connecting:
+            self._poller.watch_idle(self, monotonic())
+            self.apply_connection_limit(monotonic())
+
+    @property
+    def has_closable_connection(self) -> bool:
+        """Whether the pool has a limit, and an idle connection that it could give up."""
+        return self._limit is not None and bool(self._idle)
+
+    def apply_connection_limit(self, now: float) -> None:
+        """Close the idle connections that are in the way, and open those for which there is room."""
+        limit = self._limit
+        self._publish_connections()
+        for attempt, since in list(self._waiting.items()):
+            if attempt.exchange is None:
+                self.on_connect_done(attempt)
+            elif limit is None or limit.claim(now) or now - since > WAIT_S_MAX:
+                del self._waiting[attempt]
+                attempt.deadline = min(attempt.deadline, now + self.connect_timeout)
+                self._start_connecting(attempt)
+            else:
+                self._poller.poll_soon(self, now)
+                break
+        self._publish_connections()
+        if limit is not None:
+            for _ in range(min(limit.excess(now), len(self._idle))):
+                self._idle.pop(0).close()  # It counts until `on_connection_lost`, when its socket closes.
+
+    def _publish_connections(self) -> None:
+        if self._limit is not None:
+            # A pinned connection does not count, because closing it would end its client's login.
+            established, waiting = len(self._all) - len(self._pinned), len(self._waiting)
+            self._limit.publish(established + len(self._connecting) - waiting, waiting)
+
     # Called by established and pending connections.
 
     def on_connect_done(self, connecting: Http1ConnectAttempt) -> None:
         """Stop tracking a connection attempt that has finished."""
         self._connecting.discard(connecting)
+        self._waiting.pop(connecting, None)
+        self._publish_connections()
         if connecting is self._leader:
             self._leader = None
         self._deadlines.unwatch(connecting)
@@ -336,6 +398,7 @@ class Http1Pool(Pool):
         self._last_request_counts.pop(connection, None)
         if connection in self._idle:
             self._idle.remove(connection)
+        self._publish_connections()
 
     def create_protocol(self, pool_key: PoolKey) -> BackendConnection:
         """Create the asyncio protocol for a new connection."""

@@ -143,6 +143,9 @@ class Pool(ABC):
 
     # Called by the upstream.
 
+    def set_connection_limit(self, name: str, limit: int) -> None:  # noqa: B027  # Only HTTP/1.1 needs it.
+        """Limit the connections of all workers' pools that have this `name`. 0 means no limit."""
+
     def drain(self) -> None:
         """Close idle connections, and close busy ones as soon as they become idle."""
         self._closing = True

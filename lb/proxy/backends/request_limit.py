@@ -48,6 +48,7 @@ class RequestLimit:
         self.limit, self._claimed = limit, None
         self.saturated.clear()
         for live in endpoints:
+            live.pool.set_connection_limit(f"{self._upstream} {live.key} {live.address}", limit)
             if limit:
                 self.update(live)
             elif live.shared_requests is not None:
