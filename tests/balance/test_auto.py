@@ -83,6 +83,19 @@ def test_one_error_costs_no_turn() -> None:
     assert served == served[:3] * 10
 
 
+def test_a_request_that_is_just_ending_does_not_upset_the_weights() -> None:
+    """A client can send its next request to another worker before the first has counted the end."""
+    instance = Instance([3, 2])
+    attempts = [instance.start()]
+    for _ in range(49):
+        instance.clock.advance(0.005)
+        attempts.append(instance.start())
+        attempts[-2].end()
+
+    served = [each.index for each in attempts]
+    assert served == served[:5] * 10
+
+
 def test_weights_hold_for_concurrent_requests() -> None:
     assert Instance([8, 1, 1]).share_of_first(first_is(GOOD), 100, 20) == pytest.approx(1, abs=0.05)
 
@@ -149,6 +162,17 @@ def test_a_backend_that_becomes_far_faster_gains_nothing(count: int, usual: Outc
 
     assert 0.8 < instance.share_of_first(first_is(Outcome(0.001), usual), 60, 40) < 1.08
     assert not any(reasons(instance))
+
+
+def test_random_turns_leave_a_doubtful_backend_below_its_share() -> None:
+    instance = warmed_up(4)
+    instance.share_of_first(first_is(Outcome(0.001)), 60, 5)
+    worker, now = instance.workers[0], instance.clock.now
+    worker.load.randomise_turns(now)
+
+    picked = [worker.balancer.pick((), b"", now) for _ in range(20_000)]
+
+    assert 4400 < picked.count(worker.endpoints[0]) < 4800
 
 
 def test_one_of_many_backends_that_was_always_far_faster_gains_nothing() -> None:
