@@ -174,6 +174,7 @@ def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api
         "build": BUILD_ID,
         "upgrade": status.upgrade,
         "has_old_workers": status.has_old_workers,
+        "load_from": list(status.load_from),
         "config": {
             "generation": status.generation,
             "error": status.error,

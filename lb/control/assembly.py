@@ -68,6 +68,7 @@ from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
 if TYPE_CHECKING:
+    from lb.cluster.load_sharing.service import LoadSharing
     from lb.control.acme import AcmeComponents
 
 log = logging.getLogger(__name__)
@@ -169,6 +170,7 @@ async def build_components(
         proxy_lists=proxy_lists,
         backends=backends,
         loads=deps.loads,
+        load_sharing=_build_load_sharing(deps, member, publisher),
         purges=purges,
         publisher=publisher,
         acme=acme,
@@ -271,6 +273,16 @@ def _build_backends(deps: AssemblyDeps, storage: StorageComponents, tls: TlsComp
     else:
         restore_backends(backends, deps.saved)
     return backends
+
+
+def _build_load_sharing(
+    deps: AssemblyDeps, member: ClusterMember, publisher: SnapshotPublisher
+) -> LoadSharing | None:
+    if deps.current.get().cluster is None:  # Adding this section requires a restart.
+        return None
+    from lb.cluster.load_sharing.service import LoadSharing  # noqa: PLC0415
+
+    return LoadSharing(member, deps.loads, deps.current.get, lambda: publisher.snapshot)
 
 
 def _build_acme(

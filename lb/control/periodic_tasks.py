@@ -43,6 +43,8 @@ class PeriodicTasks:
         if components.config.cluster is not None:  # Adding this section requires a restart.
             publish = components.publisher.schedule_publish
             begin(lambda: poll_for_stable_change(lambda: member.connected_instances, publish))
+        if components.load_sharing is not None:
+            self._begin_once_used(components.load_sharing.run, components.load_sharing.is_enabled)
         self._begin_once_used(components.tls.certificates.run, self._uses_tls)
         self._begin_once_used(components.tls.tickets.run, self._uses_tls)
         self._begin_once_used(components.proxy_lists.run, lambda: bool(components.proxy_lists.current))

@@ -12,6 +12,8 @@ import fcntl
 import os
 import socket
 import struct
+import sys
+import termios
 from contextlib import suppress
 from functools import cache
 from math import ceil
@@ -276,3 +278,12 @@ def process_usage(pid: int) -> tuple[float, int] | None:
         return None
     user_ticks, system_ticks, pages = int(fields[11]), int(fields[12]), int(fields[21])
     return (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def kernel_unacked_bytes(fd: int) -> int:
+    """Return the number of unacknowledged bytes in the kernel's buffer for a socket."""
+    try:
+        kernel_queue = fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4))
+    except (OSError, ValueError):
+        return 0  # The socket is closed, and its descriptor may be -1.
+    return int.from_bytes(kernel_queue, sys.byteorder)

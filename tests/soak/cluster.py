@@ -35,6 +35,7 @@ from harness.daemons.daemon import TRUST_LOCAL_USERS, Backend, until
 from harness.tested_build import IMPORT_PATH
 from soak.clients import pass_time
 from soak.netns import NamespaceNetwork, isolate_process, run
+from soak.shared_traffic import shared_traffic, shared_upstream
 from soak.ttl_checks import (
     UPSTREAM,
     ExpiryRecorder,
@@ -313,13 +314,17 @@ def soak(names: str, seed: int, seconds: float) -> bool:
         stack.callback(namespaces.close)
         backends = stack.enter_context(servers())
         config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n{operators_config(backends)}'
+        config += stack.enter_context(shared_upstream())
         more = f"voters = {len(names)}"
         cluster = Cluster(directory, config, names, network=namespaces, make=Member, more=more)
         stack.callback(cluster.end)
         cluster.start()
         began = time.monotonic()
         cluster_soak = Soak(cluster, namespaces, seed, backends)
-        violations = cluster_soak.run(seconds)
+        with shared_traffic(cluster) as statuses:
+            violations = cluster_soak.run(seconds)
+        cluster_soak.fired["requests proxied"] = statuses.pop(200, 0)
+        violations += [f"{count} proxied requests got status {status}" for status, count in statuses.items()]
         duration = time.monotonic() - began
         print(f"{len(names)} members, {duration:,.0f} s, seed {seed}: {len(violations)} violations")
         for line in (*cluster_soak.report(), *violations[:20]):

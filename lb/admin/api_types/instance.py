@@ -186,6 +186,7 @@ class InstanceSummary(TypedDict):
     stopping: bool
     build: str
     upgrade: UpgradeStatus | None
+    load_from: NotRequired[Annotated[list[str], "The members whose requests in flight this instance counts."]]
     has_old_workers: NotRequired[Annotated[bool, "Whether workers from before an upgrade are still running."]]
     config: ConfigStatus
     workers: list[Worker]

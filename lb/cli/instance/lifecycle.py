@@ -451,6 +451,8 @@ def _print_recent_changes(changes: list[api.Change]) -> None:
 def _print_cluster(data: api.Status) -> None:
     """Print the cluster status and the problems of other members."""
     echo(f"cluster    {format_cluster_summary(data['cluster'])}")
+    if members := data.get("load_from"):
+        echo(f"  balancing also counts the requests in flight on {', '.join(members)}")
     peer_problems = data["member_problems"]
     for line in (*cluster_warnings(data["cluster"]), *peer_problems[:PEER_LINES_MAX]):
         echo(f"  {line}")

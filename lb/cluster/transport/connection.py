@@ -21,6 +21,7 @@ from typing import Final, Protocol, cast
 
 from lb.cluster.transport.frames import BODY_BYTES_MAX, BadFrameError, FrameKind, FrameReader, encode_frame
 from lb.cluster.transport.handshake import (
+    LOAD_PROTOCOL,
     AuthMode,
     ClientHandshake,
     ConnectionPurpose,
@@ -33,12 +34,14 @@ from lb.cluster.transport.security import cert_fingerprint, cert_names, describe
 from lb.errors import AccordError, InternalError
 from lb.support.fair_limiter import CURRENT_OWNER, FairLimiter, LimitReachedError, Owner, Rank
 from lb.support.fast_dataclass import dataclass
+from lb.support.linux import kernel_unacked_bytes
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
 # Large responses are refused while more than this is buffered. A burst of calls from the admin API
 # would otherwise fill the buffer, and close the connection that consensus needs.
 BACKLOG_BYTES_MAX: Final = 3 << 20
 LARGE_RESPONSE_BYTES: Final = 16 << 10
+LOAD_BACKLOG_BYTES_MAX: Final = 4096  # No load report is sent while more than this is unacknowledged.
 CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection. Half of them are the reserve.
 TOKEN_CALLS_MAX: Final = 64  # The same limit for the calls that one token's requests cause.
 WAITING_CALLS_MAX: Final = 256  # Calls of one owner and method that may wait for their turn.
@@ -117,6 +120,9 @@ class ConnectionOwner(Protocol):
 
     def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
         """Deliver a message after checking its sender and recipient against the connection."""
+
+    def on_load_report(self, connection: PeerConnection, data: bytes) -> None:
+        """Deliver a load report, if it comes from a member."""
 
     def on_call(self, connection: PeerConnection, call_id: int, method: str, body: bytes) -> None:
         """Run the RPC handler for `method`, and send its result or an error."""
@@ -298,6 +304,17 @@ class PeerConnection(asyncio.Protocol):
         self._write_frame(FrameKind.RAFT, data)
         return True
 
+    def send_load(self, report: bytes) -> None:
+        """Send a load report, unless the peer is too old for it, or a heartbeat would have to wait for it."""
+        transport = self._transport
+        if self.state is not ConnectionState.OPEN or transport is None or transport.is_closing():
+            return
+        sock = transport.get_extra_info("socket")
+        if sock is None or self._handshake.protocol < LOAD_PROTOCOL:
+            return
+        if self.queued_bytes + kernel_unacked_bytes(sock.fileno()) <= LOAD_BACKLOG_BYTES_MAX:
+            self._write_frame(FrameKind.LOAD, report)
+
     def ping(self) -> None:
         if self.state is ConnectionState.OPEN and self.queued_bytes < QUEUE_BYTES_MAX:
             self._write_frame(FrameKind.PING, b"")
@@ -454,6 +471,7 @@ class PeerConnection(asyncio.Protocol):
     def _on_ready(self, body: bytes) -> None:
         self._handlers = {
             FrameKind.RAFT: self._on_raft_message,
+            FrameKind.LOAD: self._on_load_report,
             FrameKind.PING: self._on_ping,
             FrameKind.PONG: self._on_pong,
             FrameKind.CALL: self._on_call,
@@ -471,6 +489,9 @@ class PeerConnection(asyncio.Protocol):
 
     def _on_raft_message(self, body: bytes) -> None:
         self._peers.on_raft_message(self, body)
+
+    def _on_load_report(self, body: bytes) -> None:
+        self._peers.on_load_report(self, body)
 
     def _on_ping(self, body: bytes) -> None:
         if self.queued_bytes < QUEUE_BYTES_MAX:

@@ -40,6 +40,7 @@ class FrameKind(IntEnum):
     CALL = 19
     RESPONSE = 20
     FAILURE = 21
+    LOAD = 22
 
 
 class BadFrameError(AccordError):

@@ -125,6 +125,9 @@ class PeerTransport:
         on_connected: Receives a member's ID and boot ID whenever a connection to or from it has opened.
         directory: Ties member IDs to the names in certificates. Without it, a peer's claim is believed,
             which suits a shared secret, because that proves no name.
+
+    Attributes:
+        load_receiver: Receives each load report from a member, with its sender.
     """
 
     def __init__(  # noqa: PLR0913  # Each collaborator is independent of the others.
@@ -148,6 +151,7 @@ class PeerTransport:
         self._rejection_reason = rejection_reason
         self._on_gone = on_gone
         self._on_connected = on_connected
+        self.load_receiver: Callable[[PeerIdentity, bytes], None] = lambda *_: None
         self._rng = rng or random.Random()
         self._loop = asyncio.get_running_loop()
         self._boot_id = os.urandom(BOOT_BYTES)
@@ -181,6 +185,11 @@ class PeerTransport:
     def connected(self) -> Mapping[int, ConnectedPeer]:
         """The members that messages can currently be sent to, by ID."""
         return {member: self._peer_info(member, conn) for member, conn in self._send_conns.items()}
+
+    @property
+    def send_connections(self) -> Mapping[int, PeerConnection]:
+        """The connection on which to send to each of the `connected` members."""
+        return self._send_conns
 
     @property
     def refusals(self) -> Mapping[int, PeerRefused]:
@@ -386,6 +395,11 @@ class PeerTransport:
                 "received a consensus message from a cluster member with the wrong sender or recipient"
             )
         self._on_message(connection.peer.member, data)
+
+    def on_load_report(self, connection: PeerConnection, data: bytes) -> None:
+        """Deliver a load report, if it comes from a member."""
+        if connection.purpose is ConnectionPurpose.LINK and connection.peer.member in self._links:
+            self.load_receiver(connection.peer, data)
 
     def on_call(self, connection: PeerConnection, call_id: int, method: str, body: bytes) -> None:
         handler, is_member = self._handlers.get(method), self._is_member(connection)

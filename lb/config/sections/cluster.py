@@ -10,7 +10,7 @@ from pydantic import field_validator, model_validator
 from lb.config.sections.store import StoreTls, StoreUrl
 from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.config.values.secrets import SharedSecrets, UnhashedSecret
-from lb.config.values.section import File, NameStr, OneOrMany, Section, restart_only_setting, setting
+from lb.config.values.section import Bool, File, NameStr, OneOrMany, Section, restart_only_setting, setting
 from lb.config.values.value_types import (
     Choice,
     Integer,
@@ -147,6 +147,11 @@ class Cluster(Section):
         " running cluster switches once the config files of all members specify the same"
         " algorithm.",
         "raft",
+    )
+    share_load: Bool = setting(
+        True,
+        "Tell the other members how many requests this instance has in flight to each backend, and let"
+        ' balance = "auto" count theirs.',
     )
     store: Annotated[str, StoreUrl()] | None = setting(
         None,

@@ -41,8 +41,8 @@ from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.fastcgi.error_log import ScriptErrorLog
 from lb.proxy.fastcgi.request_variables import request_variables
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.send_progress import kernel_unacked_bytes
 from lb.proxy.worker_state import WorkerState
+from lb.support.linux import kernel_unacked_bytes
 
 READ_BYTES: Final = 128 * 1024
 # With this many orphans, an endpoint gets no further large bodies from a worker.

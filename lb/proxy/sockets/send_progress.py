@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import sys
-import termios
-from fcntl import ioctl
 from typing import Final
+
+from lb.support.linux import kernel_unacked_bytes
 
 UNKNOWN: Final = -1  # no count of unacknowledged bytes has been taken yet
 FIRST_CHECK_S: Final = 0.5  # delay before the first check; later checks use the peer's timeout
@@ -27,15 +26,6 @@ def unacked_bytes(transport: asyncio.Transport) -> int:
     if sock is None:
         return buffered  # A QUIC connection has no socket of its own.
     return buffered + kernel_unacked_bytes(sock.fileno())
-
-
-def kernel_unacked_bytes(fd: int) -> int:
-    """Return the number of unacknowledged bytes in the kernel's buffer for a socket."""
-    try:
-        kernel_queue = ioctl(fd, termios.TIOCOUTQ, bytes(4))
-    except (OSError, ValueError):
-        return 0  # The socket is closed, and its descriptor may be -1.
-    return int.from_bytes(kernel_queue, sys.byteorder)
 
 
 def send_quickack(transport: asyncio.Transport) -> None:

@@ -402,6 +402,7 @@ class Backend:
         self.name = name
         self.healthy = True
         self.status = "200 OK"  # Used unless the path selects a status.
+        self.delay_s = 0.0  # How long it works on each request.
         self.requests = 0
         self.checks = 0
         self.connections = 0
@@ -451,6 +452,8 @@ class Backend:
         else:
             self.requests += 1
             self.asked = fields
+            if self.delay_s:
+                threading.Event().wait(self.delay_s)
         if path[1:].isdigit():
             status = f"{path[1:].decode()} As asked"
         if path == b"/hold":

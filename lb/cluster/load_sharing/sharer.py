@@ -1,0 +1,131 @@
+"""
+Decides which reports to send, and passes those of other members on to the workers.
+
+This module does no I/O. Every `now` argument is this machine's monotonic time in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from math import inf
+from typing import Final, NamedTuple
+
+from lb.balance import load_figures as figures
+from lb.cluster.load_sharing.reports import (
+    LoadReport,
+    decode_report,
+    encode_report,
+    encode_upstreams,
+)
+from lb.cluster.load_sharing.survey import BusyUpstream
+from lb.cluster.load_sharing.weighing import Hint, remote_loads
+
+ANNOUNCE_S: Final = 1.0  # The interval of reports to a member that has no traffic for the same upstreams.
+FORGET_S: Final = 2.5  # A member that has been silent for this long has no traffic.
+# The interval of all other reports follows the duration of the requests, within these limits.
+REPORTS_PER_DURATION: Final = 8
+INTERVAL_MIN_S: Final = 0.035
+INTERVAL_S_MAX: Final = 0.1
+# These totals for all receivers take precedence, and bound the CPU time in a large cluster.
+REPORTS_PER_S_MAX: Final = 200
+COUNTS_PER_S_MAX: Final = 30_000
+WRITES_PER_INTERVAL_MAX: Final = 4
+# A count has no effect after the sum of these, even if the controller stops.
+AGE_S_MAX: Final = 0.6
+WRITE_LIFETIME_S_MAX: Final = 0.35
+
+
+class _Received(NamedTuple):
+    report: LoadReport
+    at: float
+
+    def age_s(self, now: float) -> float:
+        """Estimate the age of the counts. It is infinite if they may be older than `AGE_S_MAX`."""
+        echo = self.report.echo
+        if not echo or not now - AGE_S_MAX < echo <= self.at:
+            return inf
+        return now - (echo + self.at) / 2  # The report was made between these two times.
+
+
+class LoadSharer:
+    """
+    One member's side of load sharing. Call `tick` every `interval_s`.
+
+    Attributes:
+        upstreams: The result of the latest survey, which the caller renews every `ANNOUNCE_S`.
+    """
+
+    def __init__(self) -> None:
+        self.upstreams: Sequence[BusyUpstream] = ()
+        self.interval_s = ANNOUNCE_S
+        self._received: dict[int, _Received] = {}
+        self._shared: Sequence[BusyUpstream] = ()  # Those for which another member has traffic too.
+        self._announced_at = self._ticked_at = self._written_at = -inf
+        self._used_until: dict[int, float] = {}
+
+    def members_in_use(self, now: float) -> list[int]:
+        """Return the members whose counts the workers are using."""
+        return [member for member, until in self._used_until.items() if now < until]
+
+    def receive(self, member: int, data: bytes, now: float) -> None:
+        """Use a member's report. Raise MalformedReportError, and change nothing, if it is malformed."""
+        self._received[member] = _Received(decode_report(data), now)
+        is_due = now - self._written_at >= self.interval_s / WRITES_PER_INTERVAL_MAX
+        # After a long pause of this process, the records may belong to other endpoints.
+        if is_due and now - self._ticked_at < ANNOUNCE_S:
+            self._write_loads(now)
+
+    def tick(self, members: Collection[int], now: float) -> dict[int, bytes]:
+        """Return the reports to send, by member ID. `members` are those that are connected."""
+        self._ticked_at = now
+        self._received = {
+            member: each
+            for member, each in self._received.items()
+            if member in members and now - each.at < FORGET_S
+        }
+        own = {each.id for each in self.upstreams}
+        common = {member: own.intersection(each.report.upstreams) for member, each in self._received.items()}
+        partners = [member for member, ids in common.items() if ids]
+        shared_ids: set[int] = set().union(*common.values())
+        self._shared = [each for each in self.upstreams if each.id in shared_ids]
+        self.interval_s = report_interval_s(self._shared, len(partners))
+        if now - self._written_at >= self.interval_s:  # Counts also fade while no report arrives.
+            self._write_loads(now)
+        receivers: Collection[int] = partners
+        if own and now - self._announced_at > ANNOUNCE_S - INTERVAL_MIN_S:  # A timer can be slightly early.
+            receivers, self._announced_at = members, now
+        body = encode_upstreams(
+            {each.id: each.counts() if each.id in shared_ids else {} for each in self.upstreams}
+        )
+        return {member: encode_report(now, self._echo(member, now), body) for member in receivers}
+
+    def _echo(self, member: int, now: float) -> float:
+        last = self._received.get(member)
+        return 0.0 if last is None else last.report.sent_at + (now - last.at)
+
+    def _write_loads(self, now: float) -> None:
+        self._written_at = now
+        reports = [(member, each.report, each.age_s(now)) for member, each in self._received.items()]
+        used_until = {}
+        for upstream in self._shared:
+            hints = []
+            until = now + min(WRITE_LIFETIME_S_MAX, upstream.duration_s / 2)
+            for member, report, age_s in reports:
+                if age_s < upstream.duration_s and upstream.id in report.upstreams:
+                    hints.append(Hint(report.upstreams[upstream.id], age_s / upstream.duration_s))
+                    used_until[member] = now + WRITE_LIFETIME_S_MAX
+            if hints:
+                errors = {id_: figures.error_load(words, now) for id_, words in upstream.endpoints.items()}
+                for id_, load in remote_loads(hints, errors).items():
+                    upstream.endpoints[id_][figures.REMOTE] = load
+            upstream.words[figures.REMOTE_UNTIL] = until if hints else 0.0
+        self._used_until = used_until
+
+
+def report_interval_s(shared: Sequence[BusyUpstream], receivers: int) -> float:
+    """Return the interval at which this many members get the counts of these upstreams."""
+    if not shared:
+        return ANNOUNCE_S
+    useful_s = min(INTERVAL_S_MAX, min(each.duration_s for each in shared) / REPORTS_PER_DURATION)
+    counts = sum(len(each.endpoints) for each in shared)
+    return max(INTERVAL_MIN_S, useful_s, receivers / REPORTS_PER_S_MAX, receivers * counts / COUNTS_PER_S_MAX)

@@ -1,0 +1,132 @@
+"""Finds the upstreams whose load is worth sharing. Times are monotonic, in seconds."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from lb.balance import load_figures as figures
+from lb.balance.record_table import RecordTable, Words
+from lb.cluster.load_sharing.reports import COUNT_MAX, ENDPOINTS_MAX, UPSTREAMS_MAX, Counts, id_of
+from lb.model import Endpoint
+
+DURATION_MIN_S: Final = 0.04  # Shorter requests have ended before another member could use their count.
+# An upstream is idle after this time plus this many typical durations without a request.
+IDLE_S: Final = 3.0
+IDLE_DURATIONS: Final = 3
+VISITS_MAX: Final = 500  # A survey looks for new traffic among about this many upstreams and endpoints.
+
+
+class BusyUpstream(NamedTuple):
+    """An upstream with traffic. Its records stay valid for `record_table.RENEW_S`."""
+
+    id: int
+    duration_s: float  # The typical duration of its requests.
+    words: Words
+    endpoints: Mapping[int, Words]  # By ID.
+
+    def counts(self) -> Counts:
+        """Return the requests that this instance has in flight."""
+        return {
+            id_: min(COUNT_MAX, int(active))
+            for id_, words in self.endpoints.items()
+            if (active := words[figures.ACTIVE]) >= 1
+        }
+
+
+class _Activity(NamedTuple):
+    samples: float
+    busy_until: float
+
+
+class _Pool(NamedTuple):
+    """The endpoints among which one balancer chooses: those of an upstream, or of one of its host names."""
+
+    upstream: str
+    name: str
+    words: Words
+    endpoints: Sequence[Endpoint]
+
+
+class Survey:
+    """
+    Watches the workers' records, with a bounded amount of work in each call.
+
+    `machine` distinguishes this machine from others, on which a loopback address is another backend.
+    """
+
+    def __init__(self, table: RecordTable, machine: str) -> None:
+        self._table = table
+        self._machine = machine
+        self._unvisited: list[str] = []
+        self._chosen: dict[str, None] = {}
+        # These hold the current round of visits and the previous one, so removed pools are forgotten.
+        self._activity: dict[str, _Activity] = {}
+        self._earlier_activity: dict[str, _Activity] = {}
+
+    def busy_upstreams(self, upstreams: Mapping[str, Sequence[Endpoint]], now: float) -> list[BusyUpstream]:
+        """
+        Return as many of the busy upstreams as fit into a report.
+
+        The smallest come first, so that a large one cannot displace the others, and all members choose alike.
+        """
+        pools = [pool for pool in self._visit(upstreams, now) if self._is_busy(pool, now)]
+        pools.sort(key=lambda pool: (len(pool.endpoints), pool.name))
+        del pools[UPSTREAMS_MAX:]
+        while sum(len(pool.endpoints) for pool in pools) > ENDPOINTS_MAX:
+            pools.pop()
+        self._chosen = dict.fromkeys(pool.upstream for pool in pools)
+        return [self._describe(pool, now) for pool in pools]
+
+    def _visit(self, upstreams: Mapping[str, Sequence[Endpoint]], now: float) -> Iterator[_Pool]:
+        """Yield the pools of the upstreams that were chosen last, and of those whose turn it is."""
+        if not self._unvisited:
+            self._unvisited = list(upstreams)
+            self._earlier_activity, self._activity = self._activity, {}
+        for name in self._chosen:
+            yield from self._pools(name, upstreams.get(name, ()), now)
+        visits = 0
+        while self._unvisited and visits < VISITS_MAX:
+            if (name := self._unvisited.pop()) not in self._chosen:
+                endpoints = upstreams.get(name, ())
+                visits += 1 + len(endpoints)
+                yield from self._pools(name, endpoints, now)
+
+    def _pools(self, upstream: str, endpoints: Sequence[Endpoint], now: float) -> Iterator[_Pool]:
+        groups = defaultdict(list)
+        for each in endpoints:
+            if each.address:
+                groups[f"{upstream}/{each.serves}" if each.serves else upstream].append(each)
+        for name, group in groups.items():
+            if len(group) > 1 and (words := self._table.find(figures.upstream_record_name(name), now)):
+                yield _Pool(upstream, name, words, group)
+
+    def _is_busy(self, pool: _Pool, now: float) -> bool:
+        samples, duration_s = pool.words[figures.SAMPLES], _duration_s(pool.words)
+        last = self._activity.get(pool.name) or self._earlier_activity.get(pool.name, _Activity(samples, 0.0))
+        busy_until = last.busy_until
+        if samples != last.samples or (now < busy_until and self._describe(pool, now).counts()):
+            busy_until = now + IDLE_S + IDLE_DURATIONS * duration_s
+        self._activity[pool.name] = _Activity(samples, busy_until)
+        return now < busy_until and duration_s >= DURATION_MIN_S
+
+    def _describe(self, pool: _Pool, now: float) -> BusyUpstream:
+        scopes = [self._machine if _is_local(each.address) else "" for each in pool.endpoints]
+        endpoints = {}
+        for each, scope in zip(pool.endpoints, scopes, strict=True):
+            if words := self._table.find(
+                figures.endpoint_record_name(pool.name, each.key, each.address), now
+            ):
+                endpoints[id_of(f"{scope} {each.key} {each.address}")] = words
+        scope = self._machine if all(scopes) else ""
+        return BusyUpstream(id_of(f"{scope} {pool.name}"), _duration_s(pool.words), pool.words, endpoints)
+
+
+def _duration_s(upstream: Words) -> float:
+    return figures.typical_s(upstream) - figures.FLOOR_S
+
+
+def _is_local(address: str) -> bool:
+    """Whether an endpoint's address leads to a different server on each machine."""
+    return address.removeprefix("https://").startswith(("unix:", "127.", "[::1]", "0.0.0.0:", "[::]"))
