@@ -78,7 +78,9 @@ def compare_shares(pool: Mapping[str, ShareSample], *, follows_load: bool) -> di
     for key, each in pool.items():
         configured = each.weight / weights if weights else 0.0
         expected = configured * total
-        if abs(each.requests - expected) <= max(TOLERANCE * expected, SIGMAS * sqrt(expected)):
+        if abs(each.requests - expected) <= max(
+            TOLERANCE * expected, SIGMAS * sqrt(expected * (1 - configured))
+        ):
             cause = ""
         elif each.known_cause:
             cause = each.known_cause

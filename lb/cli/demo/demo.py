@@ -373,9 +373,11 @@ class DemoSupervisor:
             print_progress(f"{kind} {name} restarted; to kill it again: kill -9 {running[name].pid}")
 
     async def _send_traffic(self, node: DemoInstancePorts) -> None:
-        while True:
-            await http_get(node.proxy)
-            await asyncio.sleep(REQUEST_INTERVAL_S)
+        # Like real visitors, these requests do not wait for each other. Their timeout limits their number.
+        async with asyncio.TaskGroup() as requests:
+            while True:
+                requests.create_task(http_get(node.proxy))
+                await asyncio.sleep(REQUEST_INTERVAL_S)
 
     async def _send_shop_traffic(self, node: DemoInstancePorts) -> None:
         await self._ready.wait()

@@ -21,7 +21,7 @@ BROKEN_BACKEND = "e"  # A bad release: it passes its health checks, but fails ot
 BIND_TIMEOUT_S = 5.0
 BODY_BYTES_MAX = 64 * 1024 * 1024  # Maximum response size for /bytes/N.
 SLOW_FOR_S = 30.0
-SLOW_RESPONSE_S = 0.5
+SLOW_RESPONSE_S = 2.0
 
 
 @dataclass(slots=True)
