@@ -521,18 +521,21 @@ class Drain:
     timeout: float = 300.0
 
 
+OUTLIER_STATUSES: Final = (500, 502, 503, 504)
+
+
 @dataclass(frozen=True, slots=True)
 class Outlier:
     """
     Outlier detection (passive health check) settings.
 
-    After `errors` consecutive failures in `within` seconds, an endpoint is ejected for `eject`
+    After `errors` consecutive failures, such as one of the `statuses`, an endpoint is ejected for `eject`
     seconds. At most the fraction `ejected_max` of an upstream is ejected. If `errors` is 0,
     detection is off.
     """
 
     errors: int = 5
-    within: float = 10.0
+    statuses: tuple[int, ...] = OUTLIER_STATUSES
     eject: float = 10.0
     ejected_max: float = 0.5
 

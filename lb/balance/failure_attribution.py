@@ -12,6 +12,7 @@ from enum import Enum
 from typing import Final
 
 from lb.balance.retry import Failure
+from lb.model import OUTLIER_STATUSES
 
 
 class Fault(Enum):
@@ -20,25 +21,21 @@ class Fault(Enum):
     NEUTRAL = "nobody"  # nothing: the client or proxy ended it, or it never arrived
     SUCCESS = "well"  # the backend responded normally
     REQUEST = "request"  # only this request failed: balancers penalise it, but no ejection
-    BACKEND = "backend"  # other requests would fail too: counts towards outlier ejection
+    BACKEND = "backend"  # other requests may fail too: counts towards outlier ejection
 
 
-# Statuses with a special classification. Any other status from 500 up is a REQUEST failure.
+# Statuses with a special classification. Others from 500 are REQUEST, unless `outlier.statuses` has them.
 _STATUSES: Final = {
     408: Fault.NEUTRAL,  # The client was too slow.
     499: Fault.NEUTRAL,  # The client disconnected.
     429: Fault.REQUEST,
-    502: Fault.BACKEND,
-    503: Fault.BACKEND,
-    504: Fault.BACKEND,
 }
-LOWEST_STATUS: Final = min(_STATUSES)  # Lower statuses are SUCCESS, so callers can skip `classify_outcome`.
+LOWEST_STATUS: Final = 400  # Lower statuses are SUCCESS, so callers can skip `classify_outcome`.
 _FAILURES: Final = {
     Failure.STALE: Fault.NEUTRAL,  # The request raced with the close of an idle connection.
     Failure.LIMITED: Fault.NEUTRAL,
     Failure.DEADLINE: Fault.NEUTRAL,
     Failure.UNPROCESSED: Fault.REQUEST,
-    Failure.STREAM: Fault.REQUEST,
 }
 # How servers react to a stalled client, and to a protocol that they do not support.
 _STALL_FAILURES: Final = frozenset({Failure.RESET, Failure.CLOSED, Failure.STREAM})
@@ -49,7 +46,12 @@ _CANCEL: Final = 8
 
 
 def classify_outcome(
-    outcome: Failure | int, *, stalled: bool = False, unsupported: bool = False, crossed_goaway: bool = False
+    outcome: Failure | int,
+    *,
+    statuses: tuple[int, ...] = OUTLIER_STATUSES,
+    stalled: bool = False,
+    unsupported: bool = False,
+    crossed_goaway: bool = False,
 ) -> Fault:
     """
     Decide whether an attempt counts against its backend.
@@ -58,6 +60,7 @@ def classify_outcome(
 
     Args:
         outcome: The HTTP status, or the failure that prevented a response.
+        statuses: The setting `outlier.statuses`.
         stalled: The client stopped in mid-request. Excuses a reset or close.
         unsupported: The upstream is not known to serve such requests, as when a browser calls a
             gRPC
@@ -66,6 +69,8 @@ def classify_outcome(
             `Failure.UNPROCESSED`.
     """
     if not isinstance(outcome, Failure):
+        if outcome in statuses:
+            return Fault.BACKEND
         return _STATUSES.get(outcome, Fault.SUCCESS if outcome < 500 else Fault.REQUEST)
     if (stalled and outcome in _STALL_FAILURES) or (unsupported and outcome in _PROTOCOL_FAILURES):
         return Fault.NEUTRAL
@@ -76,7 +81,7 @@ def classify_outcome(
 
 def classify_stream_reset(code: int, *, responded: bool, has_deadline: bool) -> Failure:
     """
-    Classify an RST_STREAM from a backend. Like a 500, it fails only one request.
+    Classify an RST_STREAM from a backend.
 
     Args:
         code: The HTTP/2 error code.

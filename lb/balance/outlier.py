@@ -1,13 +1,10 @@
 """
 Outlier detection (passive health checks): when to eject an endpoint, and for how long.
 
-Each worker counts an endpoint's consecutive failures with `record_failure_is_outlier`. The owner of the
-instance's `Ejections` makes the decision; that is the controller, or a worker while there is no controller.
+The workers report the endpoints that `outlier_evidence` shows to be broken. The owner of the instance's
+`Ejections` makes the decision; that is the controller, or a worker while there is no controller.
 An ejection ends when a live trial request succeeds or an active health check turns healthy. Repeated
 ejections last progressively longer.
-
-`failure_attribution` defines a failure: an attempt for which the proxy would return 502 or 504, a
-502, 503 or 504 from the backend, or gRPC UNAVAILABLE.
 
 Ejection by success rate or latency is not implemented. Both need many requests to be meaningful,
 and with that much traffic the latency-aware balancers achieve the same without a hard threshold.
@@ -15,7 +12,6 @@ and with that much traffic the latency-aware balancers achieve the same without 
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import field
 from typing import TYPE_CHECKING, Final
@@ -32,21 +28,12 @@ JITTER: Final = 0.25
 EJECTION_RESET_S: Final = 300.0  # time back in service after which the ejection count resets
 TRIAL_DELAY_S: Final = 2.0  # how long other workers leave the trial to the reporting worker
 UNSAFE_AFTER_S: Final = 5.0  # how long a trial waits for a request that can be retried
+# Causes of an ejection. The others are also values of `retry.ERROR_KINDS`.
 STATUS: Final = "status"
+TIMEOUT: Final = "timeout"
+ABANDONED: Final = "abandoned"
+CONNECT_CAUSES: Final = frozenset({"connect", "tls"})
 FAILURES_MAX: Final = 1000  # the most consecutive failures that a rule may require
-
-
-def record_failure_is_outlier(failures: deque[float], now: float, rule: Outlier) -> bool:
-    """
-    Record a failure, and return True if the endpoint has reached the ejection threshold.
-
-    `failures` holds the times of its recent consecutive failures, and is updated in place. The
-    caller clears it after a success.
-    """
-    failures.append(now)
-    while len(failures) > max(rule.errors, 1):
-        failures.popleft()
-    return 0 < rule.errors <= len(failures) and now - failures[0] <= rule.within
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,8 @@ CAUSES: Final = {
     "timeout": "its responses time out",
     "protocol": "its responses are not valid HTTP",
     "tls": "TLS handshakes with it fail",
-    "status": "it returns 502, 503 or 504",
+    "status": "it returns an error status while other backends succeed",
+    "abandoned": "clients disconnect before it responds",
 }
 
 

@@ -23,8 +23,9 @@ last filter calls `send_head`, `send_data` and `send_end`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from enum import Enum
+from functools import partial
 from math import ceil
 from time import monotonic
 from typing import Final
@@ -32,7 +33,7 @@ from typing import Final
 from lb.balance.client_deadline_failures import failed_at_client_deadline, may_result_from_deadline
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
 from lb.balance.load import NOT_ACTIVE
-from lb.balance.outlier import STATUS
+from lb.balance.outlier import ABANDONED, STATUS
 from lb.balance.retry import (
     CONFIGURED_FAILURES,
     CONNECT_FAILURES,
@@ -54,6 +55,7 @@ from lb.errors import InternalError
 from lb.http.client_info import ClientInfo, replace_cert_vary_with_star
 from lb.http.conditional import if_range_mismatch, strip_range_headers
 from lb.http.error_pages import render_error_page
+from lb.http.files.script_call import ScriptCall
 from lb.http.local_reply import NO_BACKEND, QUEUE_FULL, has_body, reply_body, would_stop_event_source
 from lb.http.long_lived import is_long_poll, is_reconnecting_event_stream, is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
@@ -78,6 +80,7 @@ from lb.proxy.backends.connection import DEFAULT_KEY, EXCLUSIVE_KEY, BackendStre
 from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.local_origin import LocalOrigin
+from lb.proxy.backends.outlier_probe import INCONCLUSIVE, PASSED
 from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.backends.pool import ConnectionWaiter
 from lb.proxy.backends.upstream import LiveUpstream
@@ -99,6 +102,8 @@ from lb.telemetry.request_record import delays_of, note_body_wait
 # disconnects after waiting this long counts as "abandoned" for the backend; a backend that closes
 # after waiting this long for the request body is not penalised. Not Final: tests patch it.
 ABANDONED_S = 3.0
+# Outlier detection also counts shorter waits, because it compares backends before it blames one.
+UNANSWERED_S: Final = 0.25
 
 # A response is checked for being a stream only if its body lasts longer. A unary gRPC call can therefore be
 # slow, and an overloaded worker, whose requests are all slow, does not pay for the check.
@@ -488,11 +493,19 @@ class Exchange(FilterExchange):
             endpoint = upstream.pick_ejected_for_trial(now, safe=safe, key=self._key)
         if endpoint is None:
             endpoint = upstream.pick(self.excluded, self._key, now, preferred)
+            if upstream.outliers.suspects and endpoint is not None and not self._is_pinned():
+                endpoint = upstream.divert_for_spot_check(endpoint, now)
         if endpoint is None:
             self._enqueue(upstream, now)
         else:
             upstream.count_attempt_start(endpoint)
             self._start_attempt(endpoint, now)
+
+    def _is_pinned(self) -> bool:
+        """Whether the request has a say in the choice of its endpoint, so that a client can aim it."""
+        if self._preferred is not None or self._client.pinned is not None or self.excluded:
+            return True
+        return self._upstream.is_pinned_by_balancer(self._key)
 
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
         """Queue the request if it may wait for an endpoint, or else return 503."""
@@ -753,8 +766,10 @@ class Exchange(FilterExchange):
         endpoint = self._endpoint
         fault = _NEUTRAL if self.client_half_closed else _SUCCESS
         if endpoint is not None:
-            if endpoint.failure_streak or self.effective_status >= LOWEST_STATUS:
+            if self.effective_status >= LOWEST_STATUS:
                 fault = self._classify_and_record_response(endpoint, now)
+            elif now >= endpoint.next_success_at or now < self._upstream.outliers.watching_until:
+                self._record_outcome(endpoint, _SUCCESS, "", now)
             if now < self._upstream.missed_deadlines.watching_until and self.effective_status < 400:
                 _record_deadline_met(self._upstream, endpoint, self.head, self.target, now)
             reusable = reusable and self._is_safe_to_reuse(endpoint, now)
@@ -766,13 +781,32 @@ class Exchange(FilterExchange):
 
     def _classify_and_record_response(self, endpoint: LiveEndpoint, now: float) -> Fault:
         """Classify the response status, and report it to outlier detection."""
-        fault = classify_outcome(self.effective_status)
+        fault = classify_outcome(self.effective_status, statuses=self._upstream.policy.outlier.statuses)
         if self.effective_status >= 500 and self._is_excused_by_client_deadline(
             endpoint, self.effective_status, now
         ):
             fault = _NEUTRAL
-        self._upstream.record_outcome(endpoint, fault, STATUS, now)
+        self._record_outcome(endpoint, fault, STATUS, now)
         return fault
+
+    def _record_outcome(self, endpoint: LiveEndpoint, fault: Fault, cause: str, now: float) -> None:
+        """Report the current attempt to outlier detection, and start a probe if that asks for one."""
+        upstream, started = self._upstream, self._attempt_started
+        if fault is _SUCCESS:
+            upstream.outliers.record_success(upstream, endpoint, started, now)
+        elif fault is Fault.BACKEND:
+            timeout_s = self.response_timeout or upstream.policy.timeouts.response_header
+            if upstream.outliers.record_failure(
+                upstream, endpoint, cause, started, now, is_pinned=self._is_pinned(), timeout_s=timeout_s
+            ):
+                self._start_probe(endpoint)
+
+    def _start_probe(self, suspect: LiveEndpoint) -> None:
+        upstream, info = self._upstream, self.client_info
+        client = _background_client(self._client, upstream, info.forwarded_address)
+        create = partial(ProbeExchange, self.worker, self._route, upstream, client, info)
+        send = partial(_send_probe, create, self.script)
+        upstream.outliers.probe(upstream, suspect, self.outgoing_head, self.excluded, send)
 
     def _is_excused_by_client_deadline(
         self, endpoint: LiveEndpoint, outcome: Failure | int, now: float
@@ -817,6 +851,8 @@ class Exchange(FilterExchange):
         self._state = _RESPONDING
         self.status = self.effective_status = head.status
         self.first_byte_s = seconds = now - self._attempt_started
+        if self._endpoint is not None:
+            self._record_outcome(self._endpoint, _SUCCESS, "", now)
         if self._endpoint is not None and not self._is_set_aside:
             self._is_set_aside = True
             self._upstream.record_tunnel(self._endpoint, self._attempt_started, now)
@@ -901,7 +937,7 @@ class Exchange(FilterExchange):
         )
         if fault is not _NEUTRAL:
             self.worker.view[endpoint.errors[kind]] += 1
-            self._upstream.record_outcome(endpoint, fault, kind, now)
+            self._record_outcome(endpoint, fault, kind, now)
         return fault
 
     def _try_schedule_retry(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
@@ -1099,6 +1135,11 @@ class Exchange(FilterExchange):
                 self._endpoint.load.record_failure(now)
             else:
                 self._endpoint.load.record_cancellation(now - waited_s, now)
+        if self._endpoint is not None:
+            if (waited_s or self._wait_within_deadline_s(now)) > UNANSWERED_S:
+                self._record_outcome(self._endpoint, Fault.BACKEND, ABANDONED, now)
+            elif self.status == 200 and self._is_stream():  # A stream usually ends when its client leaves.
+                self._record_outcome(self._endpoint, _SUCCESS, "", now)
         if waited_s > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
             if self._upstream.deploy is not None:
@@ -1106,6 +1147,12 @@ class Exchange(FilterExchange):
                 self._key = self._upstream.deploy.record(
                     self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now, is_sticky=is_sticky
                 )
+
+    def _wait_within_deadline_s(self, now: float) -> float:
+        """Return how long a call with a deadline has waited. Unlike a long poll, it expects a response."""
+        if self._backend is None or not self.awaiting_response or self._client.write_paused:
+            return 0.0
+        return 0.0 if client_timeout(self.head.fields.forwarded) == NEVER else self._backend.wait_time(now)
 
     def _backend_wait_s(self, now: float) -> float:
         """Return the seconds spent waiting for the backend, or 0 if the wait is not its fault."""
@@ -1495,6 +1542,61 @@ class BackgroundExchange(Exchange):
 
     def _count_and_log(self, outcome: str, now: float) -> None:
         pass
+
+
+class ProbeExchange(BackgroundExchange):
+    """One request of an `OutlierProbe`. It makes one attempt, which is no evidence by itself."""
+
+    __slots__ = ("_on_result", "_result")
+
+    _on_result: Callable[[str], None]
+    _result: str
+
+    def send_to(self, endpoint: LiveEndpoint, on_result: Callable[[str], None]) -> None:
+        """Start the request once the attempt that led to it has ended, and so has freed its place."""
+        self.claimed, self.user_name = (), ""
+        self._key, self._preferred, self.excluded = b"", endpoint, ()
+        self._on_result, self._result = on_result, INCONCLUSIVE
+        self.worker.loop.call_soon(self.start_background_request)
+
+    def _start_first_attempt(self, now: float) -> None:
+        upstream, endpoint = self._upstream, self._preferred
+        if (
+            endpoint is None
+            or not upstream.is_in_service(endpoint)
+            or not upstream.dispatcher.places.claim(endpoint)
+        ):
+            self.respond(NO_BACKEND)
+        else:
+            upstream.count_attempt_start(endpoint)
+            self._start_attempt(endpoint, now)
+
+    def _decide_retry(self, failure: Failure, outcomes: list[str], now: float) -> RetryDecision:
+        return RetryDecision.NO
+
+    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
+        self._state = _RESPONDING
+        if self._endpoint is not None:
+            self._classify_and_record_response(self._endpoint, now)
+        self.worker.loop.call_soon(self.on_client_disconnect)  # The body may be endless.
+
+    def _record_outcome(self, endpoint: LiveEndpoint, fault: Fault, cause: str, now: float) -> None:
+        self._result = PASSED if fault is _SUCCESS else cause if fault is Fault.BACKEND else INCONCLUSIVE
+
+    def _count_and_log(self, outcome: str, now: float) -> None:
+        self._on_result(self._result)
+
+
+def _send_probe(
+    create: Callable[[RequestHead, float], ProbeExchange],
+    script: ScriptCall | None,
+    head: RequestHead,
+    endpoint: LiveEndpoint,
+    on_result: Callable[[str], None],
+) -> None:
+    exchange = create(head, monotonic())
+    exchange.script = script
+    exchange.send_to(endpoint, on_result)
 
 
 def _asks_for_events(head: RequestHead) -> bool:

@@ -6,7 +6,7 @@ from typing import cast
 
 import pytest
 
-from cli.test_cli import run
+from cli.harness import run
 from harness.admin_api import AdminHarness
 from harness.waiting import until
 from lb.admin import api_types as api

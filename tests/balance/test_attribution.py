@@ -18,7 +18,7 @@ FAILURES = {
     Failure.CLOSED: BACKEND,
     Failure.TIMEOUT: BACKEND,
     Failure.BAD_RESPONSE: BACKEND,
-    Failure.STREAM: REQUEST,  # The connection survives, as it does after a 500.
+    Failure.STREAM: BACKEND,
     Failure.UNPROCESSED: REQUEST,
     Failure.STALE: NO_BLAME,  # An idle connection closed, which is normal.
     Failure.LIMITED: NO_BLAME,  # The proxy's limits are not the backend's fault.
@@ -28,13 +28,13 @@ FAILURES = {
 STATUSES = {
     WELL: [101, *range(200, 209), *range(300, 309), *range(400, 408), *range(409, 429), 431, 451],
     NO_BLAME: [408, 499],
-    REQUEST: [429, 500, 501, *range(505, 512), 520, 599],
-    BACKEND: [502, 503, 504],
+    REQUEST: [429, 501, *range(505, 512), 520, 599],
+    BACKEND: [500, 502, 503, 504],
 }
 CALLS = {
     "OK": (0, WELL),
     "CANCELLED": (1, NO_BLAME),
-    "UNKNOWN": (2, REQUEST),
+    "UNKNOWN": (2, BACKEND),
     "INVALID_ARGUMENT": (3, WELL),
     "DEADLINE_EXCEEDED": (4, NO_BLAME),
     "NOT_FOUND": (5, WELL),
@@ -45,11 +45,11 @@ CALLS = {
     "ABORTED": (10, WELL),
     "OUT_OF_RANGE": (11, WELL),
     "UNIMPLEMENTED": (12, REQUEST),
-    "INTERNAL": (13, REQUEST),
+    "INTERNAL": (13, BACKEND),
     "UNAVAILABLE": (14, BACKEND),
-    "DATA_LOSS": (15, REQUEST),
+    "DATA_LOSS": (15, BACKEND),
     "UNAUTHENTICATED": (16, WELL),
-    "none that there is": (17, REQUEST),
+    "none that there is": (17, BACKEND),
 }
 
 

@@ -1,9 +1,8 @@
-"""Outlier detection: failure counting, ejection limits and ejection duration."""
+"""Outlier detection: ejection limits and ejection duration."""
 
 from __future__ import annotations
 
 import random
-from collections import deque
 
 import orjson
 import pytest
@@ -18,35 +17,13 @@ from lb.balance.outlier import (
     Ejection,
     Ejections,
     ejection_refusal_reason,
-    record_failure_is_outlier,
 )
 from lb.model import Outlier
 from lb.support.typed_json import from_json
 
-RULE = Outlier(errors=3, within=10.0, eject=10.0, ejected_max=0.5)
+RULE = Outlier(errors=3, eject=10.0, ejected_max=0.5)
 NO_JITTER = random.Random()
 NO_JITTER.uniform = lambda a, b: a  # type: ignore[method-assign]
-
-
-@pytest.mark.parametrize(
-    ("times", "out"),
-    [
-        ([1.0, 2.0], False),
-        ([1.0, 2.0, 3.0], True),
-        ([1.0, 6.0, 11.0], True),
-        ([1.0, 6.0, 11.1], False),  # Not within 10 s.
-        ([1.0, 6.0, 11.1, 12.0], True),  # The last three are within 10 s.
-    ],
-)
-def test_consecutive_failures_mark_an_outlier(times: list[float], out: bool) -> None:
-    failures: deque[float] = deque()
-    assert [record_failure_is_outlier(failures, now, RULE) for now in times][-1] is out
-    assert len(failures) <= RULE.errors
-
-
-def test_zero_errors_disables_detection() -> None:
-    failures: deque[float] = deque()
-    assert not any(record_failure_is_outlier(failures, 1.0, Outlier(errors=0)) for _ in range(20))
 
 
 @pytest.mark.parametrize(

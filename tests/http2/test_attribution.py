@@ -34,13 +34,6 @@ def ask(proxy: Proxy, client: str, *fields: tuple[bytes, bytes], method: bytes =
         return one.ask(b"/", *fields, method=method).status
 
 
-def standing(proxy: Proxy) -> tuple[int, int]:
-    """Return the failures that count towards ejection, and the consecutive failures."""
-    backend = proxy.backends[0]
-    result: tuple[int, int] = proxy.call(lambda: (len(backend.failures), backend.failure_streak))
-    return result
-
-
 def calls(status: bytes, how: str) -> Script:
     """Make a gRPC backend that sends `status` in the headers, or in trailers after a message."""
     end = (b"grpc-status", status)
@@ -69,16 +62,16 @@ def calls(status: bytes, how: str) -> Script:
 @pytest.mark.parametrize("how", ["head", "trailers", "chunks"])
 @pytest.mark.parametrize(
     ("status", "counts", "code"),
-    [(b"14", (1, 1), "5xx"), (b"13", (0, 1), "5xx"), (b"5", (0, 0), "4xx"), (b"0", (0, 0), "2xx")],
+    [(b"14", 1, "5xx"), (b"13", 1, "5xx"), (b"12", 0, "5xx"), (b"5", 0, "4xx"), (b"0", 0, "2xx")],
 )
 def test_grpc_status_determines_the_outcome(
-    client: str, how: str, status: bytes, counts: tuple[int, int], code: str
+    client: str, how: str, status: bytes, counts: int, code: str
 ) -> None:
     policy = upstream("" if how == "chunks" else "h2")
     with Origin(calls(status, how)) as origin, Proxy([origin], upstream=policy) as proxy:
         assert ask(proxy, client, *CALL, method=b"POST") == 200
         until(lambda: proxy.running == 0, "its end")
-        assert standing(proxy) == counts
+        assert proxy.failure_runs()[0] == counts
 
         def codes() -> set[str]:
             counted = proxy.reading.refresh().sum_by("lb_backend_requests_total", "code")
@@ -104,11 +97,10 @@ def test_stream_reset_counts_only_if_the_upstream_serves_plain_http(client: str,
 
     with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=upstream("h2")) as proxy:
         assert ask(proxy, client) == 502
-        assert standing(proxy) == (0, 0), "nothing is known of it yet"
+        assert proxy.failure_runs()[0] == 0, "nothing is known of it yet"
         assert ask(proxy, client, *(CALL if serves == "calls" else ()), method=b"POST") == 200
         assert ask(proxy, client) == 502
-        failures, in_a_row = standing(proxy)
-        assert (failures, in_a_row > 0) == (0, serves == "pages")
+        assert (proxy.failure_runs()[0] > 0) is (serves == "pages")
         errors = proxy.reading.refresh().total("lb_backend_errors_total")
         assert (errors > 0) is (serves == "pages")
 
@@ -139,7 +131,7 @@ def test_calls_aborted_after_a_goaway_are_not_failures(sends_goaway: bool) -> No
     ):
         streams = [client.send(b"/", *CALL, method=b"POST", body=b"x") for _ in range(5)]
         assert {client.wait(each).trailers[b"grpc-status"] for each in streams} == {b"14"}
-        assert standing(proxy) == ((0, 0) if sends_goaway else (5, 5))
+        assert proxy.failure_runs()[0] == (0 if sends_goaway else 5)
 
 
 @pytest.mark.parametrize("served", [True, False])
@@ -224,8 +216,8 @@ def test_client_disconnect_counts_only_if_the_backend_was_late(
         assert {kind: count for (kind,), count in errors.items() if count} == (
             {"abandoned": 1} if counted else {}
         )
-        known = proxy.call(lambda: [(one.latency, one.failure_streak) for one in proxy.backends])
-        assert known == [(0, 0), (0, 0)]
+        known = proxy.call(lambda: [(one.latency, one.ejection) for one in proxy.backends])
+        assert known == [(0, None), (0, None)]
 
 
 @clients
@@ -249,7 +241,7 @@ def test_backend_abort_of_a_stalled_upload_is_not_a_failure(
         with CLIENTS[client](proxy.connect()) as one:
             length = (b"content-length", b"3")
             assert one.wait(one.send(b"/", length, method=b"POST", end=False)).status == 502
-        assert (standing(proxy)[1] > 0) is failed
+        assert (proxy.failure_runs()[0] > 0) is failed
 
 
 @protocols
@@ -269,7 +261,7 @@ def test_route_timeout_counts_unless_the_request_is_incomplete(
     ):
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % length)
         assert b" 504 " in read_response(sock)[0]
-        assert standing(proxy) == (counted, counted)
+        assert proxy.failure_runs()[0] == counted
 
 
 @protocols

@@ -12,7 +12,7 @@ from h2.events import RequestReceived
 
 from harness.wire.proxy import Connection, Origin, Proxy, response, response_script, until
 from http2.harness import h2_script
-from http2.test_attribution import ask, standing, upstream
+from http2.test_attribution import ask, upstream
 from lb.balance.client_deadline_failures import EVIDENCE_S, ClientDeadlineHistory, failed_at_client_deadline
 from lb.balance.load_figures import DEBT
 from lb.balance.retry import Failure
@@ -106,7 +106,7 @@ def test_a_failure_at_the_deadline_is_neither_counted_nor_retried(how: str) -> N
         for _ in range(4):
             ask(proxy, "h2", SHORT)
 
-        assert standing(proxy) == (0, 0)
+        assert proxy.failure_runs()[0] == 0
         assert proxy.call(lambda: [each.load.words[DEBT] for each in proxy.backends]) == [0, 0]
         assert proxy.reading.refresh().total("lb_retries_total") == 0
 
@@ -123,4 +123,5 @@ def test_a_broken_backend_is_ejected_when_all_clients_send_deadlines(
         for _ in range(14):
             ask(proxy, "h2", deadline, method=b"POST")
 
-        assert standing(proxy)[0] == 5
+        assert proxy.failure_runs()[0] >= 5
+        assert proxy.backends[0].ejection is not None

@@ -53,5 +53,5 @@ def test_only_streaming_and_model_responses_may_be_idle(
         response = client.wait(stream)
         assert response.body.endswith(b"two") is whole
         assert begins or (response.status == 504) is not whole
-        failures = between.proxy.call(lambda: len(between.proxy.backends[0].failures))
+        failures = between.proxy.failure_runs()[0]
         assert failures == (0 if whole else 1), "a late reply counts as a failure"

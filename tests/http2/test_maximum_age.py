@@ -56,7 +56,7 @@ def test_request_outlives_the_maximum_age() -> None:
         Client(proxy.connect()) as client,
     ):
         held = client.send(b"/held")
-        until(lambda: client.ask() and client.goaways, "a GOAWAY")
+        until(lambda: client.ask().status and client.goaways, "a GOAWAY")
         release.set()
 
         assert client.wait(held).body == b"ok"

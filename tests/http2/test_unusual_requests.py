@@ -113,7 +113,7 @@ def test_close_without_goaway_over_large_headers_does_not_count_against_the_back
     backend = StrictBackend("close")
     with serving(backend) as (_, proxy, client):
         assert status_beside_posts(backend, client, lambda: client.send(b"/", COOKIE)) == 502
-        assert not proxy.backends[0].failure_streak
+        assert not proxy.failure_runs()[0]
 
 
 def test_trailers_fail_no_other_request() -> None:

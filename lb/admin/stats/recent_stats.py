@@ -38,7 +38,6 @@ UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
 UNKNOWN_FRACTION: Final = 0.5
 FAILURES: Final = CAUSES | {
     "5xx": "it returns 5xx",
-    "abandoned": "clients disconnect before it responds",
     "empty": "it accepts connections and closes them without sending anything",
 }
 REJECTS: Final = "it rejects its requests with a 4xx status, or a gRPC status such as RESOURCE_EXHAUSTED"

@@ -399,7 +399,7 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
                 "set retries.attempts to 2 or more",
             )
     if not upstream.outlier.errors and not defaults.outlier.errors:
-        for key in own("outlier.within", "outlier.eject", "outlier.ejected_max"):
+        for key in own("outlier.statuses", "outlier.eject", "outlier.ejected_max"):
             yield no_effect_finding(
                 key, "while [upstream_defaults] disables outlier detection", "add errors = 5 to outlier"
             )

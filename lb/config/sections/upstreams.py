@@ -38,7 +38,7 @@ from lb.config.values.section import (
     setting,
 )
 from lb.config.values.value_types import BackendAddress, Choice, Integer, Text, quote_value, value_error
-from lb.model import FASTCGI, FOLLOW, SNI_FROM_HOST, STOP
+from lb.model import FASTCGI, FOLLOW, OUTLIER_STATUSES, SNI_FROM_HOST, STOP
 
 WEIGHT_MAX = 1000
 HOST_PLACEHOLDER = "{host}"  # As `tls.server_name`. Unlike a plain word, it cannot be a host name.
@@ -245,10 +245,16 @@ class Outlier(Section):
 
     errors: Annotated[int, Integer(0, FAILURES_MAX)] = setting(
         5,
-        "Number of consecutive failed requests, counted per worker, that eject a backend. 0"
-        " disables outlier detection.",
+        "Number of consecutive failed requests, in all workers together, that eject a backend while other"
+        " backends succeed. Accord requires more if the others also have failures. 0 disables outlier"
+        " detection.",
     )
-    within: PositiveSeconds = setting(10.0, "Time window in which the consecutive failures must occur.")
+    statuses: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
+        list(OUTLIER_STATUSES),
+        "Response status codes that count as failures. A gRPC status counts as its HTTP equivalent."
+        " Connection errors, timeouts and invalid responses always count.",
+        [502, 503, 504],
+    )
     eject: PositiveSeconds = setting(
         10.0,
         "Base ejection time. It is multiplied by the number of consecutive ejections, but does not grow"

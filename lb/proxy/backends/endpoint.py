@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from time import monotonic
@@ -10,7 +9,7 @@ from types import SimpleNamespace
 from typing import Final, Protocol
 
 from lb.balance.load import EndpointLoad
-from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
+from lb.balance.outlier import STATUS, Ejection
 from lb.ipc.shared_counts import SharedCount, SharedTime
 from lb.model import FAILING, HTTPS, Drain, Endpoint, Health, State, endpoint_authority
 from lb.net.ip import subscriber_network
@@ -56,8 +55,6 @@ class LiveEndpoint:
         "ejection",
         "ejections",
         "errors",
-        "failure_streak",
-        "failures",
         "force_drain_at",
         "full_weight",
         "has_metrics",
@@ -70,8 +67,11 @@ class LiveEndpoint:
         "load",
         "log_address",
         "name",
+        "next_probe_at",
         "next_report_at",
+        "next_success_at",
         "pool",
+        "probes",
         "relays",
         "responses",
         "retries",
@@ -97,8 +97,6 @@ class LiveEndpoint:
         self.health = Health.UNCHECKED
         self.active_requests = 0  # in this worker
         self.load = load
-        # consecutive failures of any kind; if non-zero, successes are reported too
-        self.failure_streak = 0
         self.latency = 0.0
         self.force_drain_at = NEVER  # while draining, when `drain.timeout` expires
         self.soft_drain_at = NEVER  # while draining, when `drain.soft_timeout` expires
@@ -107,11 +105,10 @@ class LiveEndpoint:
         self.shared_requests: SharedCount | None = None  # set while `limits.requests_per_backend` applies
         self.shared_wait: SharedTime | None = None  # since when each worker has waited for a place
         self.cold = False  # new or out of service, so slow start applies
-        # times of consecutive failures: see `record_failure_is_outlier`
-        self.failures: deque[float] = deque(maxlen=FAILURES_MAX)
         self.ejection: Ejection | None = None
         self.in_trial = False  # A trial request is in flight, which may end the ejection.
-        self.next_report_at = 0.0  # rate limit for reports to the controller
+        self.next_report_at = self.next_success_at = self.next_probe_at = 0.0  # See `OutlierDetector`.
+        self.probes = 0
         self.has_metrics = False
         self.version = 0  # See `Deploy.version`. It does not change while the endpoint is draining.
         self.apply_config(endpoint)

@@ -16,14 +16,14 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from time import monotonic
 from typing import Final
 
-from lb.balance import LOAD_BLIND_POLICIES, Balancer, make_balancer
+from lb.balance import LOAD_BLIND_POLICIES, POLICIES, Balancer, make_balancer
 from lb.balance.auto import STREAM_KEY
 from lb.balance.client_deadline_failures import ClientDeadlineHistory
-from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
 from lb.balance.load import NOT_ACTIVE, EndpointLoad, UpstreamLoad
 from lb.balance.load_figures import FLOOR_S, typical_s
-from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
+from lb.balance.outlier import UNSAFE_AFTER_S, Ejection
+from lb.balance.outlier_evidence import reset_evidence
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
 from lb.balance.two_versions import without_group
@@ -50,6 +50,7 @@ from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import EndpointSelector, LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
+from lb.proxy.backends.outliers import OutlierDetector
 from lb.proxy.backends.pool import Pool
 from lb.proxy.backends.preferred_endpoint import PreferredEndpointIndex
 from lb.proxy.fastcgi.loader import PoolClass, load_pool_class
@@ -57,7 +58,6 @@ from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.worker_state import WorkerState
 
 SLOW_START_STEP_S: Final = 1.0  # interval between weight updates during slow start
-REPORT_EVERY_S: Final = 0.5  # minimum interval between outlier reports for an endpoint
 METRICS_INIT_BATCH: Final = 25  # new endpoints whose metric series are allocated per batch
 METRICS_BACKLOG_MAX: Final = 100_000  # Further new endpoints get their series with their first request.
 
@@ -85,6 +85,7 @@ class LiveUpstream(EndpointSelector):
         self._ejected: list[LiveEndpoint] = []
         self.newly_unavailable: set[LiveEndpoint] = set()  # endpoints that just stopped taking new requests
         self._reporter = reporter or EjectionReporter(0, rng)
+        self.outliers = OutlierDetector(self._reporter, rng)
         self._installed = False
         self._warming: dict[LiveEndpoint, float] = {}  # when each one's slow start began
         self._warm_at = NEVER
@@ -323,33 +324,20 @@ class LiveUpstream(EndpointSelector):
         owner = index.owner_after_return(self._ejected, version, without_group(key))
         return [live for live in trials if live is owner]
 
-    def record_outcome(self, live: LiveEndpoint, fault: Fault, cause: str, now: float) -> None:
-        """Report the result of an attempt to outlier detection."""
-        if fault is Fault.SUCCESS:
-            self._count_success(live, now)
-        elif fault is not Fault.NEUTRAL:
-            live.failure_streak += 1
-            if fault is Fault.BACKEND:
-                self._count_failure(live, cause, now)
+    def divert_for_spot_check(self, picked: LiveEndpoint, now: float) -> LiveEndpoint | None:
+        """Return a suspect that is due a request, or else `picked`, or None if that has become full."""
+        live, places = self.outliers.due_for_spot_check(picked, now), self.dispatcher.places
+        if live is None or live in places.saturated:
+            return picked
+        if not places.claim(live):  # This has given up the place on `picked`.
+            return picked if places.claim(picked) else None
+        self.outliers.start_spot_check(live, now)
+        return live
 
-    def _count_success(self, live: LiveEndpoint, now: float) -> None:
-        ejection = live.ejection
-        if ejection is None:
-            live.failures.clear()
-            live.failure_streak = 0
-        elif now >= ejection.until and now >= live.next_report_at:
-            live.next_report_at = now + REPORT_EVERY_S
-            self._reporter.report_recovery(self, live.id)
-
-    def _count_failure(self, live: LiveEndpoint, cause: str, now: float) -> None:
-        """Count a failure. Report an outlier after too many in a row, or after a failed trial."""
-        should_report = record_failure_is_outlier(live.failures, now, self.policy.outlier)
-        ejection = live.ejection
-        if ejection is not None:
-            should_report = now >= ejection.until
-        if should_report and now >= live.next_report_at:
-            live.next_report_at = now + REPORT_EVERY_S
-            self._reporter.report_outlier(self, live.id, cause)
+    def is_pinned_by_balancer(self, key: bytes) -> bool:
+        """Whether a request's `key` may choose its endpoint. Any balancer from a plugin may use the key."""
+        balance = self.policy.balance
+        return bool(without_group(key)) if balance == "hash" else balance not in POLICIES
 
     def health_by_id(self) -> dict[str, bool]:
         """Map the ID of each active endpoint with a non-zero weight to whether it is healthy."""
@@ -380,11 +368,15 @@ class LiveUpstream(EndpointSelector):
 
     def can_serve_pinned(self, live: LiveEndpoint) -> bool:
         """Whether `live` may still take requests from clients that are pinned to it."""
-        known = self._endpoints.get((live.key, live.address)) is live
         if self.deploy is not None and not self.deploy.may_keep_clients(live):
             return False
         if live.backup and self.dispatcher.has_regular():
             return False
+        return self.is_in_service(live)
+
+    def is_in_service(self, live: LiveEndpoint) -> bool:
+        """Whether `live` belongs to the upstream, and is neither draining, unhealthy nor ejected."""
+        known = self._endpoints.get((live.key, live.address)) is live
         return known and live.can_serve and live.ejection is None
 
     def endpoints_named(self, keys: Container[str]) -> list[LiveEndpoint]:
@@ -571,6 +563,9 @@ class LiveUpstream(EndpointSelector):
         self._balancer_counts = bool(self.balancer.counts)
         self._balancer_observes = bool(self.balancer.observes)
         self._configure_load(usable)
+        # To eject a backend of a new release would hide its failures from the deploy.
+        exempt: frozenset[str] = frozenset() if self.deploy is None else self.deploy.new_keys
+        self.outliers.configure(self.policy.outlier, usable, exempt)
         self.dispatcher.set_usable(usable)
 
     def _configure_load(self, usable: Sequence[LiveEndpoint]) -> None:
@@ -648,10 +643,8 @@ class LiveUpstream(EndpointSelector):
         previous, live.ejection = live.ejection, ejection
         live.in_trial = False
         if ejection is None:
-            live.failures.clear()
-            live.failure_streak = 0
+            reset_evidence(live.load.words)
             return
-        live.failure_streak = max(live.failure_streak, 1)
         if previous is not None and previous.since == ejection.since:
             return
         live.pool.close_idle_connections()

@@ -358,7 +358,7 @@ class Relay(SocketOwner):
         kind = ERROR_KINDS[failure]
         if fault is not Fault.NEUTRAL:
             self._worker.view[endpoint.errors[kind]] += 1
-            upstream.record_outcome(endpoint, fault, kind, now)
+            upstream.outliers.record_connect_failure(upstream, endpoint, kind, now)
         self._end_attempt(failure.value, now, reset=True, failed=fault is not Fault.NEUTRAL)
         self._retry_or_give_up(endpoint, failure, now)
 
@@ -423,8 +423,7 @@ class Relay(SocketOwner):
         seconds = self._record.connect_s = now - self._attempt_started
         self._worker.meters.observe(self._stats.connect_seconds, seconds)
         endpoint.responses.add(CONNECTED_STATUS // 100, seconds)
-        if endpoint.failure_streak:
-            upstream.record_outcome(endpoint, Fault.SUCCESS, "", now)
+        upstream.outliers.record_success(upstream, endpoint, self._attempt_started, now)
         upstream.record_tunnel(endpoint, self._attempt_started, now)
         backend.active_at = now
         self._keepalive_at = now + KEEPALIVE_AFTER_S

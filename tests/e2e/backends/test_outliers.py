@@ -18,7 +18,7 @@ BUSY = "503 Service Unavailable"
 
 
 def rule(eject: str) -> str:
-    return f'panic_threshold = "0%"\noutlier = {{ errors = 3, within = "10s", eject = "{eject}" }}\n'
+    return f'panic_threshold = "0%"\noutlier = {{ errors = 3, eject = "{eject}" }}\n'
 
 
 def ejected(daemon: Daemon, address: str) -> bool:
@@ -45,7 +45,7 @@ def test_failing_backend_is_ejected_on_all_workers_and_returns(
         before = bad.requests
         load.wait_for_more(100)
         assert bad.requests > before
-    assert "it returns 502, 503 or 504" in one.log()
+    assert "it returns an error status while other backends succeed" in one.log()
     assert "is no longer ejected: it is responding again" in one.log()
     assert counted(one, bad.address) >= 1
     assert f'lb_backend_ejected{{backend="{bad.address}",upstream="app"}} 0.0' in metrics(one)
@@ -82,12 +82,11 @@ def test_last_backend_is_not_ejected(backends: list[Backend], shared: Shared) ->
     for _ in range(30):
         assert one.ask().status == 503, "the backend's response is forwarded"
     assert not ejected(one, last.address)
-    assert until(lambda: "it is the last healthy backend" in one.log(), "a word about it")
 
 
-def test_application_errors_do_not_count_towards_ejection(backends: list[Backend], shared: Shared) -> None:
+def test_unlisted_statuses_do_not_count_towards_ejection(backends: list[Backend], shared: Shared) -> None:
     one = shared(config_of(backends, rule("1h")))
-    for status in ("500 Oh", "501 No", "404 Not Found"):
+    for status in ("501 No", "404 Not Found"):
         backends[0].status = status
         for _ in range(20):
             one.ask()
@@ -126,3 +125,16 @@ def test_check_turning_healthy_ends_an_ejection(backends: list[Backend], shared:
     bad.healthy, bad.status = True, "200 OK"
     until(lambda: not ejected(one, bad.address), "its return")
     assert "is no longer ejected: its health check passes again" in one.log()
+
+
+def test_failures_of_all_workers_add_up(backends: list[Backend], daemon: Make) -> None:
+    """Each of the two workers sees only about half of the failures."""
+    bad = backends[0]
+    one = daemon(
+        config_of(backends, 'balance = "round_robin"\noutlier = { errors = 40, eject = "1h" }')
+    ).start()
+    one.workers()
+    bad.status = "500 Oh"
+    until(lambda: one.ask().status and (bad.requests >= 50 or ejected(one, bad.address)), "enough failures")
+
+    assert until(lambda: ejected(one, bad.address), "the ejection")

@@ -18,6 +18,7 @@ from typing import Any, Self, cast
 import uvloop
 
 from harness.waiting import until as until  # noqa: PLC0414  # Tests import it with the rest of the harness.
+from lb.balance.outlier_evidence import CONNECT_FAILURES, FAILURES
 from lb.ipc.shared_counts import SharedCounts
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
@@ -144,6 +145,11 @@ class Proxy:
         self.server.worker.deadlines.every_tick(self._count_tick)
         self.server.config.install(self._plans, {"app": self._endpoints}, {}, self._material)
         await self.listeners.open(self.listener.addresses[0], 0, self._sock)
+
+    def failure_runs(self) -> list[int]:
+        """Return each backend's consecutive failures that count towards an ejection."""
+        records: list[list[float]] = self.call(lambda: [list(each.load.words) for each in self.backends])
+        return [int(words[FAILURES] + words[CONNECT_FAILURES]) for words in records]
 
     def install(
         self,

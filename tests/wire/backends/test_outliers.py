@@ -15,7 +15,7 @@ from lb.model import Drain, Endpoint, Outlier, State, Upstream
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nConnection: close\r\n\r\nx"
-RULE = Outlier(errors=3, within=10.0, eject=0.5, ejected_max=0.5)
+RULE = Outlier(errors=3, eject=0.5, ejected_max=0.5)
 BUSY = response(b"busy", status=b"503 Service Unavailable")
 
 
@@ -95,7 +95,7 @@ def test_ejected_backend_is_probed_with_a_get_rather_than_a_post() -> None:
 
 def test_ejected_backend_is_used_if_all_others_refuse() -> None:
     switchable = SwitchableBackend()
-    rule = Outlier(errors=3, within=10.0, eject=600.0, ejected_max=0.5)
+    rule = Outlier(errors=3, eject=600.0, ejected_max=0.5)
     with (
         Origin(switchable.script) as back,
         Origin(response_script(response(b"good", b"Connection: close"))) as good,
@@ -110,7 +110,7 @@ def test_ejected_backend_is_used_if_all_others_refuse() -> None:
         assert is_out(proxy), "its time is not over"
 
 
-def test_client_disconnects_do_not_count_against_a_backend() -> None:
+def test_client_disconnects_do_not_eject_a_backend() -> None:
     def silent(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             pass
@@ -128,7 +128,6 @@ def test_client_disconnects_do_not_count_against_a_backend() -> None:
             client.close()
             until(lambda: proxy.running == 0, "the request ends")
         assert not is_out(proxy)
-        assert not proxy.call(lambda: [one for one in proxy.backends if one.failures])
 
 
 def test_slow_start_applies_to_backends_added_later() -> None:

@@ -66,7 +66,7 @@ def test_shared_refusal_gives_the_same_response_as_an_own_one(stack: ExitStack) 
         assert without_date(read_all(client)) == without_date(outage.refusal)
     assert outage.refusal.startswith(b"HTTP/1.1 502")
     assert outage.connects < CLIENTS / 2  # On a busy machine, the first attempt can become too old.
-    assert outage.proxy.call(lambda: outage.proxy.backends[0].failure_streak) == CLIENTS + 1
+    assert outage.proxy.failure_runs()[0] == CLIENTS + 1
 
 
 def test_no_request_fails_once_the_backend_is_back(stack: ExitStack) -> None:

@@ -103,7 +103,10 @@ def test_waiter_reaches_a_backup_after_many_refusals(is_tcp: bool) -> None:
         proxy.connect() as client,
     ):
         client.sendall(POST)
-        until(lambda: all(each.failure_streak > REFUSALS_MAX for each in proxy.backends), "many refusals")
+        until(
+            lambda: proxy.reading.refresh().total("lb_backend_errors_total") > 2 * REFUSALS_MAX + 1,
+            "many refusals",
+        )
         server.listen()
         with server.accept()[0] as backend:
             assert receive(backend, 4) == b"POST"

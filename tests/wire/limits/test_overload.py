@@ -386,7 +386,7 @@ def test_descriptor_exhaustion_causes_503_without_blaming_the_backend() -> None:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         assert reply.startswith(b"HTTP/1.1 503 ")
         assert b"Retry-After" in reply
-        assert not proxy.call(lambda: proxy.backends[0].failures)
+        assert not proxy.failure_runs()[0]
 
 
 STANDARD_STREAMS = 3

@@ -83,7 +83,7 @@ def test_backend_that_closes_at_once_is_reported_but_not_ejected() -> None:
         assert problems(proxy) == [
             "6 of its last 6 requests failed: it accepts connections and closes them without sending anything"
         ]
-        assert not proxy.backends[0].failure_streak
+        assert not proxy.failure_runs()[0]
 
 
 @pytest.mark.parametrize("closer", ["client", "backend"])

@@ -304,7 +304,7 @@ def test_client_cannot_eject_a_backend_by_pretending_to_use_postgres(reply: byte
             client.sendall(HELLO)
             assert logged(proxy)[0]["status"] == 502
 
-        assert [(each.ejection, each.failure_streak) for each in proxy.backends] == [(None, 0)] * 2
+        assert proxy.failure_runs() == [0, 0]
 
 
 def test_client_of_a_removed_listener_does_not_reach_the_only_remaining_upstream() -> None:

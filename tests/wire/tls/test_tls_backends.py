@@ -301,8 +301,7 @@ def test_bogus_client_host_does_not_count_against_the_backend() -> None:
         for host, status in (("a.example", b"200"), ("." * 9, b"200"), ("made-up.example", b"502")):
             sock.sendall(asking(host))
             assert read_response(sock)[0].startswith(b"HTTP/1.1 " + status), host
-        [backend] = proxy.backends
-        assert not backend.failures
+        assert proxy.failure_runs() == [0]
 
 
 def rejecting_origin() -> Origin:

@@ -1,0 +1,199 @@
+"""
+Outlier detection for one upstream in one worker: it records outcomes, and reports the broken endpoints.
+
+`lb.balance.outlier_evidence` has the rules. Every `now` and `started` is monotonic time in seconds.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from functools import partial
+from time import monotonic
+from typing import Final
+
+from lb.balance import outlier_evidence as evidence
+from lb.balance.outlier import ABANDONED, CONNECT_CAUSES, TIMEOUT
+from lb.http.message import RequestHead
+from lb.model import Outlier
+from lb.proxy.backends.ejections import EjectingUpstream, EjectionReporter
+from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.backends.outlier_probe import OutlierProbe, SendProbe, probe_request
+
+REPORT_EVERY_S: Final = 0.5  # The minimum interval between reports about an endpoint.
+# Shared memory is slow, so a worker records an endpoint's successes only this often, unless it has seen a
+# failure within `WATCH_S`.
+SAMPLE_S: Final = 0.002
+WATCH_S: Final = 10.0
+PEERS_MAX: Final = 16  # The endpoints with which a suspect is compared.
+SUSPECTS_MAX: Final = 8
+PROBES_MAX: Final = 4  # The probes that run at a time.
+PROBE_PAUSE_S: Final = 1.0  # The minimum time between two probes of an endpoint.
+# If a run of failures is this many times `outlier.errors` and has had no spot check, a probe decides.
+UNCHECKED_FACTOR: Final = 3
+
+
+class OutlierDetector:
+    """
+    Judges the endpoints of an upstream. Methods take the upstream, because a reference would form a cycle.
+
+    Attributes:
+        suspects: The endpoints that last failed distributed requests here, and may be due a spot check.
+        watching_until: Until this time, callers must report every success.
+    """
+
+    def __init__(self, reporter: EjectionReporter, rng: random.Random) -> None:
+        self.suspects: list[LiveEndpoint] = []
+        self.watching_until = 0.0
+        self._reporter = reporter
+        self._rng = rng
+        self._rule = Outlier()
+        self._usable: Sequence[LiveEndpoint] = ()
+        self._exempt: frozenset[str] = frozenset()
+        self._tiers: dict[tuple[int, bool], list[LiveEndpoint]] = {}  # The results of `_sample_of_tier`.
+        self._probed: set[LiveEndpoint] = set()
+
+    def configure(self, rule: Outlier, usable: Sequence[LiveEndpoint], exempt: frozenset[str]) -> None:
+        """Set the endpoints that the balancer uses, and the keys of the backends that are never ejected."""
+        self._rule, self._usable, self._exempt = rule, usable, exempt
+        self._tiers = {}
+        self.suspects = [each for each in self.suspects if each.ejection is None and each in usable]
+
+    def record_success(
+        self, upstream: EjectingUpstream, live: LiveEndpoint, started: float, now: float
+    ) -> None:
+        """Record a successful attempt. Callers may skip those before `live.next_success_at`."""
+        ejection = live.ejection
+        if ejection is None:
+            evidence.record_success(live.load.words, started)
+            live.next_success_at = now + SAMPLE_S
+        elif now >= ejection.until and now >= live.next_report_at:
+            live.next_report_at = now + REPORT_EVERY_S
+            self._reporter.report_recovery(upstream, live.id)
+
+    def record_connect_failure(
+        self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, now: float
+    ) -> None:
+        """Record a failure that no request can cause, and which therefore needs no comparison."""
+        is_counted = self._begin_failure(upstream, live, cause, now)
+        if is_counted and evidence.count(live.load.words, evidence.CONNECT_FAILURES) >= self._rule.errors:
+            self._report(upstream, live, cause, now)
+
+    def record_failure(
+        self,
+        upstream: EjectingUpstream,
+        live: LiveEndpoint,
+        cause: str,
+        started: float,
+        now: float,
+        *,
+        is_pinned: bool,
+        timeout_s: float,
+    ) -> bool:
+        """
+        Record a failed attempt, and return whether the caller should call `probe`.
+
+        Args:
+            is_pinned: The request chose its endpoint.
+            timeout_s: The response timeout. Clients that leave can eject an endpoint only once it has
+                served nothing for this long.
+        """
+        if cause in CONNECT_CAUSES:
+            self.record_connect_failure(upstream, live, cause, now)
+            return False
+        if not self._begin_failure(upstream, live, cause, now):
+            return False
+        words, errors = live.load.words, self._rule.errors
+        if not is_pinned:
+            failures = evidence.record_failure(words, started)
+            peers = [each.load.words for each in self._peers(live, backup=live.backup)]
+            if peers and failures >= min(2, errors) and live not in self.suspects:
+                self.suspects = [*self.suspects, live][-SUSPECTS_MAX:]
+            is_early = cause == ABANDONED and now < words[evidence.SINCE] + timeout_s
+            if not is_early and evidence.is_outlier(words, peers, errors, now, timed_out=cause == TIMEOUT):
+                self._report(upstream, live, cause, now)
+            is_unchecked = failures >= UNCHECKED_FACTOR * errors and not words[evidence.CHECKED_AT]
+            if peers and not (is_unchecked and any(not each[evidence.FAILURES] for each in peers)):
+                return False
+        return evidence.count(words, evidence.UNEXPLAINED) >= errors and now >= live.next_probe_at
+
+    def _begin_failure(self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, now: float) -> bool:
+        """Report a failed trial. Return whether the failure is evidence against an endpoint in service."""
+        if not self._rule.errors or live.key in self._exempt:
+            return False
+        self.watching_until = now + WATCH_S
+        ejection = live.ejection
+        if ejection is not None and now >= ejection.until:
+            self._report(upstream, live, cause, now)
+        return ejection is None
+
+    def due_for_spot_check(self, picked: LiveEndpoint, now: float) -> LiveEndpoint | None:
+        """Return a suspect that should get the request which the balancer has given to `picked`."""
+        self.suspects = [each for each in self.suspects if each.load.words[evidence.FAILURES]]
+        witness, errors = picked.load.words, self._rule.errors
+        for live in self.suspects:
+            if (
+                live is not picked
+                and (live.version, live.backup) == (picked.version, picked.backup)
+                and evidence.is_spot_check_due(live.load.words, witness, errors, now, self._rng)
+                and live in self._usable
+            ):
+                return live
+        return None
+
+    def start_spot_check(self, live: LiveEndpoint, started: float) -> None:
+        """Mark the attempt that starts at exactly `started` as the spot check."""
+        live.load.words[evidence.CHECKED_AT] = started
+        self.suspects.remove(live)
+
+    def probe(
+        self,
+        upstream: EjectingUpstream,
+        live: LiveEndpoint,
+        failed: RequestHead,
+        excluded: Sequence[LiveEndpoint],
+        send: SendProbe,
+    ) -> None:
+        """Compare `live` with an endpoint that is not `excluded`, because it failed the request `failed`."""
+        peers = self._peers(live, backup=live.backup) or self._peers(live, backup=True)
+        peers = [each for each in peers if each not in excluded]
+        if not peers or live in self._probed or len(self._probed) >= PROBES_MAX:
+            return
+        live.probes += 1
+        witness = peers[live.probes % len(peers)]  # The previous witness may be broken too.
+        # A backup may answer every path with an apology, so it cannot show that one page should work.
+        is_comparable = failed.method in (b"GET", b"HEAD") and witness.backup == live.backup
+        head = probe_request(failed.fields.host, failed.target.partition(b"?")[0] if is_comparable else b"/")
+        live.load.words[evidence.UNEXPLAINED] = 0.0
+        self._probed.add(live)
+        OutlierProbe(live, witness, head, send, partial(self._end_probe, upstream, monotonic())).start_round()
+
+    def _end_probe(self, upstream: EjectingUpstream, started: float, live: LiveEndpoint, cause: str) -> None:
+        now = monotonic()
+        self._probed.discard(live)
+        live.next_probe_at = now + PROBE_PAUSE_S
+        if cause and live.ejection is None and live.load.words[evidence.SUCCEEDED_AT] < started:
+            self._report(upstream, live, cause, now)
+
+    def _peers(self, live: LiveEndpoint, *, backup: bool) -> list[LiveEndpoint]:
+        return [each for each in self._sample_of_tier(live.version, backup=backup) if each is not live]
+
+    def _sample_of_tier(self, version: int, *, backup: bool) -> list[LiveEndpoint]:
+        """Return up to `PEERS_MAX` endpoints in service, spread out because neighbours fail together."""
+        sample = self._tiers.get((version, backup))
+        if sample is None:
+            tier = [
+                each
+                for each in self._usable
+                if each.version == version
+                and each.backup == backup
+                and each.can_serve
+                and each.ejection is None
+            ]
+            sample = self._tiers[version, backup] = tier[:: len(tier) // PEERS_MAX + 1]
+        return sample
+
+    def _report(self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, now: float) -> None:
+        if now >= live.next_report_at:
+            live.next_report_at = now + REPORT_EVERY_S
+            self._reporter.report_outlier(upstream, live.id, cause)

@@ -1,0 +1,149 @@
+"""Outlier detection ejects the backend that is broken, and no backend because of a broken page."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from itertools import count
+from time import monotonic
+
+import pytest
+
+from harness.wire.plugin import proxy_with_hooks
+from harness.wire.proxy import Connection, Origin, Proxy, response, until
+from lb.balance import POLICIES
+from lb.balance.canary_analysis import GROUPS
+from lb.ipc.deploy_plans import DeployPlan
+from lb.model import Endpoint, Outlier, Retries, Upstream, UpstreamLimits, UpstreamTimeouts
+
+POLICY = Upstream("app", balance="round_robin", outlier=Outlier(eject=600.0))
+PIN = """
+    def on_request(self, req):
+        if req.headers.get("cookie"):
+            req.prefer("a")
+"""
+HANGS = 0
+PROBE = b"lb-outlier-probe"
+NUMBERS = count()
+
+
+def backend(status: int, *, has_broken_page: bool = True) -> Origin:
+    def script(connection: Connection, number: int) -> None:
+        while (request := connection.request()) is not None:
+            code = 503 if has_broken_page and b" /broken" in request else status
+            if code != HANGS:
+                connection.send(response(status=b"%d X" % code))
+
+    return Origin(script)
+
+
+@contextmanager
+def pool(*origins: Origin, policy: Upstream = POLICY, backup: str = "") -> Iterator[Proxy]:
+    """Run a proxy for the backends a, b and so on. A request with a cookie is pinned to a."""
+    with ExitStack() as stack:
+        endpoints = [
+            Endpoint(key, stack.enter_context(each).address, backup=key == backup)
+            for key, each in zip("abcd", origins, strict=False)
+        ]
+        yield stack.enter_context(proxy_with_hooks(endpoints, {"pin": PIN}, upstream=policy))
+
+
+def request(path: str = "/page", method: str = "GET", *, pinned: bool = False) -> bytes:
+    """Return a request whose URL is unique."""
+    cookie = "Cookie: secret\r\n" if pinned else ""
+    target = f"{path}/{next(NUMBERS)}?secret"
+    return f"{method} {target} HTTP/1.1\r\nHost: a\r\n{cookie}Connection: close\r\n\r\n".encode()
+
+
+def ejected(proxy: Proxy) -> list[str]:
+    return list(proxy.call(lambda: [each.key for each in proxy.backends if each.ejection]))
+
+
+def wait_for_probes(proxy: Proxy) -> None:
+    until(lambda: not proxy.server.config.upstreams["app"].outliers._probed, "the end of the probes")
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("balance", POLICIES)
+def test_backend_that_returns_500_is_ejected(balance: str, method: str) -> None:
+    with pool(backend(500), backend(200), policy=replace(POLICY, balance=balance, hash_by="path")) as proxy:
+        assert until(lambda: proxy.talk(request(method=method)) and ejected(proxy), "the ejection") == ["a"]
+
+
+@pytest.mark.parametrize(("status", "expected"), [(404, ["a"]), (500, [])])
+def test_operator_chooses_the_statuses(status: int, expected: list[str]) -> None:
+    with pool(
+        backend(status), backend(200), policy=replace(POLICY, outlier=Outlier(statuses=(404,)))
+    ) as proxy:
+        for _ in range(20):
+            proxy.talk(request())
+
+        assert ejected(proxy) == expected
+
+
+@pytest.mark.parametrize("retried", [(), (503,)])
+@pytest.mark.parametrize("pinned", [False, True])
+@pytest.mark.parametrize("paths", [["/broken"], ["/broken", "/page"]])
+def test_page_that_fails_everywhere_ejects_nobody(
+    paths: list[str], pinned: bool, retried: tuple[int, ...]
+) -> None:
+    with pool(backend(200), backend(200), policy=replace(POLICY, retries=Retries(statuses=retried))) as proxy:
+        for path in paths * 20:
+            proxy.talk(request(path, pinned=pinned))
+        wait_for_probes(proxy)
+
+        assert not ejected(proxy)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("status", [500, HANGS])
+def test_safe_probe_confirms_the_failures_of_pinned_requests(status: int, method: str) -> None:
+    policy = replace(POLICY, timeouts=UpstreamTimeouts(response_header=0.2), limits=UpstreamLimits(1))
+    witness = backend(200)
+    with pool(backend(status), witness, policy=policy) as proxy:
+        until(lambda: proxy.talk(request(method=method, pinned=True)) and ejected(proxy), "the ejection")
+
+        assert ejected(proxy) == ["a"]
+        probe = witness.requests[0]
+        assert probe.startswith(b"GET /page/" if method == "GET" else b"GET / ")
+        assert PROBE in probe
+        assert b"secret" not in probe
+
+
+@pytest.mark.parametrize(("status", "expected"), [(200, []), (503, ["a"])])
+def test_backup_takes_over_from_a_broken_backend_but_not_for_one_page(
+    status: int, expected: list[str]
+) -> None:
+    with pool(backend(status), backend(200, has_broken_page=False), backup="b") as proxy:
+        for _ in range(6):
+            proxy.talk(request("/broken"))
+        wait_for_probes(proxy)
+
+        assert ejected(proxy) == expected
+
+
+def test_hung_backend_is_ejected_after_the_timeout_although_its_clients_leave() -> None:
+    def ask_impatiently() -> list[str]:
+        with proxy.connect() as sock, suppress(TimeoutError):
+            sock.settimeout(0.4)
+            sock.sendall(request())
+            sock.recv(4096)
+        return ejected(proxy)
+
+    policy = replace(POLICY, timeouts=UpstreamTimeouts(response_header=3.0), outlier=Outlier(errors=2))
+    with pool(backend(HANGS), backend(200), policy=policy) as proxy:
+        started = monotonic()
+
+        assert until(ask_impatiently, "the ejection") == ["a"]
+        assert monotonic() - started >= 3.0
+
+
+def test_backend_of_a_new_release_is_ejected_only_after_the_deploy() -> None:
+    plan = DeployPlan(7, 1, GROUPS, ("a", "b"), "request", 60.0, 0.0)
+    with pool(backend(503), backend(200), backend(200)) as proxy:
+        proxy.call(lambda: proxy.server.set_deploys({"app": plan}, {"app": 0}))
+
+        assert sum(b" 503 " in proxy.talk(request()) for _ in range(40)) == 20
+        proxy.call(lambda: proxy.server.set_deploys({}, {"app": 7}))
+        assert until(lambda: proxy.talk(request()) and ejected(proxy), "the ejection") == ["a"]
