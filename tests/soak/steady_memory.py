@@ -29,8 +29,9 @@ from soak.memory import anonymous_kib
 
 SECONDS = 7200
 ROUND_S = 10.0
+ROUNDS_PER_RELOAD = 6  # Each reload replaces all routes and the certificate.
 BACKENDS, HOSTS, ROUTES = 4, 200, 20
-HOSTS_PER_ROUND = 50  # Each round also replaces one backend and one route.
+HOSTS_PER_ROUND = 50  # Each round also replaces one backend.
 REQUESTS_PER_ROUND = 50  # For each instance.
 # These limit the difference between the medians of the last two quarters of the run.
 RESIDENT_GROWTH_KIB_MAX = 1024  # Python takes memory from the system in arenas of this size.
@@ -65,14 +66,15 @@ route.memory = {{ path = "=/allocated", plugins.use = "allocated_memory" }}
 
 
 class SteadyChurn:
-    """A cluster whose oldest backend, host names and route are replaced in each round."""
+    """A cluster whose backends, host names and routes keep being replaced."""
 
     def __init__(self, stack: contextlib.ExitStack, directory: Path) -> None:
         self._directory = directory
         self._numbers = itertools.count(1)
         self._backends: deque[Backend] = deque()
         self._hosts: deque[str] = deque()
-        self._routes = deque((next(self._numbers) for _ in range(ROUTES)), maxlen=ROUTES)
+        self._routes = range(ROUTES)
+        self._rounds = 0
         stack.callback(self._close_backends)
         # The variable selects a new interpreter, which shares no memory with the harness's fork server.
         self._cluster = Cluster(directory, "", workers=1, environ={"PYTHONFAULTHANDLER": "1"})
@@ -94,10 +96,10 @@ class SteadyChurn:
         self._replace_backend()
         for _ in range(HOSTS_PER_ROUND):
             self._replace_host()
-        self._routes.append(next(self._numbers))
-        self._write_configs()
+        self._rounds += 1
+        if self._rounds % ROUNDS_PER_RELOAD == 0:
+            self._replace_routes()
         for member in self._cluster:
-            call(member, "POST", "/v1/config/reload")
             self._send_requests(member)
 
     def measure(self) -> Iterator[tuple[str, float]]:
@@ -120,6 +122,12 @@ class SteadyChurn:
         call(next(self._turns), "PUT", f"/v1/sites/shop/hosts/{self._hosts[-1]}", {})
         if len(self._hosts) > HOSTS:
             call(next(self._turns), "DELETE", f"/v1/sites/shop/hosts/{self._hosts.popleft()}")
+
+    def _replace_routes(self) -> None:
+        self._routes = range(self._routes.stop, self._routes.stop + ROUTES)
+        self._write_configs()
+        for member in self._cluster:
+            call(member, "POST", "/v1/config/reload")
 
     def _write_configs(self) -> None:
         issue(self._directory, 0)
