@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any, Final
 
-from lb.http.regex_syntax import TURKISH_I, translate
+from lb.http.regex_syntax import TURKISH_I, required_text, translate
 from lb.http.work_budget import STEP_WORK, charge
 from lb.support.reclaim import shrinking_cache
 
@@ -19,6 +19,9 @@ REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its ca
 REGEXES_CACHED_MAX: Final = 2048
 SETS_CACHED_MAX: Final = 64
 SET_MEMBER_MEMORY_MAX: Final = 32 * 1024  # What each expression adds to the memory of a set.
+# Up to these sizes, ruling out each expression by its literal text is faster than one call into RE2.
+_PREFILTERED_SOURCES_MAX: Final = 12
+_PREFILTERED_CHARS_MAX: Final = 256
 _CAPTURE_WORK: Final = 16  # Per byte, because RE2 needs a slower engine to find the groups.
 
 
@@ -84,13 +87,15 @@ def compile_regex(source: str) -> Regex:
 class RegexSet:
     """Finds, in one pass over a text, which of several expressions that `compile_regex` accepts match it."""
 
-    __slots__ = ("_match", "_sources")
+    __slots__ = ("_match", "_required", "_sources")
 
     def __init__(self, sources: Sequence[str]) -> None:
         re2, options = import_module("re2"), _options()
         options.max_mem += SET_MEMBER_MEMORY_MAX * len(sources)
         combined = re2.Set.SearchSet(options)
         self._sources = sources
+        is_small = len(sources) <= _PREFILTERED_SOURCES_MAX
+        self._required: list[str] = [required_text(each) for each in sources] if is_small else [""]
         self._match: Any = combined.Match
         try:
             for source in sources:
@@ -108,6 +113,10 @@ class RegexSet:
         Raises:
             ClientError: The request's budget is used up.
         """
+        if len(text) <= _PREFILTERED_CHARS_MAX and text.isascii():
+            lower = text.lower()
+            if not any(each in lower for each in self._required):
+                return []  # The charge for the route lookup covers this.
         data = _encode(text)
         charge(STEP_WORK + len(data))
         hits: list[int] | None = None if self._match is None else self._match(data)

@@ -101,6 +101,24 @@ def translate(source: str) -> tuple[str, str]:
     return (f"{matched}{_none_of(excluded)}.*", "") if takes_rest else (matched, _none_of(excluded))
 
 
+def required_text(source: str) -> str:
+    """Return lower-case text that every ASCII match of a valid expression contains. It may be empty."""
+    runs, depth = [""], 0
+    for token in _TOKEN.findall(source):
+        is_flag = token[0] == "(" and token[-1] == ")"
+        if (token == "|" and not depth) or token[:2] in (r"\x", r"\p", r"\P", r"\Q", r"\0"):
+            return ""  # These escapes may continue in the next tokens.
+        if token[0] in "*+?{" or is_flag:  # A quantifier after a flag applies to what precedes the flag.
+            runs[-1] = runs[-1][:-1]
+        elif not depth and token.isascii() and _LITERAL.fullmatch(token):
+            runs[-1] += token[1:2] or token
+            continue
+        elif token[0] in "()":
+            depth += 1 if token[0] == "(" else -1
+        runs.append("")
+    return max(runs, key=len).lower()
+
+
 def _translate_token(token: str, *, ignores_case: bool) -> str:
     if token == "$":
         return r"(?:\n?$)"

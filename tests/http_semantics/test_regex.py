@@ -61,6 +61,8 @@ def test_an_accepted_expression_matches_what_it_matches_in_python(
         ("(?i)^/\u0131$", "/I", "/j"),
         ("^/\u0131$", "/\u0131", "/i"),
         ("(?i)^/é", "/É", "/e"),
+        *[(source, "/a", "/b") for source in ("/ab?", "/ab*", "/ab{0}", "/ab(?i)*", "/a(long)?", "long|a")],
+        *[(source, "/A", "/1") for source in (r"/\x41", r"/\pL", r"\057A", "(?i)/a", r"/Ab\Q\E?")],
         ("^/a{64}", "/" + "a" * 64, "/" + "a" * 63),
         (r"/\.(?!well-known/)", "/.well-known", "/.well-known/"),
         (r"/\.(?!well-known/)", "/.well-known/.git", "/.well-known/a.txt"),

@@ -47,6 +47,7 @@ ORDINARY_TARGETS: Final = (
 def routed(target: str, headers: str = "", host: str = "", router: Router = ROUTER) -> RequestHead:
     """Route a request to the public route, and return it."""
     head = RequestHead(b"", b"GET", target.encode(), 1, RequestFields(f"\r\n{headers}".encode()))
+    head.normalised = not {"%", ";", "\\"} & set(target)
     values = HeaderCookieQueryLookup(head.fields.block, head.target)
     path = paths.normalise_path(target.partition("?")[0])
     assert route_request(router, "web", host, path, "GET", values, head).route == OPEN

@@ -66,6 +66,7 @@ AMBIGUOUS_VALUE: Final = (
     "a header, cookie or query parameter is ambiguous: a backend could read it as a value that belongs to a"
     " protected route; send it once, with the exact name, and without unnecessary percent-encoding"
 )
+_PLAIN_HEAD_BYTES_MAX: Final = 2048
 _DEFAULT_ROUTE: Final = Route("")  # Stands for a listener's own upstream.
 # Built-in plugins that do not grant access by path. Any other plugin is assumed to.
 _PATH_BLIND_PLUGINS: Final = NON_AUTH_PLUGINS | {"authorize", "basic_auth", "ip_filter", "jwt", "oidc"}
@@ -95,13 +96,16 @@ def route_request(
     because browsers do repeat cookies. The work is charged to the budget of `head`, if that is given.
     """
     other_hosts = other_host_readings(host)
-    has_rules = router.has_protection or router.has_limited_paths
-    if not (has_rules or other_hosts or "%" in path or is_ambiguous_path(path)) and method.isupper():
-        return router.find(listener, host, path, method, values.get)
+    readings = PathReadings(router, listener, host, method, values.get)
+    match: Match | None = None
+    if head is not None and not other_hosts and _is_plain(head, path):
+        match = readings.route(path)  # Its work is small and fixed, so counting would only slow it down.
+        if not (values.was_queried and router.has_protection):
+            return match
     with current_budget() if head is None else head.work_budget():
         if head is not None and not head.normalised and head.target[:1] == b"/":
             normalise_path(head.target.partition(b"?")[0].decode("ascii"))  # This pays for the caller's work.
-        match = PathReadings(router, listener, host, method, values.get).route(path)
+        match = match or readings.route(path)
         if match.kind is not MatchKind.FORWARD:
             return match
         for other_host in other_hosts:
@@ -110,11 +114,19 @@ def route_request(
                 raise ClientError(400, AMBIGUOUS_HOST)
         if values.was_queried and router.has_protection:
             for reading in values.alternative_interpretations():
-                for each in (host, *other_hosts):
-                    other = PathReadings(router, listener, each, method, reading).route(path)
-                    if router.maintenance.bypasses(match, other):
-                        raise ClientError(400, AMBIGUOUS_VALUE)
+                others = [
+                    PathReadings(router, listener, each, method, reading) for each in [host, *other_hosts]
+                ]
+                if any(router.maintenance.bypasses(match, each.route(path)) for each in others):
+                    raise ClientError(400, AMBIGUOUS_VALUE)
         return match
+
+
+def _is_plain(head: RequestHead, path: str) -> bool:
+    """Whether a request is small, and its path has one reading and names at most one file."""
+    is_small = len(head.target) + len(head.fields.block) <= _PLAIN_HEAD_BYTES_MAX
+    dot = path.find(".")
+    return is_small and head.normalised and (dot < 0 or (dot > path.rfind("/") and path[-1] != "."))
 
 
 class PathReadings:
