@@ -268,6 +268,18 @@ def test_size_and_rate_are_bounded_with_twenty_members(upstreams: int, size: int
     assert 0 < round(counts / a.sharer.interval_s) <= COUNTS_PER_S_MAX
 
 
+def test_many_upstreams_are_shared_less_often() -> None:
+    network, a, b = busy_pair()
+    interval_s = a.sharer.interval_s
+    for each, number in itertools.product((a, b), range(30)):
+        each.serve(f"app{number}")
+
+    network.run(WARM_UP_S)
+
+    assert a.sharer.interval_s > 2 * interval_s
+    assert a.costs()[0] > 0.6
+
+
 def test_large_upstream_does_not_displace_a_small_one() -> None:
     network, a, b = busy_pair()
     for each in (a, b):

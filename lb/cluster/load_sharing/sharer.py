@@ -24,11 +24,16 @@ ANNOUNCE_S: Final = 1.0  # The interval of reports to a member that has no traff
 FORGET_S: Final = 2.5  # A member that has been silent for this long has no traffic.
 # The interval of all other reports follows the duration of the requests, within these limits.
 REPORTS_PER_DURATION: Final = 8
-INTERVAL_MIN_S: Final = 0.035
+INTERVAL_MIN_S: Final = 0.033
 INTERVAL_S_MAX: Final = 0.1
+# Each shared upstream and endpoint adds to the minimum, so that the CPU time stays about the same.
+UPSTREAM_S: Final = 0.0008
+ENDPOINT_S: Final = 0.00025
 # These totals for all receivers take precedence, and bound the CPU time in a large cluster.
 REPORTS_PER_S_MAX: Final = 200
 COUNTS_PER_S_MAX: Final = 30_000
+# With few shared endpoints, reports take effect as they arrive. With more, they wait for the next tick.
+PROMPT_ENDPOINTS_MAX: Final = 24
 WRITES_PER_INTERVAL_MAX: Final = 4
 # A count has no effect after the sum of these, even if the controller stops.
 AGE_S_MAX: Final = 0.6
@@ -70,14 +75,14 @@ class LoadSharer:
     def receive(self, member: int, data: bytes, now: float) -> None:
         """Use a member's report. Raise MalformedReportError, and change nothing, if it is malformed."""
         self._received[member] = _Received(decode_report(data), now)
+        if now - self._ticked_at >= ANNOUNCE_S:
+            return  # After a long pause of this process, the records may belong to other endpoints.
         is_due = now - self._written_at >= self.interval_s / WRITES_PER_INTERVAL_MAX
-        # After a long pause of this process, the records may belong to other endpoints.
-        if is_due and now - self._ticked_at < ANNOUNCE_S:
+        if is_due and _endpoint_count(self._shared) <= PROMPT_ENDPOINTS_MAX:
             self._write_loads(now)
 
     def tick(self, members: Collection[int], now: float) -> dict[int, bytes]:
         """Return the reports to send, by member ID. `members` are those that are connected."""
-        self._ticked_at = now
         self._received = {
             member: each
             for member, each in self._received.items()
@@ -89,8 +94,9 @@ class LoadSharer:
         shared_ids: set[int] = set().union(*common.values())
         self._shared = [each for each in self.upstreams if each.id in shared_ids]
         self.interval_s = report_interval_s(self._shared, len(partners))
-        if now - self._written_at >= self.interval_s:  # Counts also fade while no report arrives.
+        if self._written_at <= self._ticked_at:
             self._write_loads(now)
+        self._ticked_at = now
         receivers: Collection[int] = partners
         if own and now - self._announced_at > ANNOUNCE_S - INTERVAL_MIN_S:  # A timer can be slightly early.
             receivers, self._announced_at = members, now
@@ -127,5 +133,10 @@ def report_interval_s(shared: Sequence[BusyUpstream], receivers: int) -> float:
     if not shared:
         return ANNOUNCE_S
     useful_s = min(INTERVAL_S_MAX, min(each.duration_s for each in shared) / REPORTS_PER_DURATION)
-    counts = sum(len(each.endpoints) for each in shared)
-    return max(INTERVAL_MIN_S, useful_s, receivers / REPORTS_PER_S_MAX, receivers * counts / COUNTS_PER_S_MAX)
+    counts = _endpoint_count(shared)
+    minimum_s = INTERVAL_MIN_S + len(shared) * UPSTREAM_S + counts * ENDPOINT_S
+    return max(minimum_s, useful_s, receivers / REPORTS_PER_S_MAX, receivers * counts / COUNTS_PER_S_MAX)
+
+
+def _endpoint_count(upstreams: Sequence[BusyUpstream]) -> int:
+    return sum(len(each.endpoints) for each in upstreams)
