@@ -9,6 +9,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -160,13 +161,9 @@ async def start_contender(
     return await asyncio.gather(*(start_instance(stack, each, lb) for each in instances))
 
 
-async def run_cells(cells: Sequence[Cell], pids: Sequence[int], seconds: float) -> list[Figures]:
-    """Run one contender's cells, and add the CPU time that an instance needed for all of them."""
-    before = sum(map(cpu_seconds, pids))
-    runs = asyncio.gather(*(cell.run() for cell in cells))
-    await asyncio.sleep(seconds + 1)  # Reading the CPU time takes long enough to delay an arrival.
-    cpu = 100 * (sum(map(cpu_seconds, pids)) - before) / seconds / len(pids)
-    return [figures | {"cpu": round(cpu, 2)} for figures in await runs]
+def cpu_per_instance(pids: Sequence[int]) -> float:
+    """Return the mean CPU time in seconds. This blocks for too long to be called during a run."""
+    return sum(map(cpu_seconds, pids)) / len(pids)
 
 
 async def measure(
@@ -185,8 +182,13 @@ async def measure(
         await asyncio.gather(*(cell.open_clients() for each in contenders for cell in cells[each]))
         gc.disable()  # A collection would count as latency.
         stack.callback(gc.enable)
-        found = await asyncio.gather(*(run_cells(cells[each], pids[each], seconds) for each in contenders))
-    for contender, column in zip(contenders, found, strict=True):
-        for run, figures in zip(runs, column, strict=True):
-            table[run][str(contender)] = figures
+        before = {each: cpu_per_instance(pids[each]) for each in contenders}
+        began = time.monotonic()
+        async with asyncio.TaskGroup() as group:
+            tasks = {each: [group.create_task(cell.run()) for cell in cells[each]] for each in contenders}
+        elapsed = time.monotonic() - began
+        for each in contenders:
+            cpu = round(100 * (cpu_per_instance(pids[each]) - before[each]) / elapsed, 2)
+            for run, task in zip(runs, tasks[each], strict=True):
+                table[run][str(each)] = task.result() | {"cpu": cpu}
     return table
