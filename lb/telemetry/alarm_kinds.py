@@ -100,6 +100,7 @@ ALARMS: Final = {
         command="lb backend list {upstream}",
         has_status_line=True,
         topic="backend",
+        delay_s=0.0,  # The evidence has already taken time.
     ),
     "backend-forced": AlarmKind(
         INFO,
@@ -118,6 +119,7 @@ ALARMS: Final = {
         command="lb backend list {upstream}",
         has_status_line=True,
         topic="backend",
+        delay_s=0.0,  # The evidence has already taken time.
     ),
     "certificate-error": AlarmKind(
         WARNING,

@@ -1,18 +1,21 @@
-"""Alarms about things other than backends agree in status, dashboard and metrics."""
+"""The status, the dashboard, the log and the metrics report the same alarms."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from cli.harness import run
 from harness.admin_api import AdminHarness
-from harness.waiting import async_until
+from harness.waiting import until
+from lb.admin.controller_api import WorkerStatus
+from lb.model import Health
 from lb.telemetry.alarm_kinds import ALARMS
 
 pytestmark = pytest.mark.core
@@ -50,6 +53,11 @@ def a_plugin_is_off(admin_api: AdminHarness) -> None:
 def lines_are_lost(admin_api: AdminHarness) -> None:
     meters = admin_api.instance.meters
     meters.view[meters.counter("lb_access_log_dropped_total", worker="0")] = 7
+
+
+def spans_are_lost(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
+    meters.view[meters.counter("lb_plugin_events_total", plugin="trace", event="dropped")] = 4
 
 
 def a_log_was_rotated_badly(admin_api: AdminHarness) -> None:
@@ -95,6 +103,7 @@ def remove_a_route(admin_api: AdminHarness) -> None:
         ("log-stale", a_log_was_rotated_badly, "can be opened again"),
         ("unknown-proxy", a_proxy_is_unknown, "add the proxy to listener.web.trusted_proxies"),
         ("proxy-list", a_download_failed, "cdn.txt: the file lists no network"),
+        ("spans-dropped", spans_are_lost, "endpoint ends in /v1/traces"),
         ("client-errors", remove_a_route, "mostly 404 (normally 1%)"),
     ],
 )
@@ -159,13 +168,114 @@ def test_member_stops_reporting_not_ready_as_soon_as_it_is_ready(admin_api: Admi
     admin_api.instance.why_unready = "waiting for the workers to start serving"
     clients_wait(admin_api)
 
-    async def refresh_once() -> None:
-        refreshing = asyncio.create_task(alarms.run())
-        await async_until(lambda: "not-ready" in alarms.for_peers, 60)
-        refreshing.cancel()
-
-    admin_api.run(refresh_once())
+    admin_api.run(alarms.refresh())
+    assert "not-ready" in alarms.for_peers
     admin_api.instance.why_unready = ""
 
     assert "not-ready" not in alarms.for_peers
     assert "accept-paused" in alarms.for_peers
+
+
+def subjects(admin_api: AdminHarness) -> dict[str, str]:
+    return {each["alarm"]: each["subject"] for each in admin_api.get("/v1/status").plain["alarms"]}
+
+
+def certificate(state: str, error: str | None = None) -> dict[str, Any]:
+    found = {"cert": "/a.pem", "source": "acme", "names": ["a.example"], "problem": "a problem", "expires": 1}
+    return {"certificates": [found | {"state": state, "error": error}]}
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected", "exit_code"),
+    [
+        ({}, {}, 0),
+        ({"error": "no"}, {"reload-failed": "a"}, 1),
+        ({"on_disk": "invalid: no"}, {"config-invalid": "a"}, 1),
+        ({"needs_restart": ("admin.address",)}, {"restart-needed": "a"}, 0),
+        ({"upgrade": {"state": "failed", "error": "no", "at": 1}}, {"upgrade-failed": "a"}, 1),
+        ({"workers": [WorkerStatus(0, 2, False, 1)]}, {"workers-down": "a"}, 1),
+        (certificate("pending"), {"certificate-pending": "a.example"}, 0),
+        (certificate("expiring"), {"certificate-expiring": "a.example"}, 1),
+        (certificate("expired"), {"certificate-invalid": "a.example"}, 1),
+        (certificate("valid", "no"), {"certificate-error": "a.example"}, 1),
+    ],
+)
+def test_problems_of_the_instance_are_alarms(
+    admin_api: AdminHarness,
+    monkeypatch: pytest.MonkeyPatch,
+    fields: dict[str, Any],
+    expected: dict[str, str],
+    exit_code: int,
+) -> None:
+    status = replace(admin_api.instance.status(), **fields)
+    monkeypatch.setattr(admin_api.instance, "status", lambda: status)
+
+    result = run("status", "--fail-on-alarm", admin_api=admin_api)
+
+    assert (subjects(admin_api), result.exit_code) == (expected, exit_code)
+    assert all(f"alarm      {name} (" in result.stdout for name in expected)
+
+
+def test_problems_of_the_cluster_and_of_upstreams_are_alarms(admin_api: AdminHarness) -> None:
+    cluster = admin_api.instance.cluster
+    cluster.add_fake_member("b", live=False, stopped=True)
+    cluster.add_fake_member("c", live=False)
+    cluster.members[-1] = replace(cluster.members[-1], last_contact_ms=9000)
+    cluster.more = {"conflict": "two clusters", "clock_skew": "a minute", "non_members": {"d": "start it"}}
+    admin_api.instance.force("images", "one", "down", "")
+
+    assert subjects(admin_api) == {
+        "member-stopped": "b",
+        "member-down": "c",
+        "member-missing": "d",
+        "cluster-conflict": "cluster",
+        "clock-skew": "cluster",
+        "backend-forced": "images/one",
+        "upstream-down": "images",
+    }
+
+
+def test_alarm_is_logged_once_at_each_end_and_keeps_its_start_time(
+    admin_api: AdminHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    starts = set()
+    for health in (Health.UNHEALTHY, Health.UNHEALTHY, Health.HEALTHY, Health.HEALTHY):
+        admin_api.set_health("app", "127.0.0.1:9001", health, "refused")
+        admin_api.run(admin_api.admin.alarms.refresh())
+        lines = admin_api.get("/metrics").body.decode().splitlines()
+        starts |= {each for each in lines if each.startswith("lb_alarm_start")}
+
+    [start] = starts
+    assert 'alarm="backend-down",severity="warning",subject="app/127.0.0.1:9001"' in start
+    logged = [each.partition(" for ")[0] for each in caplog.messages if each.startswith("alarm ")]
+    assert logged == ["alarm backend-down started", "alarm backend-down ended"]
+
+
+@pytest.mark.parametrize(("other_code", "is_named"), [("2xx", True), ("4xx", False)])
+def test_backend_that_rejects_every_call_is_named(
+    admin_api: AdminHarness, other_code: str, is_named: bool
+) -> None:
+    """The workers count gRPC's RESOURCE_EXHAUSTED as 4xx."""
+    until(lambda: admin_api.admin._recent._samples)
+    meters = admin_api.instance.meters
+    for backend, code in (("127.0.0.1:9001", "4xx"), ("127.0.0.1:9002", other_code)):
+        meters.view[
+            meters.counter("lb_backend_requests_total", upstream="app", backend=backend, code=code)
+        ] += 12
+
+    for command in ("status", "backend list app", "backend list app --per-instance", "explain GET http://a/"):
+        assert ("it rejects its requests" in run(*command.split(), admin_api=admin_api).stdout) is is_named, (
+            command
+        )
+
+
+def test_overview_has_the_usage_of_each_worker(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = replace(admin_api.instance.status(), workers=[WorkerStatus(0, os.getpid(), True, 1)])
+    monkeypatch.setattr(admin_api.instance, "status", lambda: status)
+
+    [usage] = admin_api.get("/v1/overview").plain["usage"]
+
+    assert usage["cpu_s"] == pytest.approx(sum(os.times()[:2]), abs=2)
+    assert usage["memory_bytes"] > 10 << 20

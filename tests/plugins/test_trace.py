@@ -112,7 +112,8 @@ def decoded(body: bytes) -> Any:
     return json_format.ParseDict(plain, service.ExportTraceServiceRequest())
 
 
-def test_exported_spans_are_valid_otlp() -> None:
+@pytest.mark.parametrize("path", ["/v1/traces", "/", ""])
+def test_exported_spans_are_valid_otlp(path: str) -> None:
     got: list[bytes] = []
 
     async def collect(request: web.Request) -> web.Response:
@@ -123,7 +124,7 @@ def test_exported_spans_are_valid_otlp() -> None:
     async def tell() -> FakeContext:
         async with serving(collect) as url:
             bench = FakeContext(node="a")
-            plugin = make(PLUGIN, {"endpoint": f"{url}/v1/traces"}, bench)
+            plugin = make(PLUGIN, {"endpoint": url + path}, bench)
             raw_request = f"GET /a?b=c\ntraceparent: 00-{TRACE}-{PARENT}-01"
             for _ in range(2):
                 await call_async(plugin, raw_request)

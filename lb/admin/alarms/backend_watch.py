@@ -144,7 +144,7 @@ class BackendWatch:
         if not has_ejections and not any(each.streaks for each in pool.symptoms.values()):
             return
         reader, failing = StatusReader(self._instance, upstream), pool.symptoms[FAILING]
-        can_be_aimed = upstream in self._with_affinity
+        steerable = self._steerable_symptoms(upstream)
         for backend in backends:
             name, status = f"{upstream}/{backend.key}", reader.status(backend)
             if status.health == Health.UNHEALTHY:  # The health check will also report its recovery.
@@ -156,12 +156,21 @@ class BackendWatch:
             check_s = status.last_check["duration_ms"] / 1000 if status.last_check else 0.0
             for symptom, streaks in pool.symptoms.items():
                 if (streak := streaks.streaks.get(name)) and streak.is_confirmed:
-                    # With affinity, one client can cause a streak, so it needs independent evidence.
-                    streak.is_proven |= not can_be_aimed or (symptom == SLOW and check_s >= SLOW_MIN_S)
+                    # A streak that one client could have caused needs independent evidence.
+                    streak.is_proven |= symptom not in steerable or (
+                        symptom == SLOW and check_s >= SLOW_MIN_S
+                    )
                     if streak.is_proven:
                         alarm = "backend-slow" if symptom == SLOW else "backend-failing"
                         yield (upstream, backend.key), Diagnosis(alarm, streak.own.reason)
                         break
+
+    def _steerable_symptoms(self, upstream: str) -> tuple[str, ...]:
+        if upstream in self._with_affinity:
+            return SYMPTOMS
+        # In a strict rotation, a page and its missing icon can go to the same two backends every time.
+        configured = self._instance.config.upstream.get(upstream)
+        return (REJECTING,) if configured and configured.balance == "round_robin" else ()
 
     def _streak_lengths(self, symptom: str) -> Iterator[tuple[str, int]]:
         for pool in self._pools.values():

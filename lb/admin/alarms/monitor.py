@@ -70,6 +70,7 @@ class AlarmMonitor:
         self.delivery_errors: dict[str, str] = {}
         self._known: ActiveAlarms = {}  # `latest`, and the alarms that queries have found since.
         self._known_lock = Lock()
+        self._refreshing = asyncio.Lock()
         self._logged: ActiveAlarms = {}
         # The findings of the checks that are too costly to repeat for each query.
         self._of_backends: list[Finding] = []
@@ -112,6 +113,10 @@ class AlarmMonitor:
 
     async def refresh(self) -> None:
         """Run all checks, and log the changes."""
+        async with self._refreshing:
+            await self._refresh()
+
+    async def _refresh(self) -> None:
         self._of_hosts = list(instance_checks.host_findings(await self._hosts.summary()))
         if monotonic() - self._compared_at >= COMPARISON_S:
             self._compared_at = monotonic()

@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 
 OUTBOX_FILE: Final = "notifications.json"
 POLL_S: Final = 2.0
+POLL_LAG: Final = 0.2  # Poll this fraction of a period after the monitor's refresh, to see its result.
 TAKEOVER_S: Final = 10.0
 SETTLE_S: Final = 15.0  # A new controller needs this long to find the problems that its predecessor knew.
 
@@ -103,7 +104,7 @@ class Notifier:
         while True:
             await self._monitor.refreshes.wait_until(self._is_configured, None)
             self._polled.notify()
-            await asyncio.sleep(aligned_delay(monotonic(), POLL_S, fraction_min=0.25))
+            await asyncio.sleep(aligned_delay(monotonic(), POLL_S, fraction_min=0.25) + POLL_S * POLL_LAG)
             if (settings := self._instance.config.notify) is not None and self._is_sender():
                 await self._collect(settings)
             if not self._is_sender():  # A member that takes precedence may have asked in the meantime.
@@ -132,6 +133,7 @@ class Notifier:
                     self._outbox.on_failed(monotonic())
                 else:
                     self._outbox.on_delivered(self._message, monotonic())
+                    await self._collect(settings)  # Tell the others at once, in case this member stops.
             finally:
                 self._message = []
 

@@ -17,8 +17,8 @@ DURATION_MIN_S: Final = 3.0
 PEER_RESPONSES_MIN: Final = 3
 GOOD_FRACTION: Final = 0.9  # Responses are good as a whole if at least this fraction of them is.
 RECOVERY_RESPONSES: Final = 2  # Good responses that end a confirmed streak.
-CHANCE_MAX: Final = 1e-5  # How likely a streak may be at the pool's usual rate of bad responses.
-USUAL_RESPONSES: Final = 200  # The usual rate covers about this many responses.
+CHANCE_MAX: Final = 1e-7  # How likely a streak may be at the pool's usual rate of bad responses.
+USUAL_RESPONSES: Final = 500  # The usual rate covers about this many responses.
 IDLE_MAX_S: Final = 3_600.0  # An instance that no longer gets traffic must not keep a streak for ever.
 
 

@@ -132,10 +132,7 @@ class BackendRow(BackendSummary, HealthRow, Percentiles):
 
 
 class UpstreamRow(UpstreamSummary, StatusRates):
-    """
-    An upstream and its traffic. `usable`, `total` and `matching` (the filter) count backends.
-
-    """
+    """An upstream and its traffic. `usable`, `total` and `matching` (the filter) count backends."""
 
     protocol: str | None
     usable: int

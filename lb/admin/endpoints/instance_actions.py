@@ -42,6 +42,7 @@ from lb.admin.stats.backend_status import add_candidate_roles
 from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.views import confirmation_dict, require_backend_key, require_upstream, upstream_entry
 from lb.admin.writes import request_actor
+from lb.telemetry.metrics import MetricsSnapshot
 
 log = logging.getLogger("lb.audit")
 
@@ -86,7 +87,8 @@ class ActionHandlers:
         result |= describe_inheritance(result["route"], self._instance.config)
         if result.get("candidates"):
             add_candidate_roles(self._instance, result["upstream"], result["candidates"])
-            await self._add_shares(result["upstream"], result["candidates"])
+            add_traffic = partial(self._add_recent_traffic, result["upstream"], result["candidates"])
+            await compute_from_counters_in_thread(add_traffic, self._instance)
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):
             config = self._instance.config
@@ -107,12 +109,15 @@ class ActionHandlers:
             result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))
         return respond(cast("api.Explanation", result))
 
-    async def _add_shares(self, upstream: str, candidates: list[api.Candidate]) -> None:
-        shares = await compute_from_counters_in_thread(
-            lambda reading: self._recent.stats(reading).shares(self._instance).of(upstream), self._instance
-        )
+    def _add_recent_traffic(
+        self, upstream: str, candidates: list[api.Candidate], reading: MetricsSnapshot
+    ) -> None:
+        stats = self._recent.stats(reading)
+        shares = stats.shares(self._instance).of(upstream)
         for each in candidates:
             each["share"] = shares.get(each["backend"])
+            if each["eligible"] and (problem := stats.problem_backends().get((upstream, each["backend"]))):
+                each["reason"] += f", but {problem}"
 
     @Operation("POST", BACKEND + "/override", Permission.WRITE, body="Force", params="note")
     async def force(self, request: web.Request) -> JsonResponse[api.ForceResult]:

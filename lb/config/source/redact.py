@@ -41,7 +41,7 @@ _STRING: Final = re.compile(
 )
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
-_SECRET_WORD: Final = re.compile(r"secret|token|password|credential|_key|headers")
+_SECRET_WORD: Final = re.compile(r"secret|token|password|credential|_key|headers|url_file")
 # Keys that people often write by mistake, or in the wrong place, and whose values are paths or addresses.
 _HARMLESS_UNKNOWN_KEYS: Final = frozenset(
     {"alias", "expires", "file", "index", "listen", "location", "path", "root", "server_name"}

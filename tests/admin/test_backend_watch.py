@@ -1,0 +1,140 @@
+"""Failing and slow backends are found from few responses, and a client's choice of requests finds none."""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from harness.admin_api import FakeInstance
+from lb.admin.alarms.backend_watch import BackendWatch
+from lb.admin.alarms.streaks import IDLE_MAX_S, PoolStreaks, Tally
+from lb.admin.stats.figures import BACKEND, CounterSample
+from lb.config.load import load
+from lb.telemetry.metrics import BOUNDS
+
+CONFIG = """
+[listener.web]
+address = "127.0.0.1:8080"
+[route.all]
+upstream = "app"
+{route}
+[upstream.app]
+backends = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
+{upstream}
+"""
+STICKY = 'plugins = { use = "sticky", secret = "0123456789abcdef0123456789abcdef" }'
+OK, IDLE, SLOW = "2xx", "", "slow"
+
+
+class Site:
+    """Three backends, whose counters a test sets."""
+
+    def __init__(self, instance: FakeInstance) -> None:
+        self._instance = instance
+        self.watch = BackendWatch(instance)
+        self.now = 0.0
+        self.elsewhere: dict[str, dict[str, int]] = {}
+        self.configure()
+        self.run(1)
+
+    def configure(self, route: str = "", upstream: str = "") -> None:
+        self._instance.path.write_text(CONFIG.format(route=route, upstream=upstream))
+        self._instance.config = load(str(self._instance.path), {}).config
+
+    def run(self, periods: int, *outcomes: str, count: int = 1) -> list[str]:
+        """Give each backend `count` requests with its outcome in each period. Return the alarms."""
+        meters = self._instance.meters
+        for _ in range(periods):
+            for port, outcome in enumerate(outcomes, 1):
+                labels = {"upstream": "app", "backend": f"127.0.0.1:{port}"}
+                if outcome == "connect":
+                    meters.view[meters.counter("lb_backend_errors_total", **labels, kind=outcome)] += count
+                elif outcome:
+                    code, seconds = (OK, 2.0) if outcome == SLOW else (outcome, 0.02)
+                    meters.view[meters.counter("lb_backend_requests_total", **labels, code=code)] += count
+                    meters.view[meters.histogram(BACKEND, **labels) + bisect_left(BOUNDS, seconds)] += count
+            self.now += 2
+            self.watch.update(CounterSample(self.now, self._instance.read_counters()), self.elsewhere)
+        return [each.alarm for each in self.watch.faults.values()]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with closing(FakeInstance(tmp_path)) as instance:
+        yield Site(instance)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "alarm"), [("5xx", "backend-failing"), ("4xx", "backend-failing"), (SLOW, "backend-slow")]
+)
+def test_avoided_backend_keeps_its_alarm_until_it_responds_well(site: Site, outcome: str, alarm: str) -> None:
+    assert site.run(2, outcome, OK, OK) == []
+    assert site.run(20, IDLE, OK, OK) == []
+    assert site.run(1, outcome, OK, OK) == [alarm]
+    assert site.run(40, IDLE, OK, OK) == [alarm]
+    assert site.run(1, OK, OK, OK) == [alarm]
+    assert site.run(1, OK, OK, OK) == []
+
+
+def test_members_add_up_their_evidence(site: Site) -> None:
+    site.run(1, "5xx", OK, OK)
+    assert site.run(3, IDLE, OK, OK) == []
+    assert site.watch.for_peers["failing"] == {"app/127.0.0.1:1": 1}
+
+    site.elsewhere = {"failing": {"app/127.0.0.1:1": 2}}
+
+    assert site.run(1) == ["backend-failing"]
+
+
+def test_alarm_expires_on_an_instance_without_traffic(site: Site) -> None:
+    assert site.run(3, "5xx", "5xx", OK) == ["backend-failing"] * 2
+    site.now += IDLE_MAX_S
+
+    assert site.run(1) == []
+
+
+def test_one_stall_is_no_alarm(site: Site) -> None:
+    site.run(1, SLOW, OK, OK, count=50)
+
+    assert site.run(10, IDLE, OK, OK) == []
+
+
+@pytest.mark.parametrize("outcome", ["5xx", "4xx", SLOW])
+def test_page_that_is_bad_everywhere_blames_nobody(site: Site, outcome: str) -> None:
+    site.run(5, OK, OK, OK)
+
+    assert site.run(10, outcome, outcome, outcome) == []
+
+
+@pytest.mark.parametrize("affinity", [{"route": STICKY}, {"upstream": 'balance = "hash"'}])
+@pytest.mark.parametrize("outcome", ["5xx", "4xx", SLOW])
+def test_client_that_chooses_its_backend_blames_nobody(
+    site: Site, affinity: dict[str, str], outcome: str
+) -> None:
+    site.configure(**affinity)
+
+    assert site.run(10, outcome, OK, OK) == []
+
+
+def test_missing_icon_in_a_strict_rotation_blames_nobody(site: Site) -> None:
+    site.configure(upstream='balance = "round_robin"')
+
+    assert site.run(10, "4xx", OK, OK) == []
+
+
+def test_refused_connections_need_no_comparison(site: Site) -> None:
+    assert site.run(3, "connect", "connect", "connect") == ["backend-failing"] * 3
+
+
+@pytest.mark.parametrize("rate", [0.01, 0.03, 0.1, 0.3, 0.6])
+def test_usual_errors_of_a_quiet_site_blame_nobody(rate: float) -> None:
+    pool, rng = PoolStreaks(), random.Random(1)
+    for period in range(10_000):
+        pool.add_period({name: Tally(rng.random() < rate, 1) for name in "abc"}, {}, 2.0 * period)
+
+        assert not any(each.is_confirmed for each in pool.streaks.values()), period

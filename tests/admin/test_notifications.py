@@ -1,0 +1,184 @@
+"""The webhook's config, its test command, and deliveries to a real receiver."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cli.harness import run
+from harness.admin_api import CONFIG, AdminHarness
+from harness.waiting import until
+from harness.webhook import SECRET_PATH, Receiver
+from lb.admin.alarms import active, monitor, notifier, outbox, webhook
+from lb.admin.alarms.notifier import CollectAlarms
+from lb.config.load import load
+from lb.model import Health
+from lb.registry.deploys import Deploy, DeploySettings, DeployStage
+from lb.registry.values import Actor, ChangeStamp
+from lb.support.wall_clock import wall_time
+
+BACKEND = "127.0.0.1:9001"
+
+
+@pytest.fixture(autouse=True)
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, names in (
+        (monitor, "REFRESH_S NOTIFYING_REFRESH_S"),
+        (notifier, "POLL_S SETTLE_S TAKEOVER_S"),
+        (outbox, "GROUP_S"),
+    ):
+        for name in names.split():
+            monkeypatch.setattr(module, name, 0.05)
+    for name in ("END_DELAYS_S", "RETRY_DELAYS_S"):
+        monkeypatch.setattr(outbox, name, (0.05,))
+    monkeypatch.setattr(active.ActiveAlarm, "should_notify", lambda *_: True)
+
+
+@pytest.fixture
+def receiver() -> Iterator[Receiver]:
+    with Receiver() as made:
+        yield made
+
+
+def configure(admin_api: AdminHarness, tables: str) -> None:
+    instance = admin_api.instance
+    instance.path.write_text(CONFIG + tables)
+    config = load(str(instance.path), {}).config
+    Path(config.instance.data_dir).mkdir(mode=0o700, exist_ok=True)
+    instance.config = config
+
+
+def alarms(admin_api: AdminHarness) -> set[str]:
+    return {each["alarm"] for each in admin_api.get("/v1/status").plain["alarms"]}
+
+
+def test_command_reports_the_result_but_never_the_url(admin_api: AdminHarness, receiver: Receiver) -> None:
+    assert "has no webhook" in run("notify", "test", admin_api=admin_api).stderr
+    receiver.status = 302
+    for url, reason in (
+        (f"http://127.0.0.1:1/{SECRET_PATH}", "Connection refused"),
+        (receiver.url, "status 302"),
+    ):
+        configure(admin_api, f'[notify]\nurl = "{url}"')
+        assert alarms(admin_api) == set()
+        result = run("notify", "test", admin_api=admin_api)
+        assert (result.exit_code, reason in result.output, alarms(admin_api)) == (1, True, {"notify-failed"})
+        assert SECRET_PATH not in result.output
+        assert all(SECRET_PATH not in str(admin_api.get(path).plain) for path in ("/v1/config", "/v1/status"))
+
+    receiver.status = 200
+
+    assert run("notify", "test", admin_api=admin_api).exit_code == 0
+    assert (receiver.alarms("occurred"), alarms(admin_api)) == (["test"], set())
+
+
+def test_message_quotes_no_client_backend_or_file(admin_api: AdminHarness, receiver: Receiver) -> None:
+    admin_api.set_health("app", BACKEND, Health.UNHEALTHY, "the body was PRIVATE")
+    admin_api.instance.error, admin_api.instance.heavy = "PRIVATE is invalid", ["PRIVATE"]
+    configure(admin_api, receiver.config + 'include = "overloaded"')
+
+    until(lambda: receiver.alarms("started") == ["backend-down", "overloaded", "reload-failed"])
+
+    assert "PRIVATE" not in json.dumps(receiver.messages)
+    assert "Run `lb backend list app` on a." in json.dumps(receiver.messages)
+
+
+def test_alarms_of_clients_and_excluded_ones_send_nothing(
+    admin_api: AdminHarness, receiver: Receiver
+) -> None:
+    admin_api.instance.error, admin_api.instance.heavy = "invalid", ["192.0.2.7"]
+    configure(admin_api, receiver.config + 'exclude = "reload-failed"')
+    admin_api.set_health("app", BACKEND, Health.UNHEALTHY)
+
+    assert until(lambda: receiver.alarms("started")) == ["backend-down"]
+
+
+def test_hung_receiver_raises_an_alarm_and_gets_the_message_later(
+    admin_api: AdminHarness, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receiver.responds.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(webhook, "TIMEOUT_S", 0.2)
+        configure(admin_api, receiver.config)
+        admin_api.instance.error = "invalid"
+        until(lambda: receiver.attempts > 1 and "notify-failed" in alarms(admin_api))
+
+    receiver.responds.set()
+
+    until(lambda: "reload-failed" in receiver.alarms("started") and "notify-failed" not in alarms(admin_api))
+
+
+def test_member_without_a_quorum_reports_that_itself(admin_api: AdminHarness, receiver: Receiver) -> None:
+    admin_api.instance.cluster.leader, admin_api.instance.cluster.quorum = "", False
+    configure(admin_api, receiver.config)
+    assert until(lambda: receiver.alarms("started")) == ["no-quorum"]
+
+    reply = admin_api.run(admin_api.admin.notifier.answer_peer(CollectAlarms("b", True, [], [])))
+
+    assert [each.alarm.name for each in reply.notices] == ["no-quorum"], "the leader will report its end"
+
+
+def test_next_controller_reports_the_end(tmp_path: Path, receiver: Receiver) -> None:
+    with AdminHarness(tmp_path) as first:
+        configure(first, receiver.config)
+        first.instance.error = "invalid"
+        saved = Path(first.instance.config.instance.data_dir, notifier.OUTBOX_FILE)
+        until(lambda: json.loads(saved.read_text())[0]["is_done"])
+
+    with AdminHarness(tmp_path) as second:
+        configure(second, receiver.config)
+
+        assert until(lambda: receiver.alarms("ended")) == receiver.alarms("started") == ["reload-failed"]
+
+
+def test_rollback_is_reported_once(admin_api: AdminHarness, receiver: Receiver) -> None:
+    deploy = Deploy(
+        changed=ChangeStamp(Actor(), 9, wall_time()),
+        id=7,
+        settings=DeploySettings(expect=1),
+        stage=DeployStage.ROLLED_BACK,
+        reason="most new backends are unhealthy or gone: PRIVATE",
+    )
+    store = admin_api.instance.memory_store
+    store.registry = replace(store.registry, deploys={"app": deploy})
+    configure(admin_api, receiver.config)
+    assert (
+        "app was rolled back: most new backends are unhealthy or gone. "
+        in until(lambda: receiver.messages)[0]["text"]
+    )
+
+    admin_api.instance.error = "invalid"
+    until(lambda: receiver.alarms("started"))
+
+    assert receiver.alarms("occurred") == ["deploy-rolled-back"]
+
+
+def test_url_can_come_from_a_file(admin_api: AdminHarness, receiver: Receiver) -> None:
+    admin_api.instance.path.with_name("hook.url").write_text(receiver.url + "\n")
+    configure(admin_api, '[notify]\nurl_file = "hook.url"')
+
+    assert run("notify", "test", admin_api=admin_api).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        ('url = "chat.example/PRIVATE"', "not an http:// or https:// URL"),
+        ('url_file = "https://chat.example/PRIVATE"', "use url instead of url_file"),
+        ('webhook = "https://chat.example/PRIVATE"', "unknown key"),
+        ('include = "overloaded"', "has no URL"),
+        ('url = "https://chat.example/PRIVATE"\nexclude = "disk-ful"', 'did you mean "disk-full"'),
+        ('url = "http://a/PRIVATE"\nexclude = "disk-full"\ninclude = "disk-full"', "both included and"),
+    ],
+)
+def test_config_errors_do_not_show_the_url(tmp_path: Path, keys: str, words: str) -> None:
+    (tmp_path / "lb.toml").write_text(f"{CONFIG}[notify]\n{keys}")
+
+    output = run("check", str(tmp_path / "lb.toml")).output
+
+    assert words in output
+    assert "PRIVATE" not in output

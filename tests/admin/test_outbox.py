@@ -1,0 +1,153 @@
+"""What is notified and when, on a simulated clock."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+
+import orjson
+import pytest
+
+from lb.admin.alarms.messages import KINDS, NotifiedEvent, WebhookBody, build_message
+from lb.admin.alarms.outbox import BURST_MESSAGES_MAX, NOTICES_MAX, Notice, Outbox, ReportedAlarm
+
+DOWN = ReportedAlarm("backend-down", "app/one", "", 0.0)
+
+
+class Sender:
+    """Polls an outbox every two seconds."""
+
+    def __init__(self, now: float = 0.0) -> None:
+        self.outbox, self.now = Outbox(), now
+        self.messages: list[list[Notice]] = []
+        self.can_deliver, self.failures = True, 0
+
+    def run(self, seconds: int, uncertain: Collection[str] = (), **reports: list[ReportedAlarm]) -> None:
+        for _ in range(seconds // 2):
+            self.now += 2
+            self.outbox.expire(self.now)
+            self.outbox.observe(reports, uncertain, self.now, self.now)
+            if not (message := self.outbox.next_message(self.now)):
+                continue
+            if self.can_deliver:
+                self.messages.append(message)
+                self.outbox.on_delivered(message, self.now)
+            else:
+                self.failures += 1
+                self.outbox.on_failed(self.now)
+
+    @property
+    def states(self) -> list[str]:
+        return [each.state for message in self.messages for each in message]
+
+
+def backends(count: int) -> list[ReportedAlarm]:
+    return [replace(DOWN, subject=f"app/{number}") for number in range(count)]
+
+
+def test_one_problem_is_one_message_whoever_sees_it_and_however_it_develops() -> None:
+    sender = Sender()
+    sender.run(20, a=[replace(DOWN, name="backend-failing")])
+    sender.run(20, a=[DOWN], b=[DOWN])
+    sender.run(8000, b=[DOWN])
+    assert sender.states == ["started"]
+
+    sender.run(14)
+
+    assert sender.states == ["started", "ended"]
+
+
+def test_brief_alarm_sends_nothing() -> None:
+    sender = Sender()
+    sender.run(20, a=[replace(DOWN, is_due=False)])
+    sender.run(60)
+
+    assert sender.states == []
+
+
+def test_problem_does_not_end_because_its_member_is_silent() -> None:
+    sender = Sender()
+    sender.run(20, b=[DOWN])
+    sender.run(600, uncertain={"b"}, a=[])
+
+    assert sender.states == ["started"]
+
+
+@pytest.mark.parametrize(("period_s", "messages"), [(4, 2), (20, 4), (120, 6), (600, 6)])
+def test_flapping_is_damped(period_s: int, messages: int) -> None:
+    sender = Sender()
+    for _ in range(20):
+        sender.run(period_s, a=[DOWN])
+        sender.run(period_s)
+    sender.run(1000)
+
+    assert sender.states == ["started", "ended"] * (messages // 2)
+
+
+def test_thousand_backends_cause_one_summary() -> None:
+    sender = Sender()
+    for count in range(200, 1001, 200):  # Their health checks are spread over ten seconds.
+        sender.run(2, a=backends(count))
+    sender.run(60, a=backends(1000))
+
+    [message] = sender.messages
+    body = build_message(message, "a", "id")
+    assert "1,000 are affected" in body["text"]
+    assert (body["count"], len(body["events"]), len(body["text"]) < 400) == (1000, 100, True)
+
+
+def test_steady_stream_of_problems_is_throttled_but_complete() -> None:
+    sender = Sender()
+    for count in range(1, 101):
+        sender.run(10, a=backends(count))
+    sender.run(200, a=backends(100))
+
+    assert len(sender.states) == 100
+    assert len(sender.messages) <= BURST_MESSAGES_MAX + 6
+
+
+def test_more_problems_than_fit_are_not_repeated() -> None:
+    sender = Sender()
+    sender.run(40, a=backends(NOTICES_MAX + 10))
+
+    assert [len(each) for each in sender.messages] == [NOTICES_MAX]
+
+
+def test_retries_end_after_an_hour() -> None:
+    sender = Sender()
+    sender.can_deliver = False
+    sender.run(10_000, a=[DOWN])
+
+    assert 55 < sender.failures < 70
+
+
+@pytest.mark.parametrize(("was_delivered", "states"), [(True, ["ended"]), (False, ["started", "ended"])])
+def test_next_sender_continues_even_if_its_clock_is_behind(was_delivered: bool, states: list[str]) -> None:
+    first, second = Sender(now=500), Sender()
+    first.can_deliver = was_delivered
+    first.run(20, b=[DOWN])
+
+    second.outbox.merge(first.outbox.notices.values())
+    second.run(20, b=[DOWN])
+    second.run(20)
+    second.outbox.merge(first.outbox.notices.values())
+    second.run(20)
+
+    assert second.states == states
+
+
+def test_every_kind_makes_a_message_that_mentions_nobody() -> None:
+    for name in (*KINDS, "of-a-newer-version"):
+        notice = Notice(ReportedAlarm(name, "<!channel>\n{x}", "", 1.0), "started", 1.0, ("a",))
+        text = orjson.loads(orjson.dumps(build_message([notice], "a", "id")))["text"]
+
+        assert "Run `" in text
+        assert not {*"<\n"} & {*text}
+
+
+def test_every_field_is_documented() -> None:
+    guide = (Path(__file__).parents[2] / "docs/guides/notifications.md").read_text()
+
+    for field in (*WebhookBody.__annotations__, *NotifiedEvent.__annotations__):
+        assert f"| `{field}` |" in guide
