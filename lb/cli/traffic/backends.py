@@ -419,16 +419,15 @@ def _write_each(
     keys = list(dict.fromkeys(keys))
     if len(keys) > 1 and click.get_current_context().meta[QUERY_META_KEY]["if_match"]:
         raise UsageError("--if-match applies to one backend", "run the command once for each address")
-    done: list[str] = []
-    for key in keys:
+    response, done = write(keys[0])
+    for key in keys[1:]:
         try:
             response, description = write(key)
         except OperatorError:
-            if done:
-                echo_err(f"{', '.join(done)}, but stopped at {key}")
+            echo_err(f"{done}, but stopped at {key}")
             raise
-        done.append(description)
-    print_write_result(response, ", ".join(done))
+        done += f", {description}"
+    print_write_result(response, done)
 
 
 @backend.command("set")
