@@ -8,6 +8,9 @@ workers and instances compute the same table.
 
 A hash ring is not used because its point counts would depend on the total weight, so changing one
 weight would move keys between other backends. Maglev hashing has the same drawback.
+
+With a load bound, a key overflows from a candidate that has too many requests in flight (Mirrokni,
+Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2016).
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from struct import unpack_from
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from lb.balance.balancer import Balancer, C
+from lb.balance.balancer import Balancer, C, Candidate
 
 if TYPE_CHECKING:
     import random
@@ -30,15 +33,41 @@ SLOTS: Final = 1 << 13
 LAST_SLOT: Final = SLOTS - 1
 CLAIMS_PER_ROUND: Final = 3  # total claims per slot and round; e**-3 of the slots get none
 PROBES_MAX: Final = 8
+LOADS_READ_MAX: Final = 16  # A selection updates the total load from this many candidates.
+
+
+class LoadBound:
+    """Limits each candidate to `factor` times its share, by weight, of all requests in flight."""
+
+    def __init__(self, candidates: Sequence[Candidate], factor: float) -> None:
+        self._candidates = candidates
+        self._share_per_weight = factor / sum(candidate.weight for candidate in candidates)
+        self._loads = [candidate.in_flight for candidate in candidates]
+        self._total = sum(self._loads)
+        self._next = 0
+
+    def refresh(self) -> None:
+        """Update the total. In a large pool, each call reads only the next few candidates."""
+        count = len(self._candidates)
+        for _ in range(min(count, LOADS_READ_MAX)):
+            load = self._candidates[self._next].in_flight
+            self._total += load - self._loads[self._next]
+            self._loads[self._next] = load
+            self._next = (self._next + 1) % count
+
+    def has_room(self, candidate: Candidate) -> bool:
+        """Whether one more request keeps a candidate within its bound, which is rounded up."""
+        return candidate.in_flight < (self._total + 1) * self._share_per_weight * candidate.weight
 
 
 class ConsistentHash(Balancer[C]):
     """Selects the candidate that owns the key's slot."""
 
-    __slots__ = ("_bits", "_candidates", "_owners", "_weights")
+    __slots__ = ("_bits", "_bound", "_candidates", "_owners", "_weights")
 
     def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         self._bits = rng.getrandbits
+        self._bound: LoadBound | None = None
         named = sorted(zip(hash_seeds(candidates), candidates, strict=True), key=lambda one: one[0])
         self._candidates = [candidate for _, candidate in named]
         self._weights = {identity: candidate.weight for identity, candidate in named}
@@ -47,27 +76,58 @@ class ConsistentHash(Balancer[C]):
         else:
             self._owners = build_slot_table(self._weights)
 
+    def set_load_factor(self, factor: float) -> None:
+        """Let keys overflow from a candidate that has `factor` (at least 1) times its share of the load."""
+        if self._candidates:
+            self._bound = LoadBound(self._candidates, factor)
+        if isinstance(self._backup_balancer, ConsistentHash):
+            self._backup_balancer.set_load_factor(factor)
+
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        """Return the owner of `key`, or a deterministic alternative if it has been tried."""
+        """Return the owner of `key`, or a deterministic alternative if it has been tried or is too busy."""
         if not self._candidates:
             return None
         # Spread requests without a key randomly, or they would all go to one backend.
         mixed = (crc32(key) if key else self._bits(32)) * 0x9E3779B97F4A7C15
         candidate = self._candidates[self._owners[mixed >> 32 & LAST_SLOT]]
+        if self._bound is not None and (below := self._pick_below(self._bound, mixed, tried)) is not None:
+            return below
         if candidate not in tried:
             return candidate
         return self._pick_untried(mixed, tried, key, now)
+
+    def _pick_below(self, bound: LoadBound, mixed: int, tried: Container[C]) -> C | None:
+        """Return the first candidate with room among the key's owner, its probes, and a random range."""
+        bound.refresh()
+        number = self._owners[mixed >> 32 & LAST_SLOT]
+        for step in range(1 + PROBES_MAX + LOADS_READ_MAX):
+            candidate = self._candidates[number]
+            if candidate not in tried and bound.has_room(candidate):
+                return candidate
+            if step < PROBES_MAX:
+                mixed = _remix(mixed)
+                number = self._owners[mixed >> 40 & LAST_SLOT]
+            elif step == PROBES_MAX:  # A very popular key needs more candidates than it has probes.
+                number = self._bits(32) % len(self._candidates)
+            else:
+                number = (number + 1) % len(self._candidates)
+        # The key's owner would otherwise get every request for which the search fails.
+        return None if self._candidates[number] in tried else self._candidates[number]
 
     def _pick_untried(self, mixed: int, tried: Container[C], key: bytes, now: float) -> C | None:
         """Probe further slots, deterministically per key, to spread failover across all others."""
         number = 0
         for _ in range(PROBES_MAX):
-            mixed = (mixed & 0xFFFFFFFFFFFFFFFF) * 0xD6E8FEB86659FD93 + 1
+            mixed = _remix(mixed)
             number = self._owners[mixed >> 40 & LAST_SLOT]
             candidate = self._candidates[number]
             if candidate not in tried:
                 return candidate
         return self._first_untried_or_backup(self._candidates, number, tried, key, now)
+
+
+def _remix(mixed: int) -> int:
+    return (mixed & 0xFFFFFFFFFFFFFFFF) * 0xD6E8FEB86659FD93 + 1
 
 
 def build_slot_table(weights: Mapping[bytes, int]) -> Sequence[int]:

@@ -996,7 +996,8 @@ class Exchange(FilterExchange):
         is_stale, has_untried = failure is Failure.STALE, upstream.dispatcher.has_usable(tried)
         if not is_stale:  # A stale connection is no reason to avoid its backend.
             self._tried = tried
-        if endpoint is preferred and failure in CONFIGURED_FAILURES and self.hooks is not None:
+        was_preferred = preferred is not None and preferred.name == endpoint.name
+        if was_preferred and failure in CONFIGURED_FAILURES and self.hooks is not None:
             self.hooks.keep_affinity()
         refused = {each[0] for each in self.tries if each[2] in CONNECT_OUTCOMES}
         if may_wait and len(self.tries) >= REFUSALS_MAX and now < self._wait_ends_at:

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from balance.backends import Backend, backends_of, begin, end, many, names, serve, serve_at_once
 from lb.balance import Balancer, make_balancer
+from lb.balance.consistent_hash import ConsistentHash
 from lb.balance.least_requests import TURNS_SAVED_MAX
 from lb.balance.peak_ewma import DECAY_S
 from lb.balance.round_robin import smooth_schedule
@@ -354,3 +355,31 @@ def test_requests_without_a_key_are_spread() -> None:
     served = Counter(balancer.pick() for _ in range(3000))
 
     assert min(served.values()) > 800
+
+
+# --- hash with a load bound -------------------------------------------------------------------
+
+
+def start_hot_requests(backends: list[Backend], factor: float, count: int) -> None:
+    balancer = ConsistentHash(backends, random.Random(1))
+    balancer.set_load_factor(factor)
+    Backend.looks = 0
+    for _ in range(count):
+        chosen = balancer.pick((), b"hot")
+        assert chosen is not None
+        chosen.in_flight += 1
+
+
+def test_the_load_bound_follows_the_weights() -> None:
+    backends = backends_of("a=1 b=3 c=6 z*")
+    start_hot_requests(backends, 1.0, 100)
+
+    assert [each.in_flight for each in backends] == [10, 30, 60, 0]
+
+
+def test_a_hot_key_spreads_over_a_large_pool_at_a_fixed_cost() -> None:
+    backends = [Backend(f"b{number}") for number in range(200)]
+    start_hot_requests(backends, 1.25, 1000)
+
+    assert Backend.looks < 50 * 1000
+    assert max(each.in_flight for each in backends) <= 8

@@ -10,6 +10,7 @@ from typing import Final
 
 from lb.balance import LOAD_BLIND_POLICIES, POLICIES, Balancer, make_balancer
 from lb.balance.canary_analysis import GROUPS, StepCounts
+from lb.balance.consistent_hash import ConsistentHash
 from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
 from lb.balance.two_versions import FIRST_ATTEMPT, RETRY, TwoVersions
@@ -222,3 +223,12 @@ def make_upstream_balancer(
         deploy.plan.new_groups,
     )
     return both
+
+
+def set_hash_load_factor(balancer: Balancer[LiveEndpoint], factor: float) -> None:
+    """Apply `hash_load_factor` to a result of `make_upstream_balancer`. Each version has its own bound."""
+    if isinstance(balancer, TwoVersions):
+        set_hash_load_factor(balancer.old, factor)
+        set_hash_load_factor(balancer.new, factor)
+    elif isinstance(balancer, ConsistentHash):
+        balancer.set_load_factor(factor)

@@ -44,7 +44,7 @@ from lb.model import (
 from lb.net.backend_tls import backend_context
 from lb.net.tls import HTTP2
 from lb.proxy.backends.connection import ResponseSource
-from lb.proxy.backends.deploy import LiveDeploy, Versions, make_upstream_balancer
+from lb.proxy.backends.deploy import LiveDeploy, Versions, make_upstream_balancer, set_hash_load_factor
 from lb.proxy.backends.dispatcher import Dispatcher
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import EndpointSelector, LiveEndpoint
@@ -572,7 +572,11 @@ class LiveUpstream(EndpointSelector):
         serving = [live for live in usable if live.weight and not live.backup] or usable
         self.load.peers = [live.load for live in serving]
         balance = self.policy.balance
-        self.load.set_watched(len(usable) > 1 if balance == "auto" else balance not in LOAD_BLIND_POLICIES)
+        reads_load = balance not in LOAD_BLIND_POLICIES
+        if balance == "hash" and self.policy.hash_load_factor:
+            set_hash_load_factor(self.balancer, self.policy.hash_load_factor)
+            reads_load = True
+        self.load.set_watched(len(usable) > 1 if balance == "auto" else reads_load)
 
     def _open_primary(self) -> list[LiveEndpoint]:
         """Return the agreed primary if it may get connections. This instance's own check has no say."""
