@@ -389,6 +389,7 @@ class Route:
         requires_client_cert: Requests without a verified client certificate get a 403 response.
         fastcgi: Set if, and only if, the route's upstreams use FastCGI.
         skips_maintenance: The route stays available while its site is in maintenance mode.
+        exposes: The path patterns of the targets that the route may reach without other routes' protection.
     """
 
     name: str
@@ -423,6 +424,7 @@ class Route:
     requires_client_cert: bool = False
     skips_maintenance: bool = False
     fastcgi: FastCgi | None = None
+    exposes: tuple[str, ...] = ()
 
     @property
     def mount_path(self) -> str | None:

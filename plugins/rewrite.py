@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
-from lb.http.rewriting import PathRewriteRule, is_below
+from lb.http.regex import compile_regex
+from lb.http.rewriting import CLIENT_QUERY, PathRewriteRule, is_below
 from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
 from lb.plugin.external import normalise_setting_path, reject_dollar_variables
-from lb.support.portable_regex import compile_portable
 
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
 _REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next
@@ -93,10 +93,12 @@ class Rewrite(Plugin["Rewrite.Config"]):
         )
         add_prefix: UrlPath | None = option("Path prefix to add.", None)
         match: str | None = option(
-            "Regular expression that is matched against the normalised path and the query.", None
+            "Regular expression that is matched against the normalised path, without the query.", None
         )
         to: str | None = option(
-            "Replacement for the whole path and query. It can use groups such as \\1.", None
+            "Replacement for the whole path. It can use groups such as \\1. Text after a question mark"
+            " replaces the query, and {query} there stands for the request's own parameters.",
+            None,
         )
         host: str | None = option("Host header to send, if the upstream preserves the Host header.", None)
         redirects: bool = option(
@@ -113,11 +115,8 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 )
             if not (self.match or self.strip_prefix or self.add_prefix or self.host):
                 raise ValueError("no rewrite is configured; set strip_prefix, add_prefix, match or host")
-            try:
-                pattern = compile_portable(self.match or "")
-                pattern.sub(self.to or "", "")
-            except (re.error, IndexError) as error:
-                raise ValueError(f"`match` is not a valid regular expression: {error}") from None
+            if self.match is not None:
+                _check_match(self.match, self.to or "")
             if self.to is not None and self.to[:1] not in ("/", "\\"):
                 raise ValueError(f'`to` must start with a slash; write "/{self.to}"')
             self._check_paths()
@@ -161,13 +160,13 @@ class Rewrite(Plugin["Rewrite.Config"]):
             req.set_host(self.config.host)
         if not req.target.startswith("/"):
             return None  # OPTIONS *
-        rule, query = self._rule, req.query
+        rule = self._rule
         # Rules match the normalised path, as routing does, so /%61pi or /x/../api cannot bypass them.
-        new = rule.rewrite_target(req.path_with_params, f"?{query}" if query else "")
+        new = rule.rewrite_target(req.path_with_params, req.query)
         if new is None:
             return None
         # A group can turn the client's text into `..`, which would leave the directory that `to` names.
-        if _count_parent_segments(new) > _count_parent_segments(rule.to or rule.add):
+        if _count_parent_segments(new) > _count_parent_segments(self.config.to or rule.add):
             return reply(400, body=_INVALID_PATH)
         try:
             req.rewrite(new)
@@ -203,8 +202,29 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 headers.append("Set-Cookie", mapping.cookie(cookie))
 
 
+def _check_match(match: str, to: str) -> None:
+    """Raise ValueError if `match` is invalid or expects a query, or if it lacks a group that `to` uses."""
+    try:
+        compile_regex(match)
+    except ValueError as error:
+        raise ValueError(f"`match` is not a valid regular expression: {error}") from None
+    if any(each in ("\\?", "[?]", "[?&]", "[&?]") for each in re.findall(r"\\.|\[[^]]*\]", match)):
+        raise ValueError(
+            "`match` sees only the path, so its question mark can never match; remove it, because the query"
+            " is kept anyway, or select the requests with the route's `query` condition"
+        )
+    try:
+        PathRewriteRule(None, None, match, to)
+    except ValueError as error:
+        raise ValueError(f"to: {error}") from None
+
+
 def _check_replacement(to: str) -> None:
     """Raise ValueError if `to` has another proxy's placeholders, or cannot be part of a URL."""
+    path, _, query = to.partition("?")
+    to = "&".join([path, *(each for each in query.split("&") if each != CLIENT_QUERY)])
+    if CLIENT_QUERY in to:
+        raise ValueError('to: {query} stands for whole parameters; write it as in "/search?lang=en&{query}"')
     hint = "capture the text in `match`, and refer to the group as \\1"
     reject_dollar_variables("to", to, hint)
     if found := re.search(r"\{[A-Za-z_.]+\}", to):

@@ -19,7 +19,7 @@ from enum import Enum
 from typing import Final
 
 from lb.http.files.script_call import ScriptCall
-from lb.http.files.static_mounts import Mount
+from lb.http.files.static_mounts import Mount, unread_prefix
 from lb.http.files.static_paths import INDEX, target_path
 from lb.http.paths import percent_decode
 from lb.http.routes.route_patterns import decode_pattern, normal_path_matches, normalise_path_pattern
@@ -75,7 +75,7 @@ class ScriptFinder:
         """
         path = target_path(target)
         original = path if received == target else target_path(received)
-        prefix = self._mount.prefix_of(original, path)
+        prefix = unread_prefix(self._mount.prefix, original, path)
         if not path or (path == original and prefix != self._mount.prefix):
             return self._mount.prefix, "*"  # The route has matched another reading, such as `/wiki;a`.
         return prefix, path[len(prefix) :]

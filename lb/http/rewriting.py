@@ -4,7 +4,8 @@ The rules with which the `rewrite` plugin changes a request's path and query.
 The plugin applies them to requests. The checks that keep a rewrite away from protected pages apply the same
 code, because they would judge the wrong path if their result differed from the plugin's.
 
-In this module, `path` is a normalised path, and `query` is empty or starts with a question mark.
+The new path depends only on the old path, and text from the path stays within one parameter of the new query.
+In this module, `path` is a normalised path, and `query` has no leading question mark.
 """
 
 from __future__ import annotations
@@ -15,125 +16,105 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.http.paths import normalise_aggressively, normalise_path
+from lb.http.regex import Regex, compile_regex
+from lb.http.routes.pattern_prefixes import common_start
 from lb.model import PluginUse
 
 ANY_NAME: Final = "/%01"  # A segment that only a pattern for a whole directory matches.
-_LITERAL_START: Final = re.compile(r"\^?((?:/[\w.~-]+)*)")
-_GROUP_REFERENCE: Final = re.compile(r"\\(?:[0-9]+|g<[^<>]*>)")
+CLIENT_QUERY: Final = "{query}"  # As a parameter in `to`, this stands for all parameters of the request.
+_GROUP_REFERENCE: Final = re.compile(r"\\([1-9][0-9]?|g<\w+>)", re.ASCII)
+_QUERY_ESCAPES: Final = (("&", "%26"), (";", "%3B"), ("=", "%3D"), ("+", "%2B"))
+
+
+class Replacement:
+    """
+    A part of `to`, in which literal text alternates with references to the groups of `match`.
+
+    Attributes:
+        texts: The text before each reference, and after the last one.
+        groups: The number of the group that each reference names.
+    """
+
+    __slots__ = ("groups", "texts")
+
+    def __init__(self, written: str, pattern: Regex | None) -> None:
+        """Raises ValueError if a backslash does not refer to a group of `pattern`."""
+        parts = _GROUP_REFERENCE.split(written)
+        self.texts: list[str] = parts[::2]
+        self.groups: list[int] = [_group_number(each, pattern) for each in parts[1::2]]
+        if any("\\" in each for each in self.texts):
+            raise ValueError("a backslash must refer to a group, as in \\1 or \\g<name>; otherwise write %5C")
+
+    def expand(self, captured: Sequence[str]) -> str:
+        """Return the text with each reference replaced. `captured` is indexed by the groups' numbers."""
+        filled = [self.texts[index] + captured[group] for index, group in enumerate(self.groups)]
+        return "".join(filled) + self.texts[-1]
 
 
 class PathRewriteRule:
-    """What one use of the `rewrite` plugin does to a request target."""
+    """
+    What one use of the `rewrite` plugin does to a request target.
 
-    __slots__ = ("add", "pattern", "start", "strip", "to")
+    Attributes:
+        strip: The prefix to remove, without a final slash, or "".
+        add: The prefix to add, in the same form.
+        pattern: The expression in `match`, if there is one.
+        new_path: The path in `to`.
+        start: The text with which all paths start that `strip` or `pattern` applies to.
+    """
+
+    __slots__ = ("_parameters", "add", "new_path", "pattern", "start", "strip")
 
     def __init__(
         self, strip_prefix: str | None, add_prefix: str | None, match: str | None, to: str | None
     ) -> None:
-        """The arguments are the plugin's settings of the same names."""
+        """The arguments are the plugin's settings. Raises ValueError if `match` or `to` is invalid."""
         self.strip: str = normalise_path(strip_prefix).rstrip("/") if strip_prefix else ""
         self.add: str = (add_prefix or "").rstrip("/")
-        self.pattern = None if match is None else re.compile(match)
-        self.to: str = to or ""
-        literal = _LITERAL_START.match(match or "")
-        self.start: str = self.strip or (literal[1] if literal else "")  # the prefix that it acts on
+        self.pattern: Regex | None = None if match is None else compile_regex(match)
+        self.start: str = self.strip + "/" if match is None else common_start("~" + match) or "/"
+        path, mark, query = (to or "").partition("?")
+        self.new_path = Replacement(path, self.pattern)
+        self._parameters: list[Replacement | None] = [  # None stands for the client's query.
+            None if each == CLIENT_QUERY else Replacement(each, self.pattern)
+            for each in (query if mark else CLIENT_QUERY).split("&")
+        ]
 
-    def rewrite_target(self, path: str, query: str) -> str | None:
+    def rewrite_target(self, path: str, query: str = "") -> str | None:
         """Return the new path and query, or None if the rule does not apply. The result may be invalid."""
-        target = self._replace(path, query)
-        if target is None or target[:1] != "/":
-            return target
-        return "/" + target.lstrip("/\\")  # Some servers read //x and /\x as a host.
+        plain = normalise_aggressively(path)  # This form keeps /api;x from avoiding a rule for /api.
+        for form in [path] if plain == path else [path, plain]:
+            captured = None if self.pattern is None else self.pattern.search(form)
+            if captured is not None:
+                return _target(self.new_path.expand(captured), self._new_query(captured, query))
+            if self.strip and is_below(form, self.strip):
+                return _target(self.add + form[len(self.strip) :] or "/", query)
+        return _target(self.add + path, query) if self.add else None
 
-    def rewrite_path(self, path: str, query: str = "") -> str:
+    def rewrite_path(self, path: str) -> str:
         """Return the new path without a query, or `path` if the rule does not apply."""
-        target = self.rewrite_target(path, query)
+        target = self.rewrite_target(path)
         return path if target is None else "/" + target.partition("?")[0].lstrip("/")
 
-    def discards_start(self, path: str, query: str) -> bool:
-        """Whether the pattern skips the start of `path`, or lets `query` choose the result's directory."""
-        found = self._search(path, query)
-        if found is None:
-            return False
-        if found.start() > len("/"):
-            return True
-        if not query:
-            return False
-        path = found.string.removesuffix(query)
-        result, plain = self.rewrite_path(path, query), self.rewrite_path(path)
-        # Any query keeps a pattern that ends in `/?$` from trimming the path, but it chooses nothing.
-        if result == plain or (result.startswith(plain) and result == self.rewrite_path(path, "?")):
-            return False
-        # A wildcard can run into the query by accident, whereas a literal question mark is deliberate.
-        unmarked = found.re.search(path + "\x01" + query[1:])
-        if unmarked is not None and unmarked.regs == found.regs:
-            return True
-        names_query = "\\?" in found.re.pattern or "[?" in found.re.pattern
-        return not names_query or self.any_result().startswith(ANY_NAME)
-
-    def has_fixed_result(self) -> bool:
-        """Whether the replacement has none of the client's text."""
-        return self.pattern is not None and _GROUP_REFERENCE.search(self.to) is None
-
-    def any_result(self) -> str:
-        """Return a rewritten path in which a name that no rule mentions replaces the client's text."""
-        if self.pattern is None:
-            return self.add + ANY_NAME
-        return "/" + _GROUP_REFERENCE.sub(ANY_NAME[1:], self.to.partition("?")[0]).lstrip("/")
-
-    def _replace(self, path: str, query: str) -> str | None:
-        if self.pattern is not None:
-            found = self._search(path, query)
-            return None if found is None else found.expand(self.to)
-        if self.strip:
-            for form in _forms_to_match(path):
-                if is_below(form, self.strip):
-                    return (self.add + form[len(self.strip) :] or "/") + query
-        return self.add + path + query if self.add else None
-
-    def _search(self, path: str, query: str) -> re.Match[str] | None:
-        if self.pattern is not None:
-            for form in _forms_to_match(path):
-                found = self.pattern.search(form + query)
-                if found is not None:
-                    return found
-        return None
-
-
-class RewriteStep:
-    """A rule that applies to a request, the `path` and `query` that it gets, and the resulting `target`."""
-
-    __slots__ = ("path", "query", "rule", "target")
-
-    def __init__(self, rule: PathRewriteRule, path: str, query: str, target: str) -> None:
-        self.rule = rule
-        self.path = path
-        self.query = query
-        self.target = target
-
-
-def rewrite_steps(rules: Sequence[PathRewriteRule], target: str) -> list[RewriteStep]:
-    """
-    Return a step for each rule that applies to a request. Each rule gets the previous step's target.
-
-    Raises:
-        ClientError: The path that a rule would get is malformed.
-    """
-    steps = []
-    for rule in rules:
-        path, _, parameters = target.partition("?")
-        path, query = normalise_path(path), f"?{parameters}" if parameters else ""
-        rewritten = rule.rewrite_target(path, query)
-        if rewritten is not None:
-            steps.append(RewriteStep(rule, path, query, rewritten))
-            target = rewritten
-    return steps
+    def _new_query(self, captured: list[str], query: str) -> str:
+        escaped = [_escape_for_query(each) for each in captured]
+        parameters = [query if each is None else each.expand(escaped) for each in self._parameters]
+        return "&".join([each for each in parameters if each])
 
 
 def rewritten_target(rules: Sequence[PathRewriteRule], target: str) -> str:
-    """Return the path and query after all rules. Raises ClientError like `rewrite_steps`."""
-    steps = rewrite_steps(rules, target)
-    return steps[-1].target if steps else target
+    """Return the path and query after all rules. Raises ClientError if a rule would get a malformed path."""
+    for rule in rules:
+        path, _, query = target.partition("?")
+        target = rule.rewrite_target(normalise_path(path), query) or target
+    return target
+
+
+def rewritten_path(rules: Sequence[PathRewriteRule], path: str) -> str:
+    """Return a path after all rules, without the query that they add."""
+    for rule in rules:
+        path = rule.rewrite_path(path)
+    return path
 
 
 def path_rewrite_rules(plugins: Sequence[PluginUse]) -> list[PathRewriteRule]:
@@ -150,7 +131,23 @@ def is_below(path: str, prefix: str) -> bool:
     return path == prefix or path.startswith(prefix + "/")
 
 
-def _forms_to_match(path: str) -> list[str]:
-    """Return the forms of a path that a rule tries in turn. The second one keeps /api;x from avoiding it."""
-    plain = normalise_aggressively(path)
-    return [path] if plain == path else [path, plain]
+def _target(path: str, query: str) -> str:
+    if path[:1] == "/":
+        path = "/" + path.lstrip("/\\")  # Some servers read //x and /\x as a host.
+    return f"{path}?{query}" if query else path
+
+
+def _escape_for_query(text: str) -> str:
+    """Percent-encode the characters that have a meaning in a query, but not in a path."""
+    for char, escape in _QUERY_ESCAPES:
+        text = text.replace(char, escape)
+    return text
+
+
+def _group_number(reference: str, pattern: Regex | None) -> int:
+    name = reference.removeprefix("g<").removesuffix(">")
+    if pattern is not None:
+        number = int(name) if name.isdigit() else pattern.group_names.get(name, -1)
+        if 0 <= number <= pattern.groups:
+            return number
+    raise ValueError(f"`match` has no group {name}; capture the text with parentheses")

@@ -90,7 +90,6 @@ from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
 from lb.proxy.clients.null_client import NULL_CLIENT, BackgroundClient
-from lb.proxy.plugins.rewrite_check import refusal_of_rewrite
 from lb.proxy.recent_requests import FAILED_STATUS
 from lb.proxy.route_context import RouteContext, head_for_log
 from lb.proxy.sockets.deadlines import NEVER
@@ -274,7 +273,7 @@ class Exchange(FilterExchange):
             self.deadline = self.started + self._route.timeout
             self.worker.deadlines.watch(self)
         guard, files = self._route.file_rewrite_guard, self._route.files
-        refusal = None if guard is None else refusal_of_rewrite(guard, self, self.outgoing_head.target)
+        refusal = None if guard is None else guard.reply_for(self)
         if refusal is not None:
             self.respond(refusal)
         elif files is None or not files(self, self.outgoing_head.target):
@@ -284,7 +283,7 @@ class Exchange(FilterExchange):
         self._backend = None
         self._state = _CONNECTING
         guard, cache = self._route.rewrite_guard, self._route.cache
-        refusal = None if guard is None else refusal_of_rewrite(guard, self, self.outgoing_head.target)
+        refusal = None if guard is None else guard.reply_for(self)
         if refusal is not None:
             self.respond(refusal)
         elif cache is None or not cache(self, now):

@@ -13,7 +13,6 @@ from typing import Final
 
 from lb.balance import POLICIES
 from lb.balance.outlier import Ejection
-from lb.http.access.rewrite_guards import create_file_rewrite_guard, create_rewrite_guard
 from lb.http.caching.cached_urls import CachedUrls
 from lb.http.proxy_trust import ProxyTrust
 from lb.http.routes.maintenance import SitesInMaintenance
@@ -39,11 +38,13 @@ from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_REPLY, Blocklist
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.host import PluginHost
+from lb.proxy.plugins.target_check import PROTECTED, RewriteCheck
 from lb.proxy.prepared_config import PreparedConfig
 from lb.proxy.request_reports import find_requests, list_requests
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls_contexts import ServerTls
+from lb.proxy.static.responses import NOT_FOUND
 from lb.proxy.static.roots import StaticRoots
 from lb.proxy.tcp.client import TcpConnection
 from lb.proxy.tcp.routes import TcpRoutes
@@ -162,18 +163,28 @@ class LiveConfig:
         if context is None:
             known = self._listeners.get(listener) or Listener(listener, ())
             chain = self.plugins.get_chain(known, route, upstream)
-            files = self._static_roots.handler_for(listener, route)
+            files = self._static_roots.handler_for(listener, route, self.plugins.apply_rate_limits)
             view = self.cache_view(route, upstream, chain)
             cache = None if view is None else view.try_serve
             context = RouteContext(self._worker.meters, listener, route, upstream, chain, files, cache)
-            everywhere = () if self._config is None else self._config.plugins
-            context.guard_rewrites(create_rewrite_guard(self.router, known, route, upstream, everywhere))
-            context.file_rewrite_guard = create_file_rewrite_guard(self.router, known, route, everywhere)
+            context.guard_rewrites(self._rewrite_check(known, route, on_disk=False))
+            context.file_rewrite_guard = self._rewrite_check(known, route, on_disk=True)
             context.accel_redirects = self._static_roots.accel_redirect_targets_for(listener, route)
             context.watch_write = None if self.cache.urls.is_empty else self.cache.watch_if_unsafe
             context.requests_client_cert = known.tls is not None and known.tls.client_auth != "none"
             self._route_contexts[key] = context
         return context
+
+    def _rewrite_check(
+        self, listener: Listener, route: Route | None, *, on_disk: bool
+    ) -> RewriteCheck | None:
+        tables = self._tables
+        guard = None if tables is None else tables.rewrite_guards.for_route(listener, route, on_disk=on_disk)
+        if guard is None:
+            return None
+        return RewriteCheck(
+            guard, self.plugins.apply_rate_limits, NOT_FOUND if guard.status == 404 else PROTECTED
+        )
 
     def maintenance_chain(self, listener: str, route: Route) -> PluginChain | None:
         """Return the plugins that run for the maintenance response of this listener and route."""

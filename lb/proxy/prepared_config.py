@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from lb.http.access.file_guards import FileGuardFactory
+from lb.http.access.rewrite_guards import RewriteGuardFactory
 from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.routing import Router
 from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
@@ -42,6 +43,7 @@ class PreparedConfig:
         self.certificates: dict[str, CertificateIndex] = {}
         self.changed_upstreams: set[str] = set()
         self._listeners = listeners
+        self.rewrite_guards = RewriteGuardFactory(self.router, (), ())
         self._refusals: list[Route] = []  # Only for removed listeners.
         self._upstreams: dict[str, Upstream] = {each.name: each for each in config.upstreams}
 
@@ -51,6 +53,7 @@ class PreparedConfig:
             self._refusals = list(self._refuse_lost_routes(previous))
         if previous is not None and self._has_same_routing(previous):
             self.router, self.guards = previous.router, previous.guards
+            self.rewrite_guards = previous.rewrite_guards
         else:
             yield from self._build_routing()
         self.host_rules = HostRules(self.config.runtime_hosts)
@@ -72,10 +75,12 @@ class PreparedConfig:
     def _build_routing(self) -> Iterator[None]:
         config = self.config
         router = self.router = Router((), self._listeners, self._upstreams, self._runtime)
+        self.rewrite_guards = RewriteGuardFactory(router, (), config.plugins)
         if any(route.files or route.internal_files or route.fastcgi for route in config.routes):
             self.guards = FileGuardFactory((), config, self._listeners)
         for route in chain(config.routes, self._refusals):
             router.add(route)
+            self.rewrite_guards.add(route)
             if self.guards is not None:
                 self.guards.add(route)
             yield None

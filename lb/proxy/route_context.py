@@ -6,10 +6,10 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
-from lb.http.access.rewrite_guards import RewriteGuard
 from lb.model import UPGRADE, Route
 from lb.proxy.bodies.filters import FilterExchange, HookFilter
 from lb.proxy.plugins.chain import PluginChain
+from lb.proxy.plugins.target_check import RewriteCheck
 from lb.proxy.static.accel_redirect import AccelRedirectTargets
 from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
 from lb.telemetry.metric_names import METHODS, method_label
@@ -76,8 +76,8 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         cache: CacheHook | None = None,
     ) -> None:
         self.files = files  # Serves the request from static files if it can: `StaticHandler.try_serve`.
-        self.file_rewrite_guard: RewriteGuard | None = None  # It runs before `files`.
-        self.rewrite_guard: RewriteGuard | None = None  # See `guard_rewrites`.
+        self.file_rewrite_guard: RewriteCheck | None = None  # It runs before `files`.
+        self.rewrite_guard: RewriteCheck | None = None  # See `guard_rewrites`.
         self.has_local_steps = files is not None or cache is not None
         self.cache = cache  # Serves the request from the cache if it can: `RouteCacheView.try_serve`.
         self.watch_write: WriteHook | None = None  # `WorkerCache.watch_if_unsafe`, if any route has `cache`.
@@ -113,7 +113,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
             meters.counter("lb_response_bytes_total", **labels),
         )
 
-    def guard_rewrites(self, guard: RewriteGuard | None) -> None:
+    def guard_rewrites(self, guard: RewriteCheck | None) -> None:
         """Let `guard`, if there is one, check each request for which the route has no static file."""
         self.rewrite_guard = guard
         self.has_local_steps |= guard is not None

@@ -47,8 +47,8 @@ def test_bypassable_guard_causes_a_warning(workdir: ConfigDir, guarded: str, res
         ("path = '/admin'", REST.replace("'/'", "'~[.]php$'")),
         ("path = '/admin'", REST.replace("'/'", "'/admin.php'")),
         ("path = '/admin'\nhost = 'a.example'", "[route.rest]\nrespond.status = 404"),
-        ("path = '/'", REST.replace("'/'", "'/open'")),
-        ("", REST.replace("'/'", "'/open'")),
+        ("path = '/'", REST.replace("'/'", "'/open'\nskip = 'ip_filter'")),
+        ("", REST.replace("'/'", "'/open'\nskip = 'ip_filter'")),
     ],
 )
 def test_safe_configs_cause_no_warning(workdir: ConfigDir, guarded: str, rest: str) -> None:
@@ -68,14 +68,14 @@ def test_listener_and_global_guards_cover_every_route(workdir: ConfigDir) -> Non
 @pytest.mark.parametrize(
     ("guarded", "rest", "is_warned"),
     [
-        (f"method = ['PUT', 'DELETE']\nupstream = 'app'\n{IP}", REST, True),
+        (f"method = ['PUT', 'DELETE']\npath = '/'\nupstream = 'app'\n{IP}", REST, True),
         (f"method = 'PUT'\npath = '/a/'\nhost = '*.example'\nupstream = 'app'\n{IP}", REST, True),
         (f"method = 'PUT'\npath = '~^/a'\nupstream = 'app'\n{IP}", REST, True),
         ("method = 'PUT'\nrespond.status = 403", REST, True),
-        (f"method = ['PUT', 'POST']\nupstream = 'app'\n{IP}", REST, False),
+        (f"method = ['PUT', 'POST']\npath = '/'\nupstream = 'app'\n{IP}", REST, False),
         (f"method = 'PUT'\nupstream = 'app'\n{IP}", f"{REST}\n{IP}", False),
         (f"method = 'PUT'\nupstream = 'app'\n{IP}", f"{REST}\nmethod = 'GET'", False),
-        (f"method = 'PUT'\nupstream = 'other'\n{IP}", f"{REST}\n{OTHER}", False),
+        (f"method = 'PUT'\npath = '/'\nupstream = 'other'\n{IP}", f"{REST}\n{OTHER}", False),
         ("method = 'TRACE'\nrespond.status = 403", REST, False),
     ],
 )

@@ -1,4 +1,4 @@
-"""The warnings for routes that take requests from a route that protects them."""
+"""The errors and warnings for routes that take requests from a route that protects them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lb.config.checks.cross_checks import LISTED_MAX
 OFFICE = 'upstream = "app", plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
 OPEN = 'upstream = "app"'
 FORBID = "respond.status = 403"
-TAKES = "route.b takes requests from route.a without its ip_filter"
+TAKES = "this route takes requests from route.a, without its ip_filter"
 OUTRANKS = 'does not apply below "/b/", because the prefix of route.b'
 
 
@@ -23,8 +23,9 @@ OUTRANKS = 'does not apply below "/b/", because the prefix of route.b'
         (f'path = "/a/", {OFFICE}', f'path = "/a/b/", {OPEN}', TAKES),
         (f'method = "PUT", {OFFICE}', f'path = "~[.]txt$", {OPEN}', TAKES),
         (f'path = "~/[.]git", {FORBID}', f'path = "/b/", {OPEN}', OUTRANKS),
-        (f'path = "~[.]php$", {OFFICE}', f'path = "/b/", {OPEN}', OUTRANKS),
-        (f'host = "a.com", {OFFICE}', f'host = "a.com", path = "=/healthz", {OPEN}', ""),
+        (f'path = "~[.]php$", {OFFICE}', f'path = "/b/", {OPEN}', TAKES),
+        (f'host = "a.com", {OFFICE}', f'host = "a.com", path = "=/healthz", {OPEN}', TAKES),
+        (f'host = "*.a.com", {OFFICE}', f'host = "b.a.com", {OPEN}', TAKES),
         (f'host = "a.com", {OFFICE}', f'host = "a.com", path = "/b/", {OFFICE}', ""),
         (f'host = "a.com", {OFFICE}', 'host = "a.com", path = "/b/", respond.status = 204', ""),
         (f'host = "a.com", {OFFICE}', f'host = "b.com", path = "/b/", {OPEN}', ""),
@@ -35,17 +36,19 @@ OUTRANKS = 'does not apply below "/b/", because the prefix of route.b'
         (f'path = "~/[.]git", {FORBID}', f'path = "/", {OPEN}', ""),
     ],
 )
-def test_lost_protection_causes_a_warning(workdir: ConfigDir, first: str, second: str, warning: str) -> None:
-    warnings = workdir.load(f"route.a = {{ {first} }}\nroute.b = {{ {second} }}\n{SMALLEST}").warnings
+def test_lost_protection_is_reported(workdir: ConfigDir, first: str, second: str, warning: str) -> None:
+    text = f"route.a = {{ {first} }}\nroute.b = {{ {second} }}\n{SMALLEST}"
+    warnings = workdir.messages(text) if warning == TAKES else workdir.load(text).warnings
 
     assert [warning in each for each in warnings] == [True] * bool(warning), warnings
 
 
 def test_the_lint_says_where_it_stops(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     routes = "".join(f'route.b{n} = {{ path = "/a/{n}/", {OPEN} }}\n' for n in range(LISTED_MAX + 1))
-    config = f'route.a = {{ path = "/a/", {OFFICE} }}\n{routes}{SMALLEST}'
+    config = f'route.a = {{ path = "~/[.]git", {FORBID} }}\n{routes}{SMALLEST}'
     assert f"only the first {LISTED_MAX} warnings" in workdir.load(config).warnings[LISTED_MAX]
 
     monkeypatch.setattr(lint_unprotected_routes, "COMPARISONS_MAX", 1)
     [warning] = workdir.load(config).warnings
     assert warning.startswith("route.a and later routes were not checked")
+    assert "would take over 1 comparisons" in workdir.messages(config.replace(FORBID, OFFICE))[0]

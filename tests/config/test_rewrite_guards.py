@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
-from harness.worker_config import build_worker_config
-from lb.http.access.ambiguity import route_request
-from lb.http.access.rewrite_guards import create_rewrite_guard
-from lb.http.paths import normalise_path
-from lb.http.rewriting import path_rewrite_rules, rewritten_target
-from lb.http.routes.routing import Router
+from lb.errors import ClientError
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
+from lb.http.work_budget import WORK_MAX, WorkBudget
 
 OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'
 SHOP = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:8000"\n'
@@ -22,7 +19,7 @@ SEPARATE_ADMIN = f'route.admin = {{ path = "/admin/", backends = "127.0.0.1:1", 
 DELETE = f'route.delete = {{ path = "/a", query.do = "delete", plugins = {OFFICE} }}\n'
 DENY = 'deny = "/admin/"\n'
 V1 = f'route.v1 = {{ path = "/v1/", plugins = {STRIP} }}\n'
-PUBLIC_V1 = f'route.v1 = {{ path = "~^/v1/", skip = "ip_filter", plugins = {STRIP} }}\n'
+PUBLIC_V1 = f'route.v1 = {{ path = "~^/v1/", skip = "ip_filter", exposes = "/", plugins = {STRIP} }}\n'
 WIKI = f'route.v1 = {{ path = "/v1/", backends = "127.0.0.1:1", plugins = {STRIP} }}\n'
 
 
@@ -34,24 +31,12 @@ LANGUAGE = regex("^/(en|de)/(.*)", r"/\2")
 HEALTH = regex("^/health$", "/admin/health")
 HELP = regex("^/help/(.*)", r"/admin/help/\1")
 SCRIPT = regex("^/([a-z]+)$", r"/\1.php")
-PAGE = regex(r"^/view\?page=(.*)", r"/\1")
 VERSION = regex("^/admin/assets/v[0-9]+/(.*)", r"/\1")
 
 
 def is_refused(workdir: ConfigDir, settings: str, target: str) -> bool:
     """Return whether the guard refuses a routed request."""
-    config = build_worker_config(workdir.load(SHOP + settings).config, "a", "lb")
-    [listener], router = config.listeners, Router(config.routes, config.listeners, ())
-    received = target.partition("?")[0]
-    path, values = normalise_path(received), HeaderCookieQueryLookup(b"\r\n", target.encode())
-    match = route_request(router, listener.name, "shop.test", path, "GET", values)
-    assert match.route is not None
-    assert match.upstream
-    rewritten = rewritten_target(path_rewrite_rules(match.route.plugins), target)
-    guard = create_rewrite_guard(router, listener, match.route, match.upstream, ())
-    assert guard is not None
-    values = HeaderCookieQueryLookup(b"\r\n", rewritten.encode())
-    return guard.find_forbidding_route("shop.test", "GET", target, rewritten, values) is not None
+    return GuardedSite(workdir, SHOP + settings).request(target).refusal is not None
 
 
 @pytest.mark.parametrize("rule", [DENY, ADMIN, 'route.a = { path = "/admin/", respond.status = 404 }\n'])
@@ -62,8 +47,10 @@ def is_refused(workdir: ConfigDir, settings: str, target: str) -> bool:
         (f"plugins = {STRIP}", "/v1/admin/a"),
         (f"plugins = {LANGUAGE}", "/de/admin/a"),
         (f"plugins = [{LANGUAGE}, {ADD}]", "/de/admin/a"),
-        (f"plugins = [{HEALTH}, {LANGUAGE}]", "/de/admin/a"),
-        (f"plugins = {PAGE}", "/view?page=admin/a"),
+        (f"exposes = '=/admin/health'\nplugins = [{HEALTH}, {LANGUAGE}]", "/de/admin/a"),
+        (f"plugins = {HELP}", "/help/a"),
+        (f"plugins = {HEALTH}", "/health"),
+        (f"exposes = '/'\nplugins = {STRIP}", "/v1/admin/a"),
     ],
 )
 def test_a_rewrite_does_not_reach_a_protected_page(
@@ -98,11 +85,14 @@ def test_each_kind_of_rule_applies_after_a_rewrite(workdir: ConfigDir, settings:
         (V1, "/v1/administration"),
         (V1, "/v1/a%2Fb;c"),
         (WIKI, "/v1/admin"),
-        (f'{V1}route.own = {{ path = "/v1/admin/", plugins = {STRIP} }}', "/v1/admin/a"),
-        (f'{V1}route.own = {{ path = "=/v1/admin/a", plugins = {STRIP} }}', "/v1/admin/a"),
-        (f"plugins = [{HEALTH}, {LANGUAGE}]", "/health"),
-        (f"plugins = [{HELP}, {ADD}]", "/help/a"),
-        (f"plugins = {HELP}", "/help/a"),
+        (f'{V1}route.own = {{ path = "/v1/admin/", exposes = "/admin/", plugins = {STRIP} }}', "/v1/admin/a"),
+        (
+            f'{V1}route.own = {{ path = "=/v1/admin/a", exposes = "=/admin/a", plugins = {STRIP} }}',
+            "/v1/admin/a",
+        ),
+        (f"exposes = '=/admin/health'\nplugins = [{HEALTH}, {LANGUAGE}]", "/health"),
+        (f"exposes = '/app/admin/help/'\nplugins = [{HELP}, {ADD}]", "/help/a"),
+        (f"exposes = '/admin/help/'\nplugins = {HELP}", "/help/a"),
     ],
 )
 def test_other_pages_and_deliberate_exceptions_stay_available(
@@ -114,8 +104,8 @@ def test_other_pages_and_deliberate_exceptions_stay_available(
 @pytest.mark.parametrize(
     ("settings", "target"),
     [
-        (f"deny = '~[.]php$'\nplugins = {SCRIPT}", "/about"),
-        (f'deny = "/app/"\nplugins = {ADD}', "/a"),
+        (f"deny = '~[.]php$'\nexposes = '~[.]php$'\nplugins = {SCRIPT}", "/about"),
+        (f'deny = "/app/"\nexposes = "/app/"\nplugins = {ADD}', "/a"),
         (f'{ADMIN}route.v1 = {{ path = "/v1/", plugins = [{OFFICE}, {STRIP}] }}', "/v1/admin"),
         (f'{V1}route.rest = {{ path = "/", respond.status = 404 }}', "/v1/a"),
         (f"plugins = {OFFICE}\n{PUBLIC_V1}", "/v1/a"),
@@ -130,10 +120,7 @@ def test_a_rule_that_the_route_passes_or_replaces_does_not_apply(
 @pytest.mark.parametrize(
     ("public", "match", "to", "target", "expected"),
     [
-        ("=/health", "/v1/(.*)", r"/\1", "/health?/v1/secret", True),
-        ("=/health", "/v1/(.*)", r"/app/\1", "/health?/v1/secret", True),
-        ("=/health", "^/.*/v1/(.*)", r"/app/\1", "/health?/v1/secret", True),
-        ("=/health", r"^/.*/v1/([^?]*)(\?.*)?", r"/app/\1\2", "/health?/v1/secret", True),
+        ("~[.]css$", "^/order/([0-9]+)-.*$", r"/orders/\1", "/order/5-a.css", True),
         ("/assets/", "/v1/(.*)", r"/\1", "/assets/v1/secret", True),
         ("/js/", "^/[a-z]{2}/(.*)", r"/\1", "/js/secret", True),
         ("/js/", "^/[a-z]{2}/(.*)", r"/app/\1", "/js" + "/a" * 40, True),
@@ -144,38 +131,32 @@ def test_a_rule_that_the_route_passes_or_replaces_does_not_apply(
         ("/docs/", "^/(.*)", r"/index.php?page=\1", "/docs/a", False),
         ("/docs/", "^/.*", "/index.html", "/docs/a", False),
         ("/docs/", "^/docs/(.*?)/?$", r"/app/docs/\1", "/docs/a/?page=2", False),
-        ("=/", r"^/\?page=(.*)", r"/\1", "/?page=secret", True),
         ("=/v1/health", "/v1/(.*)", r"/\1", "/v1/health?a=b", False),
         ("=/v1/health", "v1/(.*)", r"/\1", "/v1/health", False),
-        ("=/help", r"^/help\?page=(.*)", r"/help/\1", "/help?page=a", False),
     ],
 )
-def test_a_public_route_is_no_exception_if_the_rewrite_discards_its_path(
+def test_a_public_route_reaches_only_the_targets_that_it_names(
     workdir: ConfigDir, public: str, match: str, to: str, target: str, expected: bool
 ) -> None:
-    route = f'route.public = {{ path = "{public}", skip = "ip_filter" }}'
+    exposes = ["/docs/", "/app/docs/", "=/health", "=/index.php", "=/index.html"]
+    route = f'route.public = {{ path = "{public}", skip = "ip_filter", exposes = {exposes} }}'
 
     assert is_refused(workdir, f"plugins = [{OFFICE}, {regex(match, to)}]\n{route}", target) == expected
-
-
-def test_a_wildcard_in_the_own_rewrite_of_a_public_route_is_deliberate(workdir: ConfigDir) -> None:
-    rewrite = regex("^/[a-z]+/(.*)", r"/static/\1")
-    route = f'route.public = {{ path = ["/js/", "/css/"], skip = "ip_filter", plugins = {rewrite} }}'
-
-    assert not is_refused(workdir, f"plugins = {OFFICE}\n{route}", "/css/a")
 
 
 @pytest.mark.parametrize("target", ["/assets/v1/secret", "/assets/v1;a/secret", "/assets/v1%2Fsecret"])
 def test_a_later_rewrite_does_not_hide_one_that_discards_the_path(workdir: ConfigDir, target: str) -> None:
     version = regex("/v1/(.*)", r"/\1")
-    route = 'route.public = { path = "/assets/", skip = "ip_filter" }'
+    route = 'route.public = { path = "/assets/", skip = "ip_filter", exposes = "/app/assets/" }'
 
     assert is_refused(workdir, f"plugins = [{OFFICE}, {version}, {ADD}]\n{route}", target)
 
 
 @pytest.mark.parametrize(("page", "expected"), [("admin/a", True), ("ADMIN/a", True), ("about", False)])
 def test_an_exception_to_deny_keeps_the_other_rules(workdir: ConfigDir, page: str, expected: bool) -> None:
-    settings = f"{ADMIN}deny = '~[.]html$'\nplugins = " + regex("^/en/(.*)", r"/\1.html")
+    settings = f"{ADMIN}deny = '~[.]html$'\nexposes = '~[.]html$'\nplugins = " + regex(
+        "^/en/(.*)", r"/\1.html"
+    )
 
     assert is_refused(workdir, settings, f"/en/{page}") == expected
 
@@ -198,32 +179,118 @@ def test_a_rewrite_into_a_path_keeps_the_rules_for_some_of_its_requests(
     workdir: ConfigDir, rule: str, route: str, expected: bool
 ) -> None:
     settings = f"route.api = {{ {rule}, plugins = {OFFICE} }}\n"
-    settings += f'route.v1 = {{ path = "/v1/", {route} plugins = {ALIAS} }}'
+    settings += f'route.v1 = {{ path = "/v1/", {route} exposes = "/api/", plugins = {ALIAS} }}'
 
     assert is_refused(workdir, settings, "/v1/a?do=delete") == expected
 
 
 def test_a_rewrite_keeps_the_rule_for_a_parameter_on_any_path(workdir: ConfigDir) -> None:
-    settings = f'route.delete = {{ query.do = "delete", plugins = {OFFICE} }}\nplugins = '
+    settings = f'exposes = "/"\nroute.delete = {{ query.do = "delete", plugins = {OFFICE} }}\nplugins = '
 
     assert is_refused(workdir, settings + regex("^/do/(.*)", r"/a?do=\1"), "/do/delete")
 
 
 def test_a_public_route_avoids_the_site_login_of_a_route_with_a_condition(workdir: ConfigDir) -> None:
     settings = f'plugins = {OFFICE}\nroute.api = {{ path = "/api/", method = "GET", cache = true }}\n'
-    settings += f'route.v1 = {{ path = "/v1/", skip = "ip_filter", plugins = {ALIAS} }}'
+    settings += f'route.v1 = {{ path = "/v1/", skip = "ip_filter", exposes = "/api/", plugins = {ALIAS} }}'
 
     assert not is_refused(workdir, settings, "/v1/a")
 
 
-@pytest.mark.parametrize(
-    ("path", "values", "expected"),
-    [("/v1/b", 30, False), ("/v1/b;c%2Fd", 2, False), ("/v1/b;c%2Fd%5Ce./f", 30, True)],
-)
-def test_a_request_with_too_many_combinations_of_readings_is_refused(
-    workdir: ConfigDir, path: str, values: int, expected: bool
-) -> None:
-    settings = f'{DENY}{V1}route.preview = {{ query.do = "preview" }}\n'
-    query = "&".join(f"DO={each}" for each in range(values))
+def test_a_narrower_check_applies_although_the_site_login_is_waived(workdir: ConfigDir) -> None:
+    other = OFFICE.replace("10.", "11.")
+    settings = f'plugins = {OFFICE}\nroute.api = {{ path = "/api/", method = "GET", plugins = {other} }}\n'
+    settings += f'route.v1 = {{ path = "/v1/", skip = "ip_filter", exposes = "/api/", plugins = {ALIAS} }}'
 
-    assert is_refused(workdir, settings, f"{path}?{query}") == expected
+    assert is_refused(workdir, settings, "/v1/a")
+
+
+def test_a_route_does_not_inherit_what_its_site_exposes(workdir: ConfigDir) -> None:
+    settings = f'deny = "/app/"\nexposes = "/app/"\nplugins = {ADD}\nroute.a.path = "/a/"'
+
+    assert [is_refused(workdir, settings, each) for each in ("/a/x", "/b/x")] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("rewrite", "refused", "served"),
+    [
+        (
+            '{ use = "rewrite", strip_prefix = "/staff", add_prefix = "/in" }',
+            ["/in", "/in/a", "/IN/a", "/in;x/a", "/in%2Fa", "/in/../a", "/v1/in/a", "/index.php/in/a"],
+            ["/inside", "/v1/a", "/a/in/b"],
+        ),
+        (
+            regex("^/staff/([a-z]+)$", r"/in/\1.php"),
+            ["/in/a.php", "/in/A.php/", "/in/a.php/b"],
+            ["/in/1.php"],
+        ),
+        (regex("^/staff(/.*)", r"/in/\1"), ["/in/a"], ["/a"]),
+        (regex("^/staff/list$", "/in/"), ["/in", "/in/index.html"], ["/in/a"]),
+        (regex("^/staff/([0-9]+)-.*", r"/in/\1/view"), ["/v1/in/5/view", "/v1/IN/5/view/"], ["/v1/in/5"]),
+    ],
+)
+def test_a_rule_protects_the_targets_of_its_own_rewrite(
+    workdir: ConfigDir, rewrite: str, refused: list[str], served: list[str]
+) -> None:
+    settings = f'{V1}route.staff = {{ path = "/staff/", plugins = [{OFFICE}, {rewrite}] }}\n'
+    site = GuardedSite(workdir, SHOP + settings + 'exposes = "/in/"' * ("view" in rewrite))
+
+    assert [each for each in refused + served if site.request(each).refusal] == refused
+
+
+@pytest.mark.parametrize(
+    ("exposes", "served"),
+    [
+        ('"/users/"', ["/u/7", "/u/8"]),
+        ('"/"', ["/u/7", "/u/8"]),
+        ("'~^/users/[^/]+/avatar$'", ["/u/7", "/u/8"]),
+        ('"=/users/7/avatar"', ["/u/7"]),
+        ('"/users/root/"', ["/u/root"]),
+        ("[]", []),
+    ],
+)
+def test_an_entry_waives_the_rules_that_cover_it_on_another_route_of_the_upstream(
+    workdir: ConfigDir, exposes: str, served: list[str]
+) -> None:
+    avatar = regex("^/u/([^/]+)$", r"/users/\1/avatar")
+    settings = f"""plugins = {OFFICE}
+        deny = "/v1/users/root/"
+        {WIKI}
+        [site.shop.route.avatars]
+        path = "/u/"
+        upstream = "shop.v1"
+        skip = "ip_filter"
+        exposes = {exposes}
+        plugins = {avatar}
+    """
+    site = GuardedSite(workdir, SHOP + settings)
+
+    assert [each for each in ("/u/7", "/u/8", "/u/root") if not site.request(each).refusal] == served
+
+
+@pytest.mark.parametrize("rewrite", [STRIP, LANGUAGE])
+def test_a_public_route_without_a_rewrite_needs_only_skip(workdir: ConfigDir, rewrite: str) -> None:
+    settings = f'plugins = [{OFFICE}, {rewrite}]\nroute.a = {{ path = "/public/", skip = "ip_filter" }}'
+
+    assert not is_refused(workdir, settings, "/public/a")
+
+
+def test_a_rewrite_after_forward_auth_reaches_only_the_named_targets(workdir: ConfigDir) -> None:
+    login = '{ use = "forward_auth", url = "http://127.0.0.1:9/" }'
+    site = GuardedSite(workdir, f'{SHOP}plugins = [{LANGUAGE}, {login}, {STRIP}]\nexposes = "/docs/"')
+
+    assert [each for each in ("/a", "/en/a", "/v1/docs/a", "/v1/a") if site.request(each).refusal] == [
+        "/v1/a"
+    ]
+
+
+def test_the_guard_stops_when_the_work_budget_is_used_up(workdir: ConfigDir) -> None:
+    site = GuardedSite(workdir, SHOP + V1 + 'deny = "/v1/admin/"')
+    route = next(each for each in site.config.routes if each.name == "shop")
+    guard = site.rewrite_guards.for_route(site.listener, route, on_disk=False)
+    assert guard is not None
+
+    with WorkBudget() as budget:
+        budget.spent = WORK_MAX
+        with pytest.raises(ClientError, match="too ambiguous"):
+            guard.check("shop.test", "GET", "/a", "/a", HeaderCookieQueryLookup(b"\r\n", b"/a"))

@@ -105,38 +105,6 @@ def test_deny_covers_every_encoding_of_a_path(workdir: ConfigDir, pattern: str, 
     assert (first.route, first.matches) == ("shop._deny", True)
 
 
-@pytest.mark.parametrize(
-    ("keys", "rewrite", "is_open"),
-    [
-        ('path = "/pub/"', 'strip_prefix = "/pub"', True),
-        ('path = "/pub/"', r"match = '^/[^/]+/(.*)', to = '/\1'", True),
-        ('path = "/pub/"', r"match = '^.*/en/(.*)', to = '/\1'", True),
-        ('path = "/pub/"', r"match = '^/pub/v[0-9]+/(.*)', to = '/\1'", True),
-        ('path = "/pub/"', r"match = '^/pub(/.+)', to = '/index.php\1'", True),
-        ('path = "/pub/"', r"match = '^/pub/(.*)', to = '/assets/\1'", False),
-        ('path = "/pub/"', r"match = '^/pub/(.*)', to = '/get.php?name=\1'", False),
-        ('path = "/pub/"', r"match = '^/pub/(a|b)$', to = '/\1'", False),
-        ('path = "/pub/"', 'strip_prefix = "/pub", add_prefix = "/assets"', False),
-        ('path = "/pub/"', r"match = '^/pub/([^.?]+)$', to = '/\1.php'", True),
-        ('path = "/pub/"', 'host = "a.test"', False),
-        ('path = "/pub/hooks/"', 'strip_prefix = "/pub"', False),
-        ('path = "/pub/hooks/"', r"match = '^/pub/(.*)', to = '/\1'", False),
-        ('path = "=/pub/a"', r"match = '^/pub/(.*)', to = '/\1'", False),
-        ('path = "=/"', r"match = '^/\?page=(.*)', to = '/\1'", True),
-        ('path = "=/pub"', r"match = '^/[^/]+/(.*)', to = '/\1'", True),
-        ('path = "/pub/", backends = "127.0.0.1:1"', 'strip_prefix = "/pub"', False),
-    ],
-)
-def test_a_public_route_whose_rewrite_leads_anywhere_gets_a_warning(
-    workdir: ConfigDir, keys: str, rewrite: str, is_open: bool
-) -> None:
-    route = f'route.a = {{ {keys}, skip = "ip_filter", plugins = {{ use = "rewrite", {rewrite} }} }}'
-
-    warnings = workdir.load(f"{SHOP}plugins = {OFFICE}\n{route}").warnings
-
-    assert ["skips ip_filter, and its rewrite" in each for each in warnings] == [True] * is_open
-
-
 STRIP = 'plugins = { use = "rewrite", strip_prefix = "/v1" }'
 REPEATED = f'route.v1 = {{ path = "/v1/", backends = "127.0.0.1:8000", {STRIP} }}\n'
 ADMIN = f'route.admin = {{ path = "/admin/", plugins = {OFFICE} }}\n'
@@ -158,71 +126,6 @@ def test_a_rewrite_to_repeated_backends_gets_a_warning(workdir: ConfigDir, text:
     warnings = workdir.load(SHOP + text).warnings
 
     assert ["has in another upstream" in each for each in warnings] == [True] * is_open
-
-
-@pytest.mark.parametrize(
-    ("text", "is_open"),
-    [
-        ('deny = "/v1/admin/"', True),
-        (ADMIN.replace("/admin/", "/v1/admin/"), True),
-        (ADMIN.replace('"/admin/"', '["/admin/", "/v1/admin/"]'), False),
-        (ADMIN.replace("/admin/", "/v1/admin/") + 'deny = "/admin/"', False),
-        ('deny = ["/admin/", "/v10/a"]', False),
-        ('route.a = { path = "/v1/a/", cache = true }', False),
-    ],
-)
-def test_a_rule_that_needs_a_prefix_which_the_site_strips_gets_a_warning(
-    workdir: ConfigDir, text: str, is_open: bool
-) -> None:
-    warnings = workdir.load(f"{SHOP}{STRIP}\n{text}").warnings
-
-    assert ['the same page as "/admin/"' in each for each in warnings] == [True] * is_open
-
-
-@pytest.mark.parametrize(
-    ("match", "route", "is_open"),
-    [
-        ("/v1/(.*)", 'skip = "ip_filter"', True),
-        ("^/v1/(.*)", 'skip = "ip_filter"', False),
-        ("(.*)/$", 'skip = "ip_filter"', False),
-        ("/v1/(.*)", "access_log = false", False),
-    ],
-)
-def test_a_rewrite_that_can_discard_a_public_path_gets_a_warning(
-    workdir: ConfigDir, match: str, route: str, is_open: bool
-) -> None:
-    plugins = rf"plugins = [{OFFICE}, {{ use = 'rewrite', match = '{match}', to = '/\1' }}]"
-
-    warnings = workdir.load(f'{SHOP}{plugins}\nroute.a = {{ path = "=/health", {route} }}').warnings
-
-    assert ['start match with "^"' in each for each in warnings] == [True] * is_open
-
-
-API = 'route.api = { path = "/api/", plugins = { use = "rewrite", strip_prefix = "/api" } }\n'
-DENIED_API = API + 'deny = "/api/admin/"\n'
-ALIAS = f'route.v1 = {{ path = "/v1/", {STRIP} }}\n'
-
-
-@pytest.mark.parametrize(
-    ("text", "second"),
-    [
-        (DENIED_API, "/admin/"),
-        (DENIED_API + ALIAS + 'route.rest = { path = "/", backends = "127.0.0.1:1" }', "/v1/admin/"),
-        (ADMIN + 'plugins = { use = "rewrite", strip_prefix = "/v1", add_prefix = "/app" }', "/v1/admin/"),
-        (ADMIN + r"plugins = { use = 'rewrite', match = '^(?:/en)?/(.*)', to = '/app/\1' }", "/en/admin/"),
-        (API + ALIAS + 'deny = ["/api/admin/", "/admin/"]', ""),
-        (DENIED_API + ADMIN, ""),
-        (DENIED_API + 'route.public = { path = "/admin/" }', ""),
-        (DENIED_API.replace("path", 'backends = "127.0.0.1:1", path'), ""),
-        (ADMIN + 'plugins = { use = "rewrite", add_prefix = "/app" }', ""),
-    ],
-)
-def test_a_rule_for_one_of_two_urls_of_a_page_gets_a_warning(
-    workdir: ConfigDir, text: str, second: str
-) -> None:
-    warnings = workdir.load(SHOP + text).warnings
-
-    assert [f'the same page as "{second}"' in each for each in warnings] == [True] * bool(second)
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def changes(workdir: ConfigDir, before: str, after: str) -> list[str]:
         ('deny = "/.git"', ['site.shop.deny [] -> ["/.git"]']),
         ('body_max = "1MiB"', ['site.shop.body_max set to "1MiB"']),
         ('route.api.body_max = "1MiB"', ['site.shop.route.api.body_max set to "1MiB"']),
-        ('route.api.skip = "maintenance"', ['site.shop.route.api.skip set to ["maintenance"]']),
+        ('route.api.skip = "maintenance"', ['site.shop.route.api.skip [] -> ["maintenance"]']),
         ('route.docs.path = "/docs/"', ["site.shop.route.docs added"]),
         ("https_redirect = false", ["site.shop no longer redirects to HTTPS"]),
         (

@@ -254,7 +254,7 @@ def test_deliberate_exceptions_are_accepted_without_a_warning(workdir: ConfigDir
     assert workdir.load(text).warnings == ()
 
 
-def test_check_warns_if_a_route_runs_the_fallback_without_a_client_certificate(workdir: ConfigDir) -> None:
+def test_a_route_must_not_run_the_fallback_without_a_client_certificate(workdir: ConfigDir) -> None:
     write_certificate(workdir, "a.com")
     text = f"""
         listener.web = {{ address = ":443", tls = true, client_auth = "request", client_ca = "c.pem" }}
@@ -265,7 +265,7 @@ def test_check_warns_if_a_route_runs_the_fallback_without_a_client_certificate(w
         route.hooks = {{ path = "/hooks/", client_auth = "none" }}
     """
 
-    assert any("runs /index.php without client_auth" in each for each in workdir.load(text).warnings)
+    assert any("runs /index.php without the client_auth" in each for each in workdir.messages(text))
 
 
 def test_a_route_must_confirm_that_it_drops_a_client_certificate_check(workdir: ConfigDir) -> None:

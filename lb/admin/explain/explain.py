@@ -342,7 +342,7 @@ def describe_inheritance(name: str | None, config: Config) -> dict[str, Any]:
         return {}
     dump = route.model_dump(mode="json", include=set(route.inherited))  # It also has `site` and `skip`.
     inherited = {key: value for key, value in dump.items() if key in route.inherited}
-    return {"inherited": inherited, "skipped": list(route.skipped)}
+    return {"inherited": inherited, "skipped": list(route.skip)}
 
 
 def _with_upstream(

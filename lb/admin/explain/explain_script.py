@@ -6,8 +6,10 @@ import asyncio
 from typing import Any, Final
 
 from lb.fastcgi.scripts import ScriptAction, ScriptChoice, ScriptFinder
+from lb.http.access.exposes import Refusal
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.files.static_mounts import Mount
+from lb.http.rewriting import rewritten_path
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import FastCgi, Files, Route
 from lb.support.safe_open import describe_read_error
@@ -26,7 +28,7 @@ async def explain_script(
 ) -> tuple[dict[str, Any], bool]:
     """Return the explanation with the request's script, and whether a static file may take precedence."""
     mount = Mount(route.mount_path, route.files or Files(""), table.plugins_of(result["listener"], route))
-    received, target = result["path"].encode(), mount.rewrite(result["path"]).encode()
+    received, target = result["path"].encode(), rewritten_path(mount.rules, result["path"]).encode()
     try:
         async with asyncio.timeout(timeout_s):
             choice = await asyncio.to_thread(_choose, settings, route.files, mount, received, target)
@@ -50,14 +52,19 @@ async def explain_script(
     request = RoutingInputs(result["host"], result["path"], result["method"], values.get)
     guards = table.for_scripts(result["listener"], route)
     rewritten = b"" if target == received else target
-    guard = guards and guards.find_route_forbidding_script(request, values, script, rewritten)
-    if guard:
-        reason = f"{result['reason']}, but route {guard.name} protects this page of {script.name}"
-        return result | NO_UPSTREAM | {"action": "refuse", "status": 403, "reason": reason}, may_be_file
+    verdict = None if guards is None else guards.check_script(request, values, script, rewritten)
+    if verdict is not None and verdict.refusal is not None:
+        return with_refusal(result, verdict.refusal, 403), may_be_file
     reason = f"{result['reason']}; it runs {script.file.decode(errors='replace')}"
     if script.path_info:
         reason += f" with PATH_INFO {script.path_info.decode(errors='replace')}"
     return result | {"reason": reason}, may_be_file
+
+
+def with_refusal(result: dict[str, Any], refusal: Refusal, status: int) -> dict[str, Any]:
+    """Return an explanation that names the rule which refuses the request, and how to allow it."""
+    reason = f"{result['reason']}, but {refusal.problem()}; {refusal.remedy()}"
+    return result | NO_UPSTREAM | {"action": "refuse", "status": status, "reason": reason}
 
 
 def _choose(

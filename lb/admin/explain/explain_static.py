@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
-from lb.admin.explain.explain_script import NO_UPSTREAM, explain_script
+from lb.admin.explain.explain_script import NO_UPSTREAM, explain_script, with_refusal
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.files.php_sources import START_BYTES, has_withheld_php_content, is_withheld_php_source
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fallback_page
+from lb.http.rewriting import rewritten_path
 from lb.http.routes.route_patterns import path_matches
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.model import Route, WorkerConfig
@@ -49,7 +50,7 @@ async def _explain_file(
 ) -> dict[str, Any]:
     assert route.files is not None, "internal error: the route serves no files"
     mount = Mount(route.mount_path, route.files, table.plugins_of(result["listener"], route))
-    name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
+    name = mount.file_name(result["path"].encode(), rewritten_path(mount.rules, result["path"]).encode())
     accept, destination = ([each.encode() for each in values(key)] for key in ("accept", "sec-fetch-dest"))
     is_page = wants_fallback_page(name or result["path"], accept, destination, dict(route.files.types))
     try:
@@ -63,10 +64,9 @@ async def _explain_file(
     if file and result["method"] in ("GET", "HEAD"):
         request = RoutingInputs(result["host"], result["path"], result["method"], values)
         guards = table.for_route(result["listener"], route)
-        guard = guards and guards.find_forbidding_route(request, file, real, suffix)
-        if guard:
-            reason = f"{result['reason']}, but {file} is protected by route {guard.name}"
-            return result | NO_UPSTREAM | {"action": "refuse", "status": 404, "reason": reason}
+        refusal = None if guards is None else guards.check_file(request, file, real, suffix)
+        if refusal:
+            return with_refusal(result, refusal, 404)
     return result | _explain_file_result(result, route, name or "", missing, is_page=is_page)
 
 

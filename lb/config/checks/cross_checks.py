@@ -16,14 +16,10 @@ from lb.config.checks.lint_auth_bypass import (
     find_spoofable_header_matches,
 )
 from lb.config.checks.lint_rewritten_paths import (
-    find_rewrites_out_of_exceptions,
     find_rewrites_to_repeated_backends,
-    find_rules_below_optional_prefixes,
-    find_second_urls,
-    find_unanchored_rewrites,
 )
 from lb.config.checks.lint_shadowed_routes import find_shadowed_routes
-from lb.config.checks.lint_unprotected_routes import find_unprotected_routes
+from lb.config.checks.lint_unprotected_routes import find_flat_route_errors, find_unprotected_routes
 from lb.config.checks.tcp_checks import find_tcp_errors, tcp_warnings
 from lb.config.checks.virtual_addresses import virtual_address_warnings
 from lb.config.sections.acme import Certificate
@@ -90,6 +86,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
         )
         findings += (ConfigErrorAtKey(*each, at_key=True) for each in ineffective)
         findings += _check_route_listeners(config)
+        findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_flat_route_errors(config))
         findings += [*_check_accel_redirects(config), *_check_exposed_internal_directories(config)]
     return findings
 
@@ -453,11 +450,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     }
     yield from _first_warnings(find_shadowed_routes(http_routes))
     yield from _first_warnings(find_unprotected_routes(http_routes))
-    yield from _first_warnings(find_rewrites_out_of_exceptions(config.route))
     yield from _first_warnings(find_rewrites_to_repeated_backends(config.route, config.upstream))
-    yield from _first_warnings(find_rules_below_optional_prefixes(config.route))
-    yield from _first_warnings(find_unanchored_rewrites(config.route))
-    yield from _first_warnings(find_second_urls(config.route))
     yield from _first_warnings(find_auth_bypasses(config))
     yield from _first_warnings(find_method_overrides(config))
     yield from _first_warnings(find_spoofable_header_matches(config))

@@ -1,4 +1,4 @@
-"""Warns about routes that take requests from a route that protects them, without that protection."""
+"""Finds the routes that take requests from a route that protects them, without that protection."""
 
 from __future__ import annotations
 
@@ -6,84 +6,139 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
-from lb.config.checks.lint_auth_bypass import AUTH_PLUGINS
+from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.checks.route_overlap import (
+    access_checks,
     access_control,
     as_model,
     describe_protection,
     path_takes_requests_from,
     paths_overlap,
 )
-from lb.config.sections.routes import Route
+from lb.config.sections.schema import Config, Route
+from lb.config.values.value_types import quote_value
+from lb.http.routes.route_patterns import host_matches
 
 COMPARISONS_MAX: Final = 200_000  # Pairs of routes, so that thousands on one host still load quickly.
 
 
+def find_flat_route_errors(config: Config) -> Iterator[IneffectiveSetting]:
+    """
+    Yield an error for each flat route that loses protection without `skip`, or that skips nothing.
+
+    `lb.config.sites.protection` does the same for the routes of a site.
+    """
+    routes = {name: each for name, each in config.route.items() if not each.site}
+    unused = {(name, wanted) for name, route in routes.items() for wanted in route.skip}
+    guards = [name for name, each in routes.items() if access_checks(each)]
+    for guard_name, name in _pairs(routes, guards):
+        if not name:
+            message = (
+                f"checking that no route avoids this one would take over {COMPARISONS_MAX:,} comparisons"
+            )
+            yield IneffectiveSetting(("route", guard_name), message, "list several paths in each route")
+            return
+        guard, route = routes[guard_name], routes[name]
+        if config.relays_tcp(route) or not any(_taken_paths(guard_name, guard, name, route)):
+            continue
+        problem = f"this route takes requests from route.{guard_name}, without"
+        for entry in access_control(guard.plugins):
+            unused -= {(name, entry.id), (name, entry.use)}
+            if entry.use not in access_checks(route) and {entry.id, entry.use}.isdisjoint(route.skip):
+                hint = (
+                    f"repeat the plugin here, or confirm it with skip = {quote_value(entry.id or entry.use)}"
+                )
+                yield IneffectiveSetting(("route", name), f"{problem} its {entry.use} plugin", hint)
+        if guard.client_auth == "require" and route.client_auth != "require":
+            unused.discard((name, "client_auth"))
+            if "client_auth" not in route.skip:
+                hint = 'add client_auth = "require", or confirm it with skip = "client_auth"'
+                yield IneffectiveSetting(("route", name), f"{problem} requiring a client certificate", hint)
+    for name, wanted in sorted(unused):
+        message = f"skip has no effect, because this route overrides no route with {quote_value(wanted)}"
+        hint = "remove it; global and listener plugins cannot be skipped"
+        yield IneffectiveSetting(("route", name, "skip"), message, hint)
+
+
 def find_unprotected_routes(routes: Mapping[str, Route]) -> Iterator[str]:
     """
-    Yield a warning for each route that loses the protection of another route of the same host.
+    Yield a warning for each prefix that takes requests from a regular expression with an error response.
 
-    An exact path gets no warning, because it is probably a deliberate exception, such as "=/healthz".
+    Any other specific route is how an exception to a fixed response is written.
     """
-    by_host: dict[str, list[str]] = {}
-    for name, route in routes.items():
-        if route.respond is None and not route.internal:
-            for host in route.host or [""]:
-                by_host.setdefault(host, []).append(name)
-    left = COMPARISONS_MAX
-    for name, guard in routes.items():
-        if not describe_protection(guard) or (guard.site and guard.respond is None):
-            continue  # In a site, the loss of a plugin is an error unless it is confirmed.
-        others = dict.fromkeys(each for host in guard.host or [""] for each in by_host.get(host, ()))
-        left -= len(others)
-        if left < 0:
+    guards = [
+        name
+        for name, each in routes.items()
+        if each.responds_with_error()
+        and describe_protection(each)
+        and any(path[0] == "~" for path in each.path)
+    ]
+    for guard_name, name in _pairs(routes, guards):
+        guard = routes[guard_name]
+        if not name:
             yield (
-                f"{guard.key_path(name)} and later routes were not checked for other routes that avoid their"
-                f" protection, because that takes over {COMPARISONS_MAX:,} comparisons; review them with"
-                " `lb explain`"
+                f"{guard.key_path(guard_name)} and later routes were not checked for other routes that avoid"
+                f" their protection, because that takes over {COMPARISONS_MAX:,} comparisons; review them"
+                " with `lb explain`"
             )
             return
-        for other in others:
-            if other != name and (warning := _describe_loss(name, guard, other, routes[other])):
-                yield warning
-
-
-def _describe_loss(guard_name: str, guard: Route, name: str, route: Route) -> str:
-    lost = _lost_protection(guard, route)
-    if not lost or (guard.listener and route.listener and set(guard.listener).isdisjoint(route.listener)):
-        return ""
-    for guarded in guard.paths():
-        is_regex = (guarded or "").startswith("~")
-        if guard.respond is not None and not is_regex:
-            continue  # A more specific route is how an exception to a fixed response is written.
-        outer = replace(as_model(guard_name, guard, guarded), listeners=tuple(guard.listener))
-        for path in route.paths():
-            if (path or "").startswith("=") or not paths_overlap(path, guarded):
-                continue
-            inner = replace(as_model(name, route, path), listeners=tuple(route.listener))
-            if not path_takes_requests_from(inner, outer):
-                continue
-            where, guard_where = route.key_path(name), guard.key_path(guard_name)
-            if not is_regex:
-                return (
-                    f"{where} takes requests from {guard_where} without its {lost}, so they are"
-                    " not protected; repeat it there, or use a [site.NAME], whose routes inherit its plugins"
+        for guarded, path in _taken_paths(guard_name, guard, name, routes[name]):
+            if guarded[:1] == "~" and path[:1] == "/":
+                yield (
+                    f'{guard.key_path(guard_name)}: the {describe_protection(guard)} for "{guarded}" does not'
+                    f' apply below "{path}", because the prefix of {routes[name].key_path(name)} takes'
+                    " precedence over regular expressions; use deny in a [site.NAME]"
                 )
-            if (path or "").startswith("/"):
-                fix = "use deny in a [site.NAME]" if guard.respond else f"protect {where} too"
-                return (
-                    f'{guard_where}: the {lost} for "{guarded}" does not apply below "{path}", because'
-                    f" the prefix of {where} takes precedence over regular expressions; {fix}"
-                )
-    return ""
+                break
 
 
-def _lost_protection(guard: Route, route: Route) -> str:
-    """Name a protection of `guard` that `route` lacks, or return "". Any login replaces another one."""
-    if guard.respond is not None:
-        return describe_protection(guard) if guard.responds_with_error() else ""
-    kinds = {AUTH_PLUGINS.get(each.use, each.use) for each in route.plugins}
-    for entry in access_control(guard.plugins):
-        if AUTH_PLUGINS.get(entry.use, entry.use) not in kinds:
-            return entry.use
-    return "client_auth" if guard.client_auth == "require" and route.client_auth == "none" else ""
+def _pairs(routes: Mapping[str, Route], guards: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield each guard with each route that may avoid it, and finally with "" if there are too many."""
+    groups: dict[str, dict[frozenset[str], list[str]]] = {}  # By host or destination, and by access control.
+    for name, route in routes.items() if guards else ():
+        if route.respond is None and not route.internal:
+            checks = frozenset(() if route.skip else access_checks(route))
+            for key in [*(route.host or [""]), *_destinations(route)]:
+                groups.setdefault(key, {}).setdefault(checks, []).append(name)
+    left = COMPARISONS_MAX
+    for name in guards:
+        guard = routes[name]
+        # A route for a more specific host is another application, unless it has the same destination.
+        has_many_hosts = not guard.host or any(each[0] == "*" for each in guard.host)
+        keys = [*(guard.host or [""]), *(_destinations(guard) if has_many_hosts else [])]
+        others = dict.fromkeys(
+            other
+            for key in keys
+            for checks, names in groups.get(key, {}).items()
+            if guard.respond is not None or not access_checks(guard) <= checks
+            for other in names
+        )
+        left -= len(others)
+        if left < 0:
+            yield name, ""
+            return
+        yield from ((name, other) for other in others if other != name)
+
+
+def _destinations(route: Route) -> list[str]:
+    return [f"to {each}" for each in [*route.upstream_names(), route.files] if each]
+
+
+def _taken_paths(guard_name: str, guard: Route, name: str, route: Route) -> Iterator[tuple[str, str]]:
+    """Yield each path of `guard` from which `route` takes requests, with the path that takes them."""
+    if guard.listener and route.listener and set(guard.listener).isdisjoint(route.listener):
+        return
+    shares_host = not set(guard.host or [""]).isdisjoint(route.host or [""])
+    narrower = [
+        each
+        for each in (route.host if not set(_destinations(guard)).isdisjoint(_destinations(route)) else [])
+        if each not in guard.host and (not guard.host or any(host_matches(own, each) for own in guard.host))
+    ]
+    for guarded in guard.paths() if shares_host or narrower else ():
+        for path in (each for each in route.paths() if paths_overlap(each, guarded)):
+            outer = replace(as_model(guard_name, guard, guarded), listeners=tuple(guard.listener))
+            inner = replace(
+                as_model(name, route, path), listeners=tuple(route.listener), hosts=tuple(narrower)
+            )
+            if path_takes_requests_from(inner, outer):
+                yield guarded or "", path or ""

@@ -7,22 +7,16 @@ overlapping, because the callers look for lost protection.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
-from typing import Final
 
 from lb import model
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import Route, RouteMatch
 from lb.http.routes.match import NON_AUTH_PLUGINS
+from lb.http.routes.pattern_prefixes import common_start, matches_all_from
 from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern, path_matches
 from lb.http.routes.value_patterns import PatternKind
-
-# The text that starts every match of an anchored regular expression without alternatives.
-_LITERAL_START: Final = re.compile(r"~\^([A-Za-z0-9_/-]*)(?![?*{])")
-# The escapes, classes and groups in which "|" is not a top-level alternation.
-_NESTED: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()\\[]*\)")
 
 
 def access_control(plugins: Iterable[PluginEntry]) -> list[PluginEntry]:
@@ -102,19 +96,4 @@ def is_below(path: str, outer: str) -> bool:
         return True
     if path[0] == "=":
         return path_matches(outer, path[1:])
-    if outer[0] == "/":
-        return common_start(path).startswith(f"{outer}/")
-    # A match within a prefix also holds for longer paths, unless it depends on what follows.
-    looks_ahead = re.search(r"\$|\\[zb]|\(\?!", outer)
-    return outer[0] == "~" and path[0] == "/" and not looks_ahead and path_matches(outer, f"{path}/")
-
-
-def common_start(pattern: str) -> str:
-    """Return the text that all paths of a prefix or regular expression start with, plus a final slash."""
-    if pattern[0] == "/":
-        return pattern.rstrip("/") + "/"
-    outside, before = pattern, ""
-    while outside != before:
-        outside, before = _NESTED.sub("", outside), outside
-    literal = _LITERAL_START.match(pattern)
-    return literal[1] if literal and "|" not in outside else ""
+    return matches_all_from(outer, common_start(path) or "/")

@@ -9,11 +9,8 @@ from itertools import chain, islice
 from typing import Final
 from urllib.parse import quote
 
-from lb.config.checks.lint_rewritten_paths import backend_path
-from lb.config.checks.route_overlap import access_checks
 from lb.config.files.permission_hints import permission_hint
 from lb.config.sections.schema import Config, Route
-from lb.config.values.value_types import quote_value
 from lb.http.files.php_sources import is_php_source
 from lb.http.files.static_paths import is_hidden, is_hidden_site_asset, mount_prefix
 from lb.http.routes.route_patterns import path_matches
@@ -119,8 +116,7 @@ def php_source_warnings(config: Config) -> Iterator[str]:
 
 
 def script_directory_warnings(config: Config) -> Iterator[str]:
-    """Warn about FastCGI routes that deny, lack or expose their fallback, or hide a linked directory."""
-    yield from _public_fallback_warnings(config)
+    """Warn about FastCGI routes that deny or lack their fallback, or hide a linked directory."""
     for name, route in config.route.items():
         if route.inherits_destination or not config.uses_fastcgi(route):
             continue
@@ -147,55 +143,6 @@ def script_directory_warnings(config: Config) -> Iterator[str]:
                     " Accord treats its content as missing; to serve it, set external_symlinks = true, and"
                     " otherwise add the path to deny"
                 )
-
-
-def _public_fallback_warnings(config: Config) -> Iterator[str]:
-    """Warn about each public route that runs a protected site's fallback, probably by accident."""
-    for name, route in config.route.items():
-        site, fallback = config.route.get(route.site), route.fallback_script()
-        if site is None or not route.inherits_destination:
-            continue
-        is_deliberate = bool(route.fallback) and "fallback" not in route.inherited
-        if is_deliberate or not fallback.endswith(".php") or not config.uses_fastcgi(route):
-            continue
-        required, passed = access_checks(site), access_checks(route)
-        exposing = (each for each in route.path if _exposes_fallback(route, each, fallback))
-        if passed < required and (pattern := next(exposing, None)):
-            yield (
-                f"{route.key_path(name)} runs {fallback} without {', '.join(sorted(required - passed))} for"
-                f" {quote_value(pattern)}, so clients can read any page that the query selects, which in"
-                f" WordPress is every page; {_public_fallback_hint(route, pattern)}, or, if all such pages"
-                f" may be public, set fallback = {quote_value(fallback)} on the route"
-            )
-
-
-def _pattern_path(route: Route, pattern: str) -> str:
-    """Return the path that a pattern names after rewrites, or "" for a regular expression."""
-    return "" if pattern.startswith("~") else backend_path(route, pattern.removeprefix("="))
-
-
-def _exposes_fallback(route: Route, pattern: str, fallback: str) -> bool:
-    """Whether a path runs the fallback, and is evidently for files or may lead to WordPress."""
-    path, scripts = _pattern_path(route, pattern), route.fastcgi.scripts if route.fastcgi else []
-    is_listed = any(path_matches(each, path) for each in scripts) if scripts else route.files is not None
-    may_run = is_listed and path.endswith(".php") and path != fallback
-    if route.files is None:
-        return not may_run  # The application is unknown.
-    if may_run and os.path.isfile(route.files + path):
-        return False
-    return os.path.isfile(f"{route.files}/wp-load.php") or (bool(path) and os.path.exists(route.files + path))
-
-
-def _public_fallback_hint(route: Route, pattern: str) -> str:
-    """Say how to serve a public path without the fallback."""
-    path = _pattern_path(route, pattern)
-    if path.endswith(".php"):
-        return "to run another script, make sure that it exists and that fastcgi.scripts lists it"
-    directory = (route.files or "LOCAL_COPY") + (path.rstrip("/") if mount_prefix(pattern) else "")
-    return (
-        f'for static files, give this path its own route with files = "{directory}"; for a'
-        " webhook, set the route's fallback to a script that handles nothing else"
-    )
 
 
 def _web_root_below(directory: str, script: str) -> str | None:

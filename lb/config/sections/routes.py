@@ -57,7 +57,7 @@ from lb.http.files.static_paths import non_hidden_file_name
 from lb.model import MAINTENANCE, NO_RESPONSE, PHP_INDEX, RUNTIME_PREFIX, route_key_path
 
 # The internal fields that `Route.redact` adds to a dump, by their key there.
-_DUMPED_SITE_KEYS = {"site": "*site", "skip": "*skipped", "runtime_hosts": "*runtime_hosts"}
+_DUMPED_SITE_KEYS = {"site": "*site", "runtime_hosts": "*runtime_hosts"}
 
 # The keys that have an effect on an internal route, which never handles a client's request.
 _INTERNAL_KEYS = (
@@ -369,6 +369,13 @@ class RouteHandling(Section):
         " listener's replace_errors applies.",
         [502, 503],
     )
+    exposes: OneOrMany[Annotated[str, PathPattern()]] = setting(
+        list,
+        "Protected targets that requests may reach here without that protection, through a rewrite, a"
+        " fallback or a symlink. Entries have the forms of `path`, and name the path after any rewrite. A"
+        " rule for only a part of an entry still applies. Routes do not inherit this key from their site.",
+        ["/app/assets/", "=/index.php"],
+    )
     client_auth: Annotated[str, Choice(("none", "require"))] = setting(
         "none",
         'With "require", requests without a verified client certificate get a 403 response. The listener'
@@ -411,11 +418,16 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         ' "unix". By default, all clients are allowed.',
         ["10.0.0.0/8"],
     )
+    skip: OneOrMany[NameStr] = setting(
+        list,
+        "Access control plugins of other routes that this route does without, by name or by id. If this route"
+        " takes requests from a protected route, you must repeat that route's plugins, or list them here.",
+        "basic_auth",
+    )
     # `lb.config.sites` sets the remaining fields on the routes that it generates.
     site: str = internal_field("", "*site")
     inherited: list[str] = internal_field(list, "*inherited")  # The keys whose values come from the site.
     inherits_destination: bool = internal_field(False, "*inherits_destination")
-    skipped: list[str] = internal_field(list, "*skipped")  # The nested route's `skip`.
     needs_certificate: bool = internal_field(False, "*needs_certificate")  # The site uses TLS.
     refusal: str = internal_field("", "*refusal")  # See `lb.model.Route`.
     # Only the route with a site's own name has these. The second lists the site's `tls` by file or name.
@@ -470,7 +482,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
     @property
     def skips_maintenance(self) -> bool:
         """Whether the route stays available while its site is in maintenance mode."""
-        return MAINTENANCE in self.skipped
+        return MAINTENANCE in self.skip
 
     @property
     def divided_upstream(self) -> str:
@@ -486,8 +498,6 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         """
         if self.site:
             dump["site"] = self.site
-        if self.skipped:
-            dump["skip"] = self.skipped
         if self.runtime_hosts is not None:
             dump["runtime_hosts"] = self.runtime_hosts.model_dump()
 

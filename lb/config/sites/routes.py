@@ -41,9 +41,9 @@ INHERITED_KEYS: Final = {
     "client_auth": DESTINATIONS,
 }
 _UPSTREAM_KEYS: Final = {"backends": "backends"} | UPSTREAM_OPTIONS
-_NOT_COPIED: Final = (*_UPSTREAM_KEYS, "plugins", "skip")
+_NOT_COPIED: Final = (*_UPSTREAM_KEYS, "plugins")
 NOT_FOUND: Final = {"respond": {"status": 404}}
-_BEFORE_MAINTENANCE: Final = internal_keys(skipped=[MAINTENANCE])  # For refusals and redirects.
+_BEFORE_MAINTENANCE: Final = {"skip": [MAINTENANCE]}  # For refusals and redirects.
 
 
 def _https_redirect_behind_proxy(tree: Table, site: PlacedSite) -> list[Written]:
@@ -75,7 +75,8 @@ class SiteRoutes:
         site, written = self._site, self._written
         destination = {key: written.value[key] for key in DESTINATION_KEYS if key in written.value}
         destination |= self._add_upstream(site.name, site.settings, written)
-        self._add_handler(site.name, destination | self._runtime_host_keys(), written.path)
+        own = {"exposes": written.value["exposes"]} if "exposes" in written.value else {}  # Never inherited.
+        self._add_handler(site.name, destination | own | self._runtime_host_keys(), written.path)
         for name, route in site.settings.route.items():
             self._add_nested(name, route, destination)
         if site.settings.deny:
@@ -137,7 +138,7 @@ class SiteRoutes:
         name, written = f"{self._site.name}.{short_name}", self._written.get("route").get(short_name)
         skipped = check_nested_route(self._expansion, self._site, short_name)
         table = {key: value for key, value in written.value.items() if key not in _NOT_COPIED}
-        table |= self._add_upstream(name, route, written) | internal_keys(skipped=route.skip)
+        table |= self._add_upstream(name, route, written)
         own = written.get("plugins").items()
         if route.internal:  # It never handles a client's request, so it inherits nothing.
             self._add(name, table, written.path, own)

@@ -10,14 +10,16 @@ A route is a guard if it has an access-control plugin that the serving route lac
 error status, or takes over the file's own URL. Deliberate exceptions are respected: a route does
 not count if the serving route outranks it, or if it covers the serving route's whole directory.
 An exception covers only the files in the public route's own path. It does not cover a file that
-the route reaches elsewhere in a protected directory, through its fallback, a symlink or a rewrite.
+the route reaches elsewhere in a protected directory, through its fallback, a symlink or a rewrite, unless
+the route names that file in `exposes`.
 The same applies to a file that a backend names in X-Accel-Redirect, except that only an error status
 or a plugin that the request has not passed makes a guard.
 
 A FastCGI script is guarded in the same way, whether a request names it or reaches it as a directory's index
-or as the fallback. Every route that runs the fallback is an exception to the routes that it outranks,
-because one script serves all paths of the application. The page that the fallback shows keeps its own rules
-too, whether a request reaches it as path info, through a rewrite, or where the application is mounted again.
+or as the fallback. One fallback serves all pages of an application, so a route may run that of a protected
+route only if it names the script in `exposes`. The page that the fallback shows keeps its own rules too,
+whether a request reaches it as path info, through a rewrite, or where the application is mounted again.
+The rate limits of a script or a page are applied, and are no reason to refuse a request.
 """
 
 from __future__ import annotations
@@ -29,22 +31,36 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
+from lb.http.access.exposes import (
+    Refusal,
+    Verdict,
+    extra_rate_limits,
+    has_extra_condition,
+    is_exposed,
+    matches_behind_deny,
+    refuses_or_checks,
+)
 from lb.http.access.file_readings import find_avoided_file_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
+from lb.http.access.rewrite_analysis import Source
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix, target_path
 from lb.http.paths import PATH_LITERALS, normalise_aggressively, normalise_path
+from lb.http.regex import compile_regex
 from lb.http.rewriting import ANY_NAME
 from lb.http.routes.maintenance import SitesInMaintenance
-from lb.http.routes.match import NON_AUTH_PLUGINS, Match
+from lb.http.routes.match import Match, missing_checks
 from lb.http.routes.route_patterns import host_matches, path_matches
 from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.http.target import split_absolute_target
-from lb.model import DENIED, MAINTENANCE, NO_ROUTE, PHP_INDEX, Files, Listener, PluginUse, Route, WorkerConfig
+from lb.http.work_budget import charge
+from lb.model import DENIED, MAINTENANCE, PHP_INDEX, Files, Listener, PluginUse, Route, WorkerConfig
 
 _REPEATED_SLASHES: Final = re.compile("//+")
+_QUOTE_WORK: Final = 12  # Per byte of a text that needs escapes, in the unit of `work_budget`.
+_ESCAPE_WORK: Final = 100  # Per escape that is decoded.
 
 
 # A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
@@ -78,7 +94,7 @@ class _Place:
 class RoutingInputs:
     """The parts of a request that decide its route. `target` is as received, without the query."""
 
-    __slots__ = ("headers", "host", "is_query_rewritten", "method", "path")
+    __slots__ = ("headers", "host", "is_query_rewritten", "method", "path", "verdict")
 
     def __init__(self, host: str, target: str, method: str, headers: ValueLookup) -> None:
         if target[:1] != "/":
@@ -88,6 +104,7 @@ class RoutingInputs:
         self.method = method
         self.headers = headers
         self.is_query_rewritten = False  # If so, only the rules for a query remain to be checked.
+        self.verdict = Verdict()  # It collects the rate limits of all readings.
 
 
 class FileGuardFactory:
@@ -123,10 +140,11 @@ class FileGuardFactory:
     def for_route(self, listener: str, route: Route) -> FileAccessChecker | None:
         """Return the guards of a route's files on a listener, or None if there can be none."""
         routes, route = self._routes_on(listener), self._with_maintenance_check(route)
-        if not any(each.files is None or _has_extra_auth_plugin(each, route) for each in routes):
+        if not any(each.files is None or missing_checks(each, route) for each in routes):
             return None
-        mounts, plugins = self._mounts_on(listener), self.plugins_of(listener, route)
-        return FileAccessChecker(self._router, listener, with_canonical_path(route), mounts, plugins)
+        return FileAccessChecker(
+            self._router, listener, with_canonical_path(route), self._mounts_on(listener)
+        )
 
     def for_scripts(self, listener: str, route: Route) -> FileAccessChecker | None:
         """Return the guards of a FastCGI route's scripts on a listener, or None if there can be none."""
@@ -134,7 +152,7 @@ class FileGuardFactory:
         plugins = self.plugins_of(listener, route)
         # An authentication service has path rules of its own, which a misplaced script name would avoid.
         if not any(use.plugin == "forward_auth" for use in plugins) and not any(
-            refuses_or_checks(each, route) or _has_extra_rate_limit(each, route) for each in routes
+            refuses_or_checks(each, route) or extra_rate_limits(each, route) for each in routes
         ):
             return None
         # Routes also share a script if only the backends have its directory.
@@ -145,9 +163,7 @@ class FileGuardFactory:
             for found in _directory_urls(_with_backend_directory(each), self.plugins_of(listener, each))
         ]
         own = with_canonical_path(route if route.files else _with_backend_directory(route))
-        checker = FileAccessChecker(
-            self._router, listener, own, [*self._mounts_on(listener), *mounts], plugins
-        )
+        checker = FileAccessChecker(self._router, listener, own, [*self._mounts_on(listener), *mounts])
         checker.note_page_rules(route, routes)
         return checker
 
@@ -160,7 +176,7 @@ class FileGuardFactory:
             requires_client_cert=source.requires_client_cert,
         )
         mounts = [*_directory_urls(route, ()), *self._mounts_on(listener)]
-        return FileAccessChecker(self._router, listener, route, mounts, ())
+        return FileAccessChecker(self._router, listener, route, mounts)
 
     def _routes_on(self, listener: str) -> list[Route]:
         return [each for each in self._routes if listener in (each.listeners or (listener,))]
@@ -178,14 +194,7 @@ class FileGuardFactory:
 class FileAccessChecker:
     """Decides which files one route on one listener must withhold."""
 
-    def __init__(
-        self,
-        router: Router,
-        listener: str,
-        route: Route,
-        mounts: Sequence[_DirectoryUrl],
-        plugins: Sequence[PluginUse],
-    ) -> None:
+    def __init__(self, router: Router, listener: str, route: Route, mounts: Sequence[_DirectoryUrl]) -> None:
         files = route.files
         assert files is not None, "internal error: the route serves no files"
         self._router = router
@@ -206,11 +215,6 @@ class FileAccessChecker:
             if root in roots
             and _has_same_pages(each, route)
             and self._prefix != prefix == _canonical_path(mount_prefix(each.mount_path))
-        ]
-        uses = [json.loads(use.settings) for use in plugins if use.plugin == "rewrite"]
-        self._rewrites = [
-            (_canonical_prefix(each.get("strip_prefix")), _canonical_prefix(each.get("add_prefix")))
-            for each in uses
         ]
         self._optional_directory = ""  # See `optional_fallback_directory`.
         self._long_prefixes: list[tuple[Route, str, str]] = []  # See `note_page_rules`.
@@ -236,40 +240,38 @@ class FileAccessChecker:
             if any(_names_page_below(each, f"{prefix}/{name}") for each in routes)
         ]
 
-    def find_forbidding_route(
-        self, request: RoutingInputs, name: str, real: str, suffix: str
-    ) -> Route | None:
+    def check_file(self, request: RoutingInputs, name: str, real: str, suffix: str) -> Refusal | None:
         """
-        Return the route that forbids sending a file in response to `request`, or None.
+        Return why a file must not be sent in response to `request`, or None if it may be.
 
         Args:
             request: The request as the client sent it, before any rewrite.
             name: The file's name, relative to the route's directory.
             real: The same without symlinks; absolute if that is outside the directory.
             suffix: What was appended to the requested name to find the file, such as ".html".
+
+        Raises:
+            ClientError: The request's work budget is used up.
         """
         request.host = routed_host(self._route.hosts, request.host)
-        urls = self._urls_with_rewrites(request.host, name, real)
+        urls = self._file_urls(request.host, name, real)
         # A rewrite by regular expression cannot be inverted, but this URL is known to lead here.
         urls.setdefault(request.path + suffix, mount_prefix(self._route.mount_path))
         for url, base_url in urls.items():
-            guard = self._forbidding_route_for_url(request, url, base_url)
-            if guard is not None:
-                return guard
-        for file in dict.fromkeys((name, real)):
-            if file != name or not self._names_file(request, name):
-                guard = self._find_owner_without_exception(request, file)
-                if guard is not None:
-                    return guard
-        return None
+            refusal = self._check_file_url(request, url, base_url, real)
+            if refusal is not None:
+                return refusal
+        if self._route.internal_files is not None:  # A backend has chosen the name.
+            return self._check_owners(request, real) if real[:1] == "/" else None
+        return self._check_owners(request, name) or (
+            self._check_owners(request, real) if real != name else None
+        )
 
-    def find_route_forbidding_script(
+    def check_script(
         self, request: RoutingInputs, values: HeaderCookieQueryLookup, script: ScriptCall, rewritten: bytes
-    ) -> Route | None:
+    ) -> Verdict:
         """
-        Return the route that forbids running a script for `request`, or None.
-
-        The result is the serving route itself if the request is too ambiguous to be matched with the rules.
+        Decide whether `request` may run a script. Raises ClientError like `check_file`.
 
         Args:
             request: The request as the client sent it.
@@ -278,99 +280,105 @@ class FileAccessChecker:
             rewritten: The path that the script gets if a plugin has changed it, or else b"".
         """
         request.host = routed_host(self._route.hosts, request.host)
-        guard = self._find_guard_of_call(request, script, rewritten)
-        if guard is not None or not values.was_queried:
-            return guard
-        for reading in values.alternative_interpretations():
-            if reading is None:
-                return self._route
-            other = RoutingInputs(request.host, request.path, request.method, reading)
-            other.is_query_rewritten = request.is_query_rewritten
-            guard = self._find_guard_of_call(other, script, rewritten)
-            if guard is not None:
-                return guard
-        return None
+        refusal = self._check_call(request, script, rewritten)
+        if refusal is None and values.was_queried:
+            for reading in values.alternative_interpretations():
+                request.headers = reading
+                refusal = self._check_call(request, script, rewritten)
+                if refusal is not None:
+                    break
+        request.verdict.refusal = refusal
+        return request.verdict
 
-    def _find_guard_of_call(
-        self, request: RoutingInputs, script: ScriptCall, rewritten: bytes
-    ) -> Route | None:
-        """Return a route that protects the script, or the page that it would show."""
-        settings, info = self._route.fastcgi, quote(script.path_info, safe=PATH_LITERALS)
+    def _check_call(self, request: RoutingInputs, script: ScriptCall, rewritten: bytes) -> Refusal | None:
+        """Check the routes that protect the script, or the page that it would show."""
+        settings, info = self._route.fastcgi, _quote(script.path_info, PATH_LITERALS)
         if settings is None or script.name != settings.fallback:
-            guard = self._find_guard_of_script(request, script, info, is_fallback=False)
-            if guard is not None or request.is_query_rewritten:
-                return guard
-            return self._find_owner_of_script(request, script, is_rewritten=bool(rewritten))
+            refusal = self._check_script_urls(request, script, info, is_fallback=False)
+            if refusal is not None or request.is_query_rewritten:
+                return refusal
+            return self._check_script_owners(request, script, is_rewritten=bool(rewritten))
+        refusal = self._check_shared_fallback(request, script)
+        if refusal is not None:
+            return refusal
         if not info:
             path = _canonical_path(target_path(rewritten)) if rewritten else request.path
             own = "/" + _percent_encode(script.name)
             if self._misplaces_script(path, own):
-                return self._route
+                return Refusal(self._route, self._route, "", "")
             rest = path[len(self._prefix) :] if (path + "/").startswith(self._prefix + "/") else path
             rest = rest.replace("%2F", "/")
             if not rest.startswith(own):
-                guard = self._find_guard_of_page(request, rest, is_rewritten=bool(rewritten))
-                guard = guard or self._find_guard_of_long_url(request, rest, own)
-                if guard is not None:
-                    return guard
+                refusal = self._check_page(request, rest, is_rewritten=bool(rewritten))
+                refusal = refusal or self._check_long_url(request, rest, own)
+                if refusal is not None:
+                    return refusal
                 directory = self._optional_directory
                 if directory and rest.startswith(f"/{directory}/"):
                     info = rest[len(directory) + 1 :]
             elif rest != own:  # Frameworks need no slash to split the path after the script's name.
                 info = "/" + rest[len(own) :].lstrip("/")
-        return self._find_guard_of_script(request, script, info, is_fallback=True)
+        return self._check_script_urls(request, script, info, is_fallback=True)
 
-    def _find_guard_of_script(
+    def _check_script_urls(
         self, request: RoutingInputs, script: ScriptCall, info: str, *, is_fallback: bool
-    ) -> Route | None:
-        """Return a route that protects one of a script's URLs, or the page that the path `info` names."""
-        for url, base_url in self._urls_with_rewrites(request.host, script.name, script.real).items():
+    ) -> Refusal | None:
+        """Check the routes that protect one of a script's URLs, or the page that the path `info` names."""
+        for url, base_url in self._file_urls(request.host, script.name, script.real).items():
             for each in _script_urls(url, info, is_fallback=is_fallback):
                 # A rate limit for `/index.php` is not meant for all pages.
-                guard = self._find_guard(request, each, base_url, is_page=False, is_limited=not is_fallback)
-                if guard is not None:
-                    return guard
+                refusal = self._check_url(request, each, base_url, script.real, is_limited=not is_fallback)
+                if refusal is not None:
+                    return refusal
             for each in _page_urls([base_url, url.rpartition("/")[0]], info) if is_fallback and info else []:
                 is_limited = not self._has_path_below(url)
-                guard = self._find_guard(request, each, base_url, is_page=True, is_limited=is_limited)
-                if guard is not None:
-                    return guard
+                refusal = self._check_url(request, each, base_url, "", is_limited=is_limited)
+                if refusal is not None:
+                    return refusal
         return None
 
-    def _find_guard_of_page(self, request: RoutingInputs, page: str, *, is_rewritten: bool) -> Route | None:
-        """Return a route that protects one of the fallback's pages under a URL that has not been routed."""
+    def _check_page(self, request: RoutingInputs, page: str, *, is_rewritten: bool) -> Refusal | None:
+        """Check the routes that protect one of the fallback's pages under a URL that has not been routed."""
         prefixes = [self._prefix] if is_rewritten else []
         for mount, prefix in self._other_mounts:
             if prefix not in prefixes and _serves_host(mount, request.host):
                 prefixes.append(prefix)
         for prefix in prefixes:
             for url in _page_urls([prefix], page or "/"):
-                guard = self._find_guard(request, url, prefix, is_page=True, is_limited=True)
-                if guard is not None:
-                    return guard
+                refusal = self._check_url(request, url, prefix, "", is_limited=True)
+                if refusal is not None:
+                    return refusal
         return None
 
-    def _find_guard_of_long_url(self, request: RoutingInputs, rest: str, script_path: str) -> Route | None:
-        """Return a route that protects the page at `rest` by a URL with the fallback or its directory."""
+    def _check_long_url(self, request: RoutingInputs, rest: str, script_path: str) -> Refusal | None:
+        """Check the routes that protect the page at `rest` by a URL with the fallback or its directory."""
         directory = script_path.rpartition("/")[0]
         page = rest[len(directory) :] if rest.startswith(directory + "/") else rest
         for mount, prefix, start in self._long_prefixes:
             for url in _page_urls([start], page) if _serves_host(mount, request.host) else []:
                 for other in self._routes_of_readings(request, url, prefix):
-                    if _names_page_below(other, start) and refuses_or_checks(other, self._route):
-                        return other
+                    if _names_page_below(other, start) and self._is_bound_by(other, url):
+                        return Refusal(self._route, other, url, url)
         return None
 
-    def _find_owner_of_script(
+    def _check_script_owners(
         self, request: RoutingInputs, script: ScriptCall, *, is_rewritten: bool
-    ) -> Route | None:
-        """Return a route that protects a script which the request reaches by a rewrite or a symlink."""
-        is_named = not is_rewritten or self._names_file(request, script.name)
-        for file in dict.fromkeys((script.name, script.real)):
-            if file != script.name or not is_named:
-                guard = self._find_owner_without_exception(request, file)
-                if guard is not None:
-                    return guard
+    ) -> Refusal | None:
+        """Check the routes that protect a script which the request does not reach by the script's own URL."""
+        refusal = self._check_owners(request, script.name) if is_rewritten or self._prefix else None
+        return refusal or (self._check_owners(request, script.real) if script.real != script.name else None)
+
+    def _check_shared_fallback(self, request: RoutingInputs, script: ScriptCall) -> Refusal | None:
+        """Check the routes that protect the whole application. A missing script also leads there."""
+        name = "/" + _percent_encode(script.name)
+        if is_exposed(self._route, self._prefix + name, None) or is_exposed(self._route, name, None):
+            return None
+        for owner, prefix, root in self._mounts:
+            is_protected = any(check != MAINTENANCE for check, _ in missing_checks(owner, self._route))
+            if is_protected and root in self._roots and _has_same_pages(owner, self._route):
+                found = self._find_route(request, prefix + name, request.method)
+                if found is not None and found.name == owner.name and protects_fallback(owner):
+                    return Refusal(self._route, owner, name, prefix + name)
         return None
 
     def _misplaces_script(self, path: str, script_path: str) -> bool:
@@ -383,23 +391,45 @@ class FileAccessChecker:
         directory, _, name = (self._prefix + script_path).rpartition("/")
         return name in path and path != script_path and not path.startswith(directory + "/")
 
-    def _find_guard(
-        self, request: RoutingInputs, url: str, base_url: str, *, is_page: bool, is_limited: bool
-    ) -> Route | None:
+    def _check_url(
+        self, request: RoutingInputs, url: str, base_url: str, script: str, *, is_limited: bool
+    ) -> Refusal | None:
         """
-        Return the route of `url`, which names a script or a page, if the request lacks its protection.
+        Check the routes of `url`, which names the file `script`, or a page if that is empty.
 
-        With `is_limited`, a rate limit counts as protection. That of a script must name exactly its URL.
+        With `is_limited`, their rate limits apply too. That of a script must name exactly its URL.
         """
         for other in self._routes_of_readings(request, url, base_url):
             if other.refusal != DENIED and self._has_path_below(url):
                 continue
-            may_limit = is_limited and (is_page or other.path in (url, "=" + url))
-            if refuses_or_checks(other, self._route) or (
-                may_limit and _has_extra_rate_limit(other, self._route)
+            file = (
+                url.partition(".php/")[0].removesuffix(".php") + ".php"
+            )  # A rule for path info is narrower.
+            if self._is_bound_by(other, url) and not (
+                script and path_matches(other.path, file) and self._exposes_file(other, file, script)
             ):
-                return other
+                return Refusal(self._route, other, url, url)
+            if is_limited and (not script or other.path in (url, "=" + url)):
+                request.verdict.add_rate_limits(other, self._route)
         return None
+
+    def _is_bound_by(self, guard: Route, url: str) -> bool:
+        """Whether `guard` has protection for `url` that the serving route neither has nor waives."""
+        return refuses_or_checks(guard, self._route) and not self._exposes(guard, url, Source(url))
+
+    def _exposes_file(self, guard: Route, url: str, real: str) -> bool:
+        """Whether `exposes` names a file by the `url` that `guard` protects, or by its path here."""
+        own = url if real[:1] == "/" else f"{self._prefix}/{_percent_encode(real)}"
+        return any(
+            self._exposes(guard, alias, Source(url, len(url) - len(path)))
+            for path in dict.fromkeys((url, own))
+            for alias in _url_aliases(path)
+        )
+
+    def _exposes(self, guard: Route, target: str, source: Source) -> bool:
+        return is_exposed(self._route, target, guard.path, source) and not has_extra_condition(
+            guard, self._route
+        )
 
     def _has_path_below(self, url: str) -> bool:
         """Whether the serving route names a path below `url`, as `/index.php/share/` does for its script."""
@@ -414,9 +444,10 @@ class FileAccessChecker:
         router, method, values = self._router, request.method, request.headers
         tables, maintenance = router.tables_for_host(self._listener, request.host), router.maintenance
         matches: list[Match] = []
-        for path in dict.fromkeys((url, quote(url, safe="/%"))):
+        for path in dict.fromkeys((url, _encode_punctuation(url))):
             match = router.find(self._listener, request.host, path, method, values)
             matches += [match, apply_rate_limits(tables, path, method, values, match, maintenance)]
+            matches += matches_behind_deny(tables, path, method, values) if match.is_denied else []
             matches += find_avoided_routes(tables, path, method, values, match, maintenance)
             matches += find_avoided_file_routes(tables, path, method, values, match, maintenance)
         return [
@@ -428,28 +459,8 @@ class FileAccessChecker:
             and not self._overrides_guard(each.route, request, method, base_url)
         ]
 
-    def _urls_with_rewrites(self, host: str, name: str, real: str) -> dict[str, str]:
-        """Return `_file_urls`, and the URLs that the route's prefix rewrites turn into them."""
-        urls = self._file_urls(host, name, real)
-        for strip, add in reversed(self._rewrites):
-            for url, base_url in list(urls.items()):
-                if url.startswith(add + "/"):
-                    urls.setdefault(strip + url[len(add) :], base_url)
-        return urls
-
-    def _names_file(self, request: RoutingInputs, name: str) -> bool:
-        """Whether the config or a backend chose this very file for the request, and not as a fallback."""
-        files = self._route.files
-        if files is None or self._route.internal_files is not None:
-            return True
-        route = self._find_route(request, request.path, request.method)
-        is_exact = route is not None and (route.path or "").startswith("=")
-        return is_exact and not (files.fallback and name.startswith(files.fallback))
-
-    def _find_owner_without_exception(self, request: RoutingInputs, file: str) -> Route | None:
-        """Return a route that serves `file` with more access control, unless an exception covers the file."""
-        if self._route.internal_files is not None and file[:1] != "/":
-            return None
+    def _check_owners(self, request: RoutingInputs, file: str) -> Refusal | None:
+        """Check the routes that serve `file` with more access control, unless an exception covers it."""
         places = [
             _Place(route, prefix + _percent_encode(path[len(root) - 1 :]), root)
             for route, prefix, root in self._mounts
@@ -458,21 +469,22 @@ class FileAccessChecker:
         ]
         public = [each for each in places if self._is_public(request, each)]
         for owner in places:
-            if _has_extra_auth_plugin(owner.route, self._route):
+            if missing_checks(owner.route, self._route):
                 found = self._find_route(request, owner.url, "GET")
                 urls = [each.url for each in places if each.route.name == owner.route.name]
                 is_owner = found is not None and found.name == owner.route.name
-                if is_owner and not any(each.is_exception_to(owner, urls) for each in public):
-                    return owner.route
+                is_public = any(each.is_exception_to(owner, urls) for each in public)
+                if is_owner and not is_public and not self._exposes_file(owner.route, owner.url, file):
+                    return Refusal(self._route, owner.route, owner.url, owner.url)
         return None
 
     def _is_public(self, request: RoutingInputs, place: _Place) -> bool:
         """Whether a file is in the path of a route that has no more access control than the serving one."""
-        if _has_extra_auth_plugin(place.route, self._route):
+        if missing_checks(place.route, self._route):
             return False
         aliases = _url_aliases(place.url)
         for alias in aliases:
-            for path in dict.fromkeys((alias, quote(alias, safe="/%"))):
+            for path in dict.fromkeys((alias, _encode_punctuation(alias))):
                 found = self._find_route(request, path, request.method)
                 if found and found.name == place.route.name and not _means_directory(found, path, aliases):
                     return True
@@ -499,42 +511,45 @@ class FileAccessChecker:
                         urls.setdefault(url, base_url)
         return urls
 
-    def _forbidding_route_for_url(self, request: RoutingInputs, url: str, base_url: str) -> Route | None:
-        """Return a guard of the file whose own URL is `url`, under that or a shorter URL."""
+    def _check_file_url(self, request: RoutingInputs, url: str, base_url: str, real: str) -> Refusal | None:
+        """Check the guards of the file `real`, whose own URL is `url`, under that or a shorter URL."""
         aliases = _url_aliases(url)
         for alias in aliases:
             # A regular expression may expect the percent-encoded spelling.
-            for path in dict.fromkeys((alias, quote(alias, safe="/%"))):
+            for path in dict.fromkeys((alias, _encode_punctuation(alias))):
                 for method in dict.fromkeys((request.method, "GET")):
-                    other = self._find_other_route(request, path, method)
-                    if (
-                        other is not None
-                        and self._restricts_access(other, path, aliases, exact=alias == url)
-                        and not self._overrides_guard(other, request, method, base_url)
-                    ):
-                        return other
+                    for other in self._other_routes(request, path, method):
+                        if (
+                            self._restricts_access(other, path, aliases, exact=alias == url)
+                            and not self._overrides_guard(other, request, method, base_url)
+                            and not self._exposes_file(other, url, real)
+                        ):
+                            return Refusal(self._route, other, url, url)
         return None
+
+    def _other_routes(self, request: RoutingInputs, path: str, method: str) -> list[Route]:
+        """Return the route of `path` and those behind a `deny` for it, except for the serving route."""
+        matches = [self._router.find(self._listener, request.host, path, method, request.headers)]
+        if matches[0].is_denied:
+            tables = self._router.tables_for_host(self._listener, request.host)
+            matches += matches_behind_deny(tables, path, method, request.headers)
+        return [each.route for each in matches if each.route and each.route.name != self._route.name]
 
     def _find_route(self, request: RoutingInputs, path: str, method: str) -> Route | None:
         return self._router.find(self._listener, request.host, path, method, request.headers).route
-
-    def _find_other_route(self, request: RoutingInputs, path: str, method: str) -> Route | None:
-        """Return the route of `path`, unless that is the serving route."""
-        found = self._find_route(request, path, method)
-        return None if found is None or found.name == self._route.name else found
 
     def _overrides_guard(self, guard: Route, request: RoutingInputs, method: str, base_url: str) -> bool:
         """Whether the serving route, whose directory has the URL `base_url`, overrides `guard`."""
         # A backend chooses an internal route by name, so precedence does not apply to it.
         if self._route.internal_files is None and path_matches(guard.path, request.path):
-            return self._find_other_route(request, request.path, method) is None
+            return not self._other_routes(request, request.path, method)
         return path_matches(guard.path, base_url + ANY_NAME)
 
     def _restricts_access(self, other: Route, path: str, aliases: list[str], *, exact: bool) -> bool:
         """Whether `other`, the route of `path`, keeps clients from the file with these URLs."""
         if _means_directory(other, path, aliases):
             return False
-        if _has_extra_auth_plugin(other, self._route):
+        if missing_checks(other, self._route):
             return True
         if other.files is not None or _is_redirected(other, path):
             return False
@@ -573,22 +588,12 @@ def _has_same_pages(other: Route, route: Route) -> bool:
     return not (first.root and second.root) or other.upstream == route.upstream
 
 
-def _has_extra_auth_plugin(other: Route, route: Route) -> bool:
-    """Whether `other` has a plugin that may control access and that `route` does not have."""
-    if other.requires_client_cert and not route.requires_client_cert:
-        return True  # The check for a client certificate counts as such a plugin.
-    passed = [(use.plugin, use.settings) for use in route.plugins]
-    return any(
-        use.plugin not in NON_AUTH_PLUGINS and (use.plugin, use.settings) not in passed
-        for use in other.plugins
-    )
-
-
-def refuses_or_checks(other: Route, route: Route) -> bool:
-    """Whether `other` returns an error on purpose, or has access control that `route` does not have."""
-    refuses = other.respond is not None and other.respond.status >= 400 and other.refusal != NO_ROUTE
-    is_redirect = any(use.plugin == "redirect" for use in other.plugins) and other.refusal != DENIED
-    return (refuses and not (is_redirect and other.path is None)) or _has_extra_auth_plugin(other, route)
+def protects_fallback(route: Route) -> bool:
+    """Whether a FastCGI route is for its whole application: it covers the fallback's directory."""
+    if route.fastcgi is None or not route.fastcgi.fallback or route.methods or route.value_patterns():
+        return False
+    script = f"{mount_prefix(route.mount_path)}/{_percent_encode(route.fastcgi.fallback)}"
+    return path_matches(route.path, script.rpartition("/")[0] + ANY_NAME)
 
 
 def optional_fallback_directory(route: Route, routes: Sequence[Route]) -> str:
@@ -615,11 +620,6 @@ def _names_page_below(route: Route, start: str) -> bool:
     """Whether a route is for certain paths below `start`, unlike one that closes all path info."""
     path = (route.path or "").replace("\\", "")
     return start + "/" in path and not path_matches(route.path, start + ANY_NAME)
-
-
-def _has_extra_rate_limit(other: Route, route: Route) -> bool:
-    passed = [use.settings for use in route.plugins if use.plugin == "rate_limit"]
-    return any(use.plugin == "rate_limit" and use.settings not in passed for use in other.plugins)
 
 
 def _with_backend_directory(route: Route) -> Route:
@@ -649,7 +649,7 @@ def _is_redirected(route: Route, path: str) -> bool:
     """Whether the `redirect` plugin answers for `path`, as it does to remove ".html" from URLs."""
     uses = [json.loads(use.settings) for use in route.plugins if use.plugin == "redirect"]
     patterns = [each.get("match") or "" for each in uses if each.get("to")]
-    return any(re.search(pattern, path) for pattern in patterns)
+    return any(compile_regex(pattern).matches(path) for pattern in patterns)
 
 
 def _url_aliases(url: str) -> list[str]:
@@ -692,15 +692,22 @@ def with_canonical_path(route: Route) -> Route:
     return route if path is None or path[0] == "~" else replace(route, path=_canonical_path(path))
 
 
-def _canonical_prefix(path: str | None) -> str:
-    return _canonical_path(path or "").rstrip("/")
-
-
 def _canonical_path(path: str) -> str:
     """Return a path with exactly those bytes percent-encoded that have to be, and %2F as it is."""
+    charge(_ESCAPE_WORK * path.count("%"))
     parts = path.replace("%2f", "%2F").split("%2F")
-    return "%2F".join(quote(unquote_to_bytes(part), safe=PATH_LITERALS) for part in parts)
+    return "%2F".join(_quote(unquote_to_bytes(part), PATH_LITERALS) for part in parts)
 
 
 def _percent_encode(name: str) -> str:
-    return quote(name.encode(errors="surrogateescape"), safe=PATH_LITERALS)
+    return _quote(name.encode(errors="surrogateescape"), PATH_LITERALS)
+
+
+def _encode_punctuation(url: str) -> str:
+    return _quote(url.encode(), "/%")
+
+
+def _quote(text: bytes, safe: str) -> str:
+    encoded = quote(text, safe=safe)
+    charge(len(text) * (1 if len(encoded) == len(text) else _QUOTE_WORK))
+    return encoded

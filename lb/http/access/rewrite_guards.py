@@ -1,28 +1,42 @@
 """
-Keeps a `rewrite` plugin from giving a protected page of an HTTP backend a second, unprotected URL.
+Keeps a `rewrite` plugin from giving a protected target a second, less protected URL (decision 104).
 
-Routes match the client's path, so with `strip_prefix = "/v1"`, a request for `/v1/admin` does not pass the
-route for `/admin`. The rewritten path is therefore looked up too, in every reading. The request is refused if
-that path belongs to a route that returns an error or has more access control, with two exceptions:
+A target is a path on an upstream or in a directory. Routes match the client's URL, so three kinds of rule can
+protect a target without seeing a request for it:
 
-- The rule is about other backends, as a site's `/admin` is for a wiki that is mounted at `/wiki/`.
-- The config leads into the protected path, whatever the client sends, as `to = '/admin/public/\\1'` does.
-  A rule for only some requests, such as those with the method DELETE, still applies there.
+1. A rule for the target's own path, as `/admin` is for a request that was rewritten from `/v1/admin`.
+2. A rule for a URL that a route rewrites to the target, as `/v1/admin` is for a request for `/admin`.
+3. A rule whose URLs pass an irreversible rewrite. It protects all targets that the rewrite may produce.
 
-`file_guards` does the same for static files and FastCGI scripts. It treats a public route as an exception
-to the site's rules, so `FileRewriteGuard` first checks the rewrites that discard that route's path.
+Only `exposes` waives such a rule. No exception is inferred from the form of a rewrite.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from string import ascii_letters, digits
 from typing import Final
 
-from lb.http.access.file_guards import refuses_or_checks
+from lb.http.access.exposes import (
+    Refusal,
+    Verdict,
+    has_extra_condition,
+    is_exposed,
+    matches_behind_deny,
+    refuses,
+    refuses_or_checks,
+)
 from lb.http.access.file_readings import find_avoided_file_routes
-from lb.http.access.loose_paths import find_avoided_routes
-from lb.http.files.static_paths import mount_prefix
+from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
+from lb.http.access.rewrite_analysis import (
+    Reversal,
+    Source,
+    has_shape,
+    shape_start,
+    sources_of,
+    target_shapes,
+)
+from lb.http.files.static_mounts import unread_prefix
+from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.paths import (
     decode_punctuation,
     is_ambiguous_path,
@@ -30,278 +44,378 @@ from lb.http.paths import (
     normalise_path,
     unmerged_readings,
 )
-from lb.http.rewriting import ANY_NAME, PathRewriteRule, path_rewrite_rules, rewrite_steps, rewritten_target
-from lb.http.routes.match import Match, MatchKind
-from lb.http.routes.route_patterns import path_matches
-from lb.http.routes.route_tables import PathTable
+from lb.http.rewriting import ANY_NAME, PathRewriteRule, is_below, path_rewrite_rules, rewritten_path
+from lb.http.routes.match import Check, Match, MatchKind, missing_checks
+from lb.http.routes.pattern_prefixes import common_start
+from lb.http.routes.route_patterns import applies_to_listener, host_matches, normalise_path_pattern
+from lb.http.routes.route_tables import RouteConditions
 from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
-from lb.model import Listener, PluginUse, Route
+from lb.model import PHP_INDEX, Listener, PluginUse, Route
 
-# How many of a path's leading directories are searched for a route with the same backends.
+# How many of a URL's leading directories are searched for the route that would serve it.
 DIRECTORIES_MAX: Final = 16
-# Pairs of a reading of the path and another reading of the values. Each costs up to dozens of lookups.
-COMBINATIONS_MAX: Final = 40
-# How many of a path's last segments are searched for the one that selected the route.
-SEGMENTS_MAX: Final = 32
-# Changes a segment into one that the same character classes, such as [a-f] and [0-9], usually match.
-_ALPHANUMERIC: Final = ascii_letters + digits
-_SIMILAR_TEXT: Final = str.maketrans(
-    _ALPHANUMERIC + "%", "".join([_ALPHANUMERIC[index ^ 1] for index in range(len(_ALPHANUMERIC))]) + "x"
-)
 
 
-class _Request:
-    """One reading of what selects a request's route besides its path. `received` is the client's target."""
+class Entrance:
+    """
+    The routes of a site that map URLs to the targets in one upstream or directory in the same way.
 
-    __slots__ = ("discards_route_path", "headers", "host", "method", "received")
+    Attributes:
+        root: The upstream or directory, as `target_roots` gives it.
+        prefix: The part of a path that is not looked up in the directory.
+        rules: The rewrites of the routes.
+        routes: The routes, one for each of their paths.
+        protecting: Those routes, and the routes that refuse some of their URLs.
+        claims: The shapes of the targets that these may protect through an irreversible rewrite.
+    """
 
-    def __init__(self, host: str, method: str, received: str, headers: ValueLookup) -> None:
-        self.host = host
-        self.method = method
-        self.received = received
-        self.headers = headers
-        self.discards_route_path: bool | None = None  # This is computed when it is first needed.
+    __slots__ = ("claims", "names", "prefix", "protecting", "reversals", "root", "routes", "rules")
+
+    def __init__(
+        self, root: str, prefix: str, rules: list[PathRewriteRule], routes: list[Route], refusing: list[Route]
+    ) -> None:
+        self.root = root
+        self.prefix = prefix
+        self.rules = rules
+        self.routes = routes
+        self.reversals = [Reversal(each) for each in rules]
+        self.names = {each.name for each in routes}
+        self.protecting: list[Route] = []
+        self.claims: list[tuple[RouteConditions, str]] = []
+        for rule in [*routes, *refusing] if rules else []:
+            start = _start_of(rule)
+            is_within = rule.respond is None or (
+                start != "/" and any(_may_serve(each, start) for each in routes)
+            )
+            if (is_within or any(_start_of(each).startswith(start) for each in routes)) and (
+                refuses(rule) or missing_checks(rule, None)
+            ):
+                self.protecting.append(rule)
+                shapes = target_shapes(rules, rule.path) if is_within else {}
+                self.claims += [(RouteConditions(rule), each) for each in shapes if not shapes[each]]
+
+
+class RewriteGuardFactory:
+    """Creates the guards of one config. `plugins` are its global plugins."""
+
+    def __init__(self, router: Router, routes: Sequence[Route], plugins: Sequence[PluginUse]) -> None:
+        self._router = router
+        self._plugins = plugins
+        self._sites: dict[str, list[Route]] = {}  # The flat routes count as one site.
+        self._entrances: dict[tuple[str, str, bool], dict[str, list[Entrance]]] = {}
+        for route in routes:
+            self.add(route)
+
+    def add(self, route: Route) -> None:
+        """Add a route. All routes must be added before any guards are requested."""
+        self._sites.setdefault(route.site, []).append(route)
+
+    def for_route(self, listener: Listener, route: Route | None, *, on_disk: bool) -> RewriteGuard | None:
+        """
+        Return the guard of a route, or None if no rewrite concerns its targets.
+
+        Args:
+            listener: The listener on which the requests arrive.
+            route: The route, or None for the listener's default upstream.
+            on_disk: Whether to guard the route's files and scripts, or else its HTTP upstream.
+        """
+        route = route or Route("", upstream=listener.upstream)
+        key = (listener.name, route.site, on_disk)
+        if key not in self._entrances:
+            self._entrances[key] = self._find_entrances(listener, route.site, on_disk=on_disk)
+        by_root, roots = self._entrances[key], target_roots(route, on_disk=on_disk)
+        related = [
+            each
+            for root in (list(by_root) if on_disk else roots)
+            if any(is_below(root, own) or is_below(own, root) for own in roots)
+            for each in by_root.get(root, [])
+        ]
+        if not related:
+            return None
+        plugins = self.plugins_of(listener, route)
+        guard = RewriteGuard(self._router, listener.name, route, plugins, related, on_disk=on_disk)
+        return guard if guard.is_needed() else None
+
+    def plugins_of(self, listener: Listener, route: Route) -> list[PluginUse]:
+        """Return all plugins that run for a route on a listener, in order."""
+        return [*self._plugins, *listener.plugins, *route.plugins]
+
+    def _find_entrances(self, listener: Listener, site: str, *, on_disk: bool) -> dict[str, list[Entrance]]:
+        """Return the entrances of a site by their roots, or none if the site has no rewrite."""
+        routes = [each for each in self._sites.get(site, []) if applies_to_listener(each, listener.name)]
+        if not site:
+            routes.append(Route("", upstream=listener.upstream))
+        if all(use.plugin != "rewrite" for each in routes for use in self.plugins_of(listener, each)):
+            return {}
+        groups: dict[tuple[str, str, str], list[Route]] = {}
+        for route in routes:
+            rewrites = "".join([use.settings for use in route.plugins if use.plugin == "rewrite"])
+            for root in target_roots(route, on_disk=on_disk):
+                prefix = mount_prefix(route.mount_path) if on_disk else ""
+                groups.setdefault((root, prefix, rewrites), []).append(route)
+        refusing = [each for each in routes if refuses(each) and each.internal_files is None]
+        found: dict[str, list[Entrance]] = {}
+        for (root, prefix, _), members in groups.items():
+            rules = path_rewrite_rules(self.plugins_of(listener, members[0]))
+            found.setdefault(root, []).append(Entrance(root, prefix, rules, members, refusing))
+        return found
 
 
 class RewriteGuard:
-    """Checks the rewritten requests of one route on one listener. Use `create_rewrite_guard` to get one."""
+    """
+    Checks the targets of one route on one listener. Use `RewriteGuardFactory` to get one.
 
-    __slots__ = ("_listener", "_match", "_route", "_router", "_rules", "_upstreams")
+    Attributes:
+        status: The status of a refusal. A static file that is withheld looks like a missing one.
+        peers: The entrances to the same upstream or directory, including the route's own.
+        stricter: The entrances with a rewrite, and with protection that the route lacks.
+    """
 
-    def __init__(self, router: Router, listener: str, route: Route, rules: list[PathRewriteRule]) -> None:
-        self._router = router
-        self._listener = listener
-        self._route = route
-        self._match = Match(MatchKind.FORWARD, route, route.upstream)
-        self._rules = rules
-        self._upstreams = _upstreams_of(self._match)
+    def __init__(
+        self,
+        router: Router,
+        listener: str,
+        route: Route,
+        plugins: Sequence[PluginUse],
+        related: list[Entrance],
+        *,
+        on_disk: bool,
+    ) -> None:
+        self.router = router
+        self.listener = listener
+        self.route = route
+        self.on_disk = on_disk
+        self.status = 403 if route.upstream or route.split else 404
+        self.roots = target_roots(route, on_disk=on_disk)
+        self.prefix = mount_prefix(route.mount_path) if on_disk else ""
+        self.peers = [each for each in related if each.root in self.roots]
+        self.stricter = [
+            each for each in related if any(refuses_or_checks(rule, route) for rule in each.protecting)
+        ]
+        self._checked_rules, self._unchecked_rules = split_at_forward_auth(plugins)
 
-    def find_forbidding_route(
-        self, host: str, method: str, received: str, rewritten: str, values: HeaderCookieQueryLookup
-    ) -> Route | None:
+    def is_needed(self) -> bool:
+        """Whether the guard could refuse or limit any request."""
+        has_rules = self.router.has_protection or self.router.has_limited_paths
+        return bool(self.stricter or self._unchecked_rules or (self._checked_rules and has_rules))
+
+    def check(
+        self, host: str, method: str, received: str, target: str, values: HeaderCookieQueryLookup
+    ) -> Verdict:
         """
-        Return the route whose protection a rewritten request would avoid, or None.
-
-        The result is the serving route itself if the request is too ambiguous to be matched with the rules.
+        Decide whether a request may reach its target.
 
         Args:
             host: The lower-case host that the client requested, without a port.
             method: The method, in upper case.
             received: The path and query that the client sent.
-            rewritten: The path and query that the backend would get.
-            values: The request's headers and cookies, and the query of `rewritten`.
+            target: The path and query after all plugins.
+            values: The request's headers and cookies, and the query of `target`.
 
         Raises:
-            ClientError: The rewritten path is malformed, or has more readings than can be checked.
+            ClientError: The target is malformed, or the request's work budget is used up.
         """
-        if received == rewritten or rewritten[:1] != "/" or not self._router.has_protection:
-            return None
-        host, path = routed_host(self._route.hosts, host), normalise_path(rewritten.partition("?")[0])
-        request = _Request(host, method, received, values.get)
-        if not self._needs_check(request):
-            return None
-        guard = self._find_guard(request, path)
-        if guard is not None or not values.was_queried:
-            return guard
-        paths, combinations = len(_readings(path)), 0
-        for reading in values.alternative_interpretations():
-            combinations += paths
-            if reading is None or combinations > COMBINATIONS_MAX:
-                return self._route
-            guard = self._find_guard(_Request(host, method, received, reading), path)
-            if guard is not None:
-                return guard
+        verdict, route = Verdict(), self.route
+        if target[:1] != "/" or (received == target and not self.stricter):
+            return verdict
+        url, sent = normalise_path(received.partition("?")[0]), target.partition("?")[0]
+        path = normalise_path(sent)
+        readings = list(dict.fromkeys([*_readings(path), sent]))
+        if self._unchecked_rules and path != normalise_path(rewritten_path(self._checked_rules, url)):
+            for reading in _readings(path):
+                if not is_exposed(route, reading, None):
+                    verdict.refusal = Refusal(route, route, reading, reading)
+                    return verdict
+        search = _Search(self, routed_host(route.hosts, host), method, url, values.get, verdict)
+        refusal = search.run(readings, is_rewritten=received != target)
+        if refusal is None and values.was_queried:
+            for other in values.alternative_interpretations():
+                search.values = other
+                refusal = search.run(readings, is_rewritten=received != target)
+                if refusal is not None:
+                    break
+        verdict.refusal = refusal
+        return verdict
+
+
+class _Search:
+    """Looks for the rules that protect the target of one request, whose normalised URL is `url`."""
+
+    def __init__(
+        self, guard: RewriteGuard, host: str, method: str, url: str, values: ValueLookup, verdict: Verdict
+    ) -> None:
+        self.values = values
+        self._guard = guard
+        self._route = guard.route
+        self._host = host
+        self._method = method
+        self._url = url
+        self._verdict = verdict
+        self._tables = guard.router.tables_for_host(guard.listener, host)
+
+    def run(self, readings: list[str], *, is_rewritten: bool) -> Refusal | None:
+        """Check each reading of the target's path, and add its rate limits to the verdict."""
+        guard = self._guard
+        for path in readings:
+            name = path[len(unread_prefix(guard.prefix, self._url, path)) :]
+            target = guard.prefix + name
+            refusal = self._check_own_path(target) if is_rewritten else None
+            for entrance in guard.stricter:
+                for root in guard.roots:
+                    if refusal is None and is_below(root + name, entrance.root):
+                        refusal = self._check_entrance(entrance, target, (root + name)[len(entrance.root) :])
+            if refusal is not None:
+                return refusal
         return None
 
-    def _needs_check(self, request: _Request) -> bool:
-        return True
-
-    def _find_guard(self, request: _Request, path: str) -> Route | None:
-        for url in self._urls_of(path):
-            for reading in _readings(url):
-                for other in self._matches_of(request, reading):
-                    guard = other.route
-                    if (
-                        guard is not None
-                        and refuses_or_checks(guard, self._route)
-                        and self._is_about_own_backends(request, other, reading)
-                        and not self._leads_into(guard, request)
-                    ):
-                        return guard
+    def _check_own_path(self, target: str) -> Refusal | None:
+        """Apply the rules for the target's own path, unless they are about another upstream or directory."""
+        router, peers, match = self._guard.router, self._guard.peers, self._find(target)
+        for rule in self._rules_for(target, match):
+            is_relevant = _has_route(peers, rule) or self._lies_within(peers, target)
+            if is_relevant and not self._is_waived(rule, target, Source(target)):
+                return Refusal(self._route, rule, target, target)
+        if router.has_limited_paths and self._route.fastcgi is None:  # `file_guards` limits the scripts.
+            limited = apply_rate_limits(
+                self._tables, target, self._method, self.values, match, router.maintenance
+            )
+            if limited.route is not None and limited.route.path and _has_route(peers, limited.route):
+                self._verdict.add_rate_limits(limited.route, self._route)
         return None
 
-    def _urls_of(self, path: str) -> list[str]:
-        """Return a backend's path, and its URL if one of several rewrites moves all pages below a prefix."""
-        if len(self._rules) == 1:
-            return [path]
-        moving = [each for each in self._rules if each.add and path.startswith(each.add + "/")]
-        return [path, *[each.strip + path[len(each.add) :] for each in moving]]
+    def _check_entrance(self, entrance: Entrance, target: str, name: str) -> Refusal | None:
+        """Apply the rules for the URLs that an entrance rewrites to `name`, the target within its root."""
+        for prefix in dict.fromkeys([entrance.prefix, ""]):
+            path = Source(prefix + name or "/", len(prefix + name) - len(target))
+            for alias in _aliases(path, on_disk=self._guard.on_disk):
+                for rule, source in self._rules_behind(entrance, alias, prefix) + self._claims(
+                    entrance, alias
+                ):
+                    if not self._is_waived(rule, target, source) and not self._is_skipped(rule, target):
+                        return Refusal(self._route, rule, target, source.url)
+        return None
 
-    def _matches_of(self, request: _Request, path: str) -> list[Match]:
-        """Return the route of a path, and the protected routes of the paths that it resembles."""
-        router, method, values = self._router, request.method, request.headers
-        tables = router.tables_for_host(self._listener, request.host)
-        match = self._find(request, path)
+    def _rules_behind(self, entrance: Entrance, path: Source, prefix: str) -> list[tuple[Route, Source]]:
+        """Return the rules for each URL that an entrance rewrites to `path`, except for the routed URL."""
         return [
-            match,
-            *(_matches_behind_deny(tables, request, path) if match.is_denied else []),
-            *find_avoided_routes(tables, path, method, values, self._match, router.maintenance),
-            *find_avoided_file_routes(tables, path, method, values, self._match, router.maintenance),
+            (rule, source)
+            for source in sources_of(entrance.reversals, path)
+            if source.url not in (path.url, self._url)
+            and unread_prefix(entrance.prefix, source.url, path.url) == prefix
+            for rule in self._rules_for(source.url, self._find(source.url))
+            if rule.name in entrance.names
+            or (refuses(rule) and rule.internal_files is None and self._lies_within([entrance], source.url))
         ]
 
-    def _is_about_own_backends(self, request: _Request, guard: Match, path: str) -> bool:
-        """Whether the guard, or a route for a directory that contains `path`, has this route's upstream."""
-        segments = path.split("/")[:DIRECTORIES_MAX]
+    def _claims(self, entrance: Entrance, path: Source) -> list[tuple[Route, Source]]:
+        """Return the rules whose URLs an irreversible rewrite of an entrance may turn into `path`."""
+        found = []
+        for conditions, shape in entrance.claims:
+            rule = conditions.match.route
+            if rule is None or not refuses_or_checks(rule, self._route) or not has_shape(path.url, shape):
+                continue
+            # An expression can allow for the text that the rewrite drops, and it has seen this request's URL.
+            if refuses(rule) and (rule.path or "")[:1] == "~" and self._route.name in entrance.names:
+                continue
+            has_host = not rule.hosts or any(host_matches(each, self._host) for each in rule.hosts)
+            if has_host and conditions.matches(self._method, self.values):
+                found.append((rule, Source("", 0, len(shape_start(shape)) - path.shift)))
+        return found
+
+    def _rules_for(self, url: str, match: Match) -> list[Route]:
+        """Return the routes whose protection this request lacks and one for `url` would get from `match`."""
+        tables, method, values = self._tables, self._method, self.values
+        own, maintenance = Match(MatchKind.FORWARD, self._route), self._guard.router.maintenance
+        matches = [match, *matches_behind_deny(tables, url, method, values)] if match.is_denied else [match]
+        matches += find_avoided_routes(tables, url, method, values, own, maintenance)
+        matches += find_avoided_file_routes(tables, url, method, values, own, maintenance)
+        routes = [each.route for each in matches if each.route is not None]
+        return [each for each in routes if refuses_or_checks(each, self._route)]
+
+    def _lies_within(self, entrances: list[Entrance], url: str) -> bool:
+        """Whether one of the entrances has a route for `url`, or the route for a directory above it."""
+        own = [each.match.route for table in self._tables for each in table.rules_for_path(url) if each.path]
+        if any(_has_route(entrances, each) for each in own):
+            return True
+        segments = url.split("/", DIRECTORIES_MAX)[:DIRECTORIES_MAX]
         directories = ["/".join(segments[:count]) for count in range(1, len(segments) + 1)]
-        matches = [guard, *[self._find(request, each + ANY_NAME) for each in directories]]
-        return any(not self._upstreams.isdisjoint(_upstreams_of(each)) for each in matches)
+        return any(_has_route(entrances, self._find(each + ANY_NAME).route) for each in directories)
 
-    def _leads_into(self, guard: Route, request: _Request) -> bool:
-        """Whether the result is in the guard's path even without the text that the client has chosen."""
-        if self._discards_route_path(request):
-            return False  # Any public URL could be extended with the text that the rule matches.
-        path = normalise_path(request.received.partition("?")[0])
-        own = self._find(request, path).route
-        pattern = None if own is None else own.path
-        is_exact = pattern is not None and pattern[0] == "="
-        fixed, is_rewritten = path if is_exact else mount_prefix(pattern) + ANY_NAME, False
-        for step in rewrite_steps(self._rules, request.received):
-            if step.target.partition("?")[0] == step.path:
-                continue
-            # A rule may act on only some of the route's paths, so that `fixed` is not among them.
-            moved = step.rule.rewrite_path(fixed)
-            fixed, is_rewritten = moved if moved != fixed else step.rule.any_result(), True
-        return is_rewritten and any(
-            path_matches(guard.path, each) and not self._is_chosen_by_client(guard, request, each)
-            for each in self._urls_of(fixed)
-        )
-
-    def _discards_route_path(self, request: _Request) -> bool:
-        """Whether the rewrites drop the text that selected the route, without being meant for that text."""
-        if request.discards_route_path is None:
-            steps = rewrite_steps(self._rules, request.received)
-            request.discards_route_path = any(
-                step.rule.discards_start(step.path, step.query) for step in steps
-            ) or (
-                any(step.rule.pattern is not None for step in steps)
-                and not any(step.rule.has_fixed_result() for step in steps)
-                and self._has_similar_protected_url(request, steps[-1].target)
-            )
-        return request.discards_route_path
-
-    def _has_similar_protected_url(self, request: _Request, rewritten: str) -> bool:
-        """
-        Whether a stricter route gives `rewritten` too, if the last segment that selected this route differs.
-
-        A wildcard has then dropped that segment, as a site's `^/[a-z]{2}/(.*)` does with a public `/js/`.
-        """
-        path, mark, query = request.received.partition("?")
-        path = normalise_path(path)
-        own = self._find(request, path).route
-        if own is None or own.path is None or own.path[0] == "=":
+    def _is_waived(self, rule: Route, target: str, source: Source) -> bool:
+        """Whether `exposes` waives a rule. It does not waive what only a method or a value selects."""
+        if not is_exposed(self._route, target, rule.path, source):
             return False
-        segments, similar = path.split("/"), path.translate(_SIMILAR_TEXT).split("/")
-        for index in range(len(segments) - 1, 0, -1):
-            if len(segments) - index > SEGMENTS_MAX:
-                return True
-            if path_matches(own.path, "/".join(segments[:index] + similar[index:])):
-                continue
-            outer = self._find(request, "/".join(segments[:index]) + ANY_NAME).route
-            if outer is None or not refuses_or_checks(outer, own) or _has_own_rewrite(own, outer):
-                return False
-            segments[index] = similar[index]
-            return rewritten_target(self._rules, "/".join(segments) + mark + query) == rewritten
-        return False
-
-    def _is_chosen_by_client(self, guard: Route, request: _Request, path: str) -> bool:
-        """Whether `path` is protected only for a method or value that the serving route does not require."""
-        if not _has_extra_condition(guard, self._route):
+        if not source.url or not has_extra_condition(rule, self._route):
+            return True
+        plain = self._guard.router.find(self._guard.listener, self._host, source.url, "", _no_values).route
+        if plain is None or refuses(rule) or not is_exposed(self._route, target, plain.path, source):
             return False
-        plain = self._router.find(self._listener, request.host, path, "", _no_values).route
-        return plain is None or not refuses_or_checks(plain, self._route)
+        return set(missing_checks(rule, self._route)) <= set(missing_checks(plain, self._route))
 
-    def _find(self, request: _Request, path: str) -> Match:
-        return self._router.find(self._listener, request.host, path, request.method, request.headers)
+    def _is_skipped(self, rule: Route, target: str) -> bool:
+        """Whether a route serves the target without a rewrite, and has given up a rule's checks by `skip`."""
+        direct = self._find(target).route
+        if refuses(rule) or direct is None or missing_checks(direct, self._route):
+            return False
+        peers = [each for each in self._guard.peers if direct.name in each.names]
+        if not any(
+            each.prefix == self._guard.prefix and rewritten_path(each.rules, target) == target
+            for each in peers
+        ):
+            return False
+        skipped: set[Check] = set()  # A valid route lists in `skip` what it takes from the routes below it.
+        for table in self._tables:
+            for each in table.rules_for_path(target):
+                other = each.match.route
+                if (
+                    other is not None
+                    and other.site == direct.site
+                    and each.matches(self._method, self.values)
+                ):
+                    skipped.update(missing_checks(other, direct))
+        return skipped.issuperset(missing_checks(rule, self._route))
 
-
-class FileRewriteGuard(RewriteGuard):
-    """Checks the requests for a route's files and scripts whose rewrite discards the route's path."""
-
-    __slots__ = ()
-
-    def _needs_check(self, request: _Request) -> bool:
-        return self._discards_route_path(request)
-
-    def _urls_of(self, path: str) -> list[str]:
-        """Return the URL of a rewritten path, which may omit the prefix of the route's directory."""
-        prefix = mount_prefix(self._route.mount_path)
-        return [path if (path + "/").startswith(prefix + "/") else prefix + path]
-
-    def _is_about_own_backends(self, request: _Request, guard: Match, path: str) -> bool:
-        return guard.route is not None and _directory_of(guard.route) == _directory_of(self._route)
-
-
-def create_file_rewrite_guard(
-    router: Router, listener: Listener, route: Route | None, plugins: Sequence[PluginUse]
-) -> RewriteGuard | None:
-    """Like `create_rewrite_guard`, but for a route with files or scripts, and a rewrite with `match`."""
-    if route is None or not _directory_of(route):
-        return None
-    rules = path_rewrite_rules((*plugins, *listener.plugins, *route.plugins))
-    if all(each.pattern is None for each in rules):
-        return None
-    return FileRewriteGuard(router, listener.name, route, rules)
+    def _find(self, url: str) -> Match:
+        return self._guard.router.find(self._guard.listener, self._host, url, self._method, self.values)
 
 
-def _directory_of(route: Route) -> str:
-    """Return the directory of a route's files or scripts, or "" if it has none."""
-    if route.files is not None:
-        return route.files.directory
-    return "" if route.fastcgi is None else route.fastcgi.root
+def split_at_forward_auth(
+    plugins: Sequence[PluginUse],
+) -> tuple[list[PathRewriteRule], list[PathRewriteRule]]:
+    """Return the rewrites that run before any `forward_auth`, and those whose result its service misses."""
+    first = next((at for at, use in enumerate(plugins) if use.plugin == "forward_auth"), len(plugins))
+    return path_rewrite_rules(plugins[:first]), path_rewrite_rules(plugins[first:])
 
 
-def create_rewrite_guard(
-    router: Router, listener: Listener, route: Route | None, upstream: str, plugins: Sequence[PluginUse]
-) -> RewriteGuard | None:
+def target_roots(route: Route, *, on_disk: bool) -> list[str]:
     """
-    Return the guard of a route's rewrites, or None if it forwards no rewritten path to an HTTP backend.
+    Return the names of a route's directory or of its HTTP upstreams. A target's path can follow each name.
 
-    Args:
-        router: The routes of the config.
-        listener: The listener on which the requests arrive.
-        route: The route, or None for the listener's default upstream.
-        upstream: The name of the upstream, or "" if the route has none.
-        plugins: The global plugins.
+    A directory on the backends includes their upstream, because containers often use the same path.
     """
-    serving = route or Route("", upstream=upstream)
-    rules = path_rewrite_rules((*plugins, *listener.plugins, *serving.plugins))
-    if not rules or not upstream or serving.fastcgi is not None:
-        return None
-    return RewriteGuard(router, listener.name, serving, rules)
+    upstreams = [route.upstream] if route.upstream else [name for name, _ in route.split]
+    if not on_disk:
+        return upstreams if route.fastcgi is None else []
+    found = [] if route.files is None else [route.files.resolved or route.files.directory]
+    if route.fastcgi is not None:
+        remote = route.fastcgi.root or (route.files.directory if route.files is not None else "")
+        found += [f"{name}:{remote}" for name in upstreams]
+    return [each.rstrip("/") for each in found]
 
 
-def _matches_behind_deny(tables: list[PathTable], request: _Request, path: str) -> list[Match]:
-    """Return the rules that still apply to a denied path if a rewrite is an exception to one `deny` entry."""
-    rules = tables[0].loose_rules(path)  # Any further tables belong to other sites.
-    matches = [each.match for each in rules if each.matches(request.method, request.headers)]
-    return [each for each in matches if each.is_denied] + [each for each in matches if not each.is_denied][:1]
+def _has_route(entrances: list[Entrance], route: Route | None) -> bool:
+    name = "" if route is None else route.name
+    return any(name in each.names for each in entrances)
 
 
-def _has_own_rewrite(route: Route, outer: Route) -> bool:
-    """Whether `route` has a rewrite that it does not share with `outer`, and so is meant for its path."""
-    return any(use.plugin == "rewrite" and use not in outer.plugins for use in route.plugins)
+def _start_of(route: Route) -> str:
+    normal = normalise_path_pattern(route.path) or "/"
+    return normal[1:] if normal[0] == "=" else common_start(normal) or "/"
 
 
-def _has_extra_condition(guard: Route, route: Route) -> bool:
-    """Whether `guard` covers only some of the requests that `route` rewrites to its path."""
-    if not set(guard.query) <= set(route.query):
-        return True
-    if guard.path is None:
-        return False  # A route with a path takes precedence over it, also without a rewrite.
-    if guard.methods and not (route.methods and set(route.methods) <= set(guard.methods)):
-        return True
-    return not (set(guard.headers) <= set(route.headers) and set(guard.cookies) <= set(route.cookies))
+def _may_serve(route: Route, start: str) -> bool:
+    return (route.path or "")[:1] != "=" and (start + "/").startswith(_start_of(route))
 
 
 def _no_values(_key: str) -> list[str]:
@@ -311,9 +425,20 @@ def _no_values(_key: str) -> list[str]:
 def _readings(path: str) -> list[str]:
     """Return each path that some server may take a normalised path for."""
     found = [*unmerged_readings(path), normalise_aggressively(path)] if is_ambiguous_path(path) else [path]
-    return list(dict.fromkeys([*found, *map(decode_punctuation, found)])) if "%" in path else found
+    return [*found, *map(decode_punctuation, found)] if "%" in path else found
 
 
-def _upstreams_of(match: Match) -> set[str]:
-    names = {name for name, _ in match.route.split} if match.route is not None else set()
-    return names | {match.upstream} if match.upstream else names
+def _aliases(path: Source, *, on_disk: bool) -> list[Source]:
+    """Return a target's path, and the other paths by which a rewrite could name the same file or page."""
+    url, bare = path.url, path.url.rstrip("/")
+    urls = [url, url.removesuffix(INDEX), url.removesuffix(PHP_INDEX)]
+    if on_disk:
+        urls += [url.removesuffix(extension) for _, extension in CODINGS]
+        urls += [url.removesuffix(HTML_SUFFIX), url + HTML_SUFFIX]
+    if on_disk or url != bare:
+        urls += [f"{bare}/{INDEX}", f"{bare}/{PHP_INDEX}"]
+    script, extension, info = url.partition(".php/")
+    found = [Source(each, path.shift) for each in dict.fromkeys([*urls, script + extension[:-1]])]
+    if url.startswith(f"/{PHP_INDEX}/"):
+        found.append(Source("/" + info, path.shift - len(f"/{PHP_INDEX}")))
+    return found

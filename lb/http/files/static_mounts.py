@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.http.files.static_paths import decode_file_name, is_hidden, mount_prefix, target_path
-from lb.http.rewriting import ANY_NAME, is_below, path_rewrite_rules
+from lb.http.rewriting import ANY_NAME, is_below, path_rewrite_rules, rewritten_path
 from lb.model import Files, PluginUse
 
 _GLOB_CHARS: Final = re.compile(r"[*?[]")
@@ -27,11 +27,12 @@ class Mount:
 
     Attributes:
         prefix: The route's path prefix, or "" if it has none.
+        rules: The rewrites that run for the route.
         directories: The URL prefixes that a rewrite maps to a directory. The values are "" for the
             route's own directory, or the name of a subdirectory with a trailing slash.
     """
 
-    __slots__ = ("_dotfiles", "_rules", "directories", "prefix")
+    __slots__ = ("_dotfiles", "directories", "prefix", "rules")
 
     def __init__(self, path: str | None, files: Files, plugins: Sequence[PluginUse] = ()) -> None:
         """`path` is the route's path pattern, and `plugins` are all that run for the route."""
@@ -40,19 +41,13 @@ class Mount:
         if path is not None and path[0] == "=" and (exact := decode_file_name(path[1:].encode(), "")):
             # A route that names exactly one file may serve it, whatever its name.
             self._dotfiles = (*files.allow_dotfiles, "/" + _GLOB_CHARS.sub(r"[\g<0>]", exact))
-        self._rules = path_rewrite_rules(plugins)
+        self.rules = path_rewrite_rules(plugins)
         self.directories: dict[str, str] = {}
-        for url in [self.prefix, *[rule.start for rule in self._rules]] if self._rules else []:
+        for url in [self.prefix, *[rule.start.rstrip("/") for rule in self.rules]] if self.rules else []:
             probe = url + ANY_NAME
-            name = self._file_name_for_path(probe, self.rewrite(probe))
+            name = self._file_name_for_path(probe, rewritten_path(self.rules, probe))
             if name is not None and name.rpartition("/")[2] == "\x01":
                 self.directories[url] = name[:-1]
-
-    def rewrite(self, path: str) -> str:
-        """Return a normalised path as the route's `rewrite` plugins would change it."""
-        for rule in self._rules:
-            path = rule.rewrite_path(path)
-        return path
 
     def file_name(self, received: bytes, target: bytes) -> str | None:
         """Return the requested name like `decode_file_name`. The name may be hidden."""
@@ -79,12 +74,16 @@ class Mount:
         original, last = target_path(received), target_path(target).rpartition("/")[2]
         if original.endswith("/") or not (original in self.directories or original.endswith("/" + last)):
             return False
-        return self.rewrite(original + "/") == self.rewrite(original).rstrip("/") + "/"
-
-    def prefix_of(self, original: str, path: str) -> str:
-        """Return the part of a rewritten path that is not looked up. The prefix is never removed twice."""
-        stripped = original != path and original.endswith(path)
-        return self.prefix if is_below(path, self.prefix) and not stripped else ""
+        return (
+            rewritten_path(self.rules, original + "/")
+            == rewritten_path(self.rules, original).rstrip("/") + "/"
+        )
 
     def _file_name_for_path(self, original: str, path: str) -> str | None:
-        return decode_file_name(path.encode(), self.prefix_of(original, path))
+        return decode_file_name(path.encode(), unread_prefix(self.prefix, original, path))
+
+
+def unread_prefix(prefix: str, original: str, path: str) -> str:
+    """Return the part of a rewritten path that is not looked up. A route's prefix is never removed twice."""
+    stripped = original != path and original.endswith(path)
+    return prefix if is_below(path, prefix) and not stripped else ""

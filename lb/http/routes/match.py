@@ -17,6 +17,9 @@ NON_AUTH_PLUGINS: Final = frozenset((
 ))  # fmt: skip
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
 
+Check = tuple[str, str]  # The name and the settings of a plugin that may control access.
+CLIENT_AUTH: Final = "client_auth"  # The check for a client certificate counts as such a plugin.
+
 
 class MatchKind(Enum):
     """What to do with a request."""
@@ -126,15 +129,22 @@ class Match:
             return True
         if self.route.respond is not None:
             return self.route.respond.status >= 400
-        known = {(use.plugin, use.settings) for use in (other.route.plugins if other.route else ())}
-        return any(
-            use.plugin not in NON_AUTH_PLUGINS and (use.plugin, use.settings) not in known
-            for use in self.route.plugins
-        )
+        return bool(missing_checks(self.route, other.route))
 
 
 NOT_FOUND: Final = Match(MatchKind.NOT_FOUND)
 UNPROTECTED: Final = Match(MatchKind.FORWARD)
+
+
+def missing_checks(protected: Route, route: Route | None) -> list[Check]:
+    """Return the access control of `protected` that `route` lacks. Without a route, return all of it."""
+    checks = [(use.plugin, use.settings) for use in protected.plugins if use.plugin not in NON_AUTH_PLUGINS]
+    if checks and route is not None:
+        passed = [(use.plugin, use.settings) for use in route.plugins]
+        checks = [each for each in checks if each not in passed]
+    if protected.requires_client_cert and (route is None or not route.requires_client_cert):
+        checks.append((CLIENT_AUTH, ""))
+    return checks
 
 
 def _split_and_files(route: Route | None) -> object:

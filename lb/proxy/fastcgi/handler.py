@@ -12,7 +12,9 @@ from __future__ import annotations
 from time import monotonic
 from typing import Final
 
+from lb.errors import ClientError
 from lb.fastcgi.scripts import ScriptAction, ScriptChoice, ScriptFinder
+from lb.http.access.exposes import Verdict
 from lb.http.access.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
@@ -20,15 +22,16 @@ from lb.http.files.static_paths import add_trailing_slash
 from lb.http.reply import Reply
 from lb.http.routes.routing import normalise_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
-from lb.model import DENIED, FastCgi
+from lb.model import FastCgi
 from lb.proxy.bodies.filters import FilterExchange
+from lb.proxy.plugins.target_check import PROTECTED, RateLimitHook, log_refusal
 from lb.proxy.route_context import StaticHook
 from lb.proxy.static.file_cache import ENTRIES_MAX, RECHECK_S, STAT_INTERVAL_S, WARM_S, FileCache
 from lb.proxy.static.handler import TARGET_CACHED_MAX, StaticHandler
 from lb.proxy.static.responses import BUSY, NOT_FOUND, error_reply
 from lb.support.script_directory import ScriptDirectory
 
-_PROTECTED: Final = Reply(403, DENIED, "another route or the site's deny protects the script of this path")
+_ALLOWED: Final = Verdict()
 
 
 class _Lookup:
@@ -46,7 +49,17 @@ class _Lookup:
 class ScriptHandler:
     """Sets the script of each request of one route. `cache` and `static` are None without `files`."""
 
-    __slots__ = ("_allowed", "_cache", "_finder", "_guards", "_lookups", "_mount", "_settings", "_static")
+    __slots__ = (
+        "_cache",
+        "_finder",
+        "_guards",
+        "_limit",
+        "_lookups",
+        "_mount",
+        "_settings",
+        "_static",
+        "_verdicts",
+    )
 
     def __init__(
         self,
@@ -55,7 +68,9 @@ class ScriptHandler:
         guards: FileAccessChecker | None,
         cache: FileCache | None,
         static: StaticHandler | None,
+        limit: RateLimitHook,
     ) -> None:
+        self._limit = limit
         self._settings = settings
         self._mount = mount
         self._guards = guards
@@ -63,7 +78,7 @@ class ScriptHandler:
         self._static = static
         self._finder = ScriptFinder(settings, None if cache is None else cache.settings, mount)
         self._lookups: dict[tuple[str, str], _Lookup] = {}
-        self._allowed: dict[tuple[bytes, bytes | None, bytes, str, str, bytes], bool] = {}
+        self._verdicts: dict[tuple[bytes, bytes | None, bytes, str, str, bytes], Verdict] = {}
 
     def try_serve(self, exchange: FilterExchange, target: bytes) -> bool:
         """Respond now or later. Return False if the request should go to the upstream with its script."""
@@ -151,42 +166,55 @@ class ScriptHandler:
             if not (is_read and self._static is not None and self._static.try_serve(exchange, target)):
                 exchange.respond(NOT_FOUND)
             return True
-        is_allowed = self._guards is None or self._is_allowed(self._guards, exchange, target, choice.script)
+        try:
+            verdict = self._verdict_for(exchange, target, choice.script)
+        except ClientError as error:
+            exchange.respond(Reply(error.status, "client_error", error.message))
+            return True
+        refusal = verdict.refusal
+        limited = self._limit(exchange, verdict.rate_limits) if verdict.rate_limits else None
+        if limited is not None:
+            exchange.respond(limited)
+            return True
         # If the static file turns out to be hidden or missing, the request continues with this script.
-        exchange.script = choice.script if is_allowed else None
+        exchange.script = choice.script if refusal is None else None
         static = self._static
         if choice.action is ScriptAction.SERVE and static is not None and static.try_serve(exchange, target):
             return True
-        if not is_allowed:
-            exchange.respond(_PROTECTED)
-        return not is_allowed
+        if refusal is not None:
+            log_refusal(refusal)
+            exchange.respond(PROTECTED)
+        return refusal is not None
 
-    def _is_allowed(
-        self, guards: FileAccessChecker, exchange: FilterExchange, target: bytes, script: ScriptCall
-    ) -> bool:
-        """Whether this request may run the script, which another route may protect."""
+    def _verdict_for(self, exchange: FilterExchange, target: bytes, script: ScriptCall) -> Verdict:
+        """Decide whether a request may run a script. Raises ClientError if its work budget is used up."""
+        guards = self._guards
+        if guards is None:
+            return _ALLOWED
         head = exchange.head
         path, host = head.target.partition(b"?")[0], head.fields.host
         rewritten = target.partition(b"?")[0]
         key = (path, host, head.method, script.name, script.real, rewritten)
-        allowed = self._allowed.get(key)
-        if allowed is not None:
-            return allowed
+        verdict = self._verdicts.get(key)
+        if verdict is not None:
+            return verdict
         values = HeaderCookieQueryLookup(head.fields.block, head.target)
         url = "/" if path == b"*" else path.decode("ascii")
         request = RoutingInputs(normalise_host(host), url, head.method.decode().upper(), values.get)
         changed = b"" if rewritten == path else rewritten
-        allowed = guards.find_route_forbidding_script(request, values, script, changed) is None
-        if allowed and values.was_queried and target[len(rewritten) :] != head.target[len(path) :]:
-            # A rewrite can move a part of the path into the query that the script gets.
-            sent = HeaderCookieQueryLookup(head.fields.block, target)
-            request.headers, request.is_query_rewritten = sent.get, True
-            allowed = guards.find_route_forbidding_script(request, sent, script, rewritten) is None
+        with head.work_budget():
+            verdict = guards.check_script(request, values, script, changed)
+            has_new_query = target[len(rewritten) :] != head.target[len(path) :]
+            if verdict.refusal is None and values.was_queried and has_new_query:
+                # A rewrite can move a part of the path into the query that the script gets.
+                sent = HeaderCookieQueryLookup(head.fields.block, target)
+                request.headers, request.is_query_rewritten = sent.get, True
+                verdict = guards.check_script(request, sent, script, rewritten)
         if not values.was_queried and len(path) + len(rewritten) + len(host or b"") <= 2 * TARGET_CACHED_MAX:
-            if len(self._allowed) >= ENTRIES_MAX:
-                self._allowed.clear()
-            self._allowed[key] = allowed
-        return allowed
+            if len(self._verdicts) >= ENTRIES_MAX:
+                self._verdicts.clear()
+            self._verdicts[key] = verdict
+        return verdict
 
 
 def create_hook(
@@ -195,9 +223,10 @@ def create_hook(
     guards: FileAccessChecker | None,
     cache: FileCache | None,
     static: StaticHandler | None,
+    limit: RateLimitHook,
 ) -> StaticHook:
     """Return `try_serve` of a new `ScriptHandler`."""
-    return ScriptHandler(settings, mount, guards, cache, static).try_serve
+    return ScriptHandler(settings, mount, guards, cache, static, limit).try_serve
 
 
 def _no_disk(name: str) -> str:

@@ -15,13 +15,14 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from lb.http.access.file_guards import optional_fallback_directory
+from lb.http.reply import Reply
 from lb.http.routes.host_patterns import patterns_that_cover
 from lb.http.routes.runtime_hosts import is_runtime_pattern
 from lb.model import Listener, PluginCode, PluginUse, Route, WorkerConfig
-from lb.plugin.api import Count, Plugin, Table
+from lb.plugin.api import Count, Plugin, Request, Table
 from lb.plugin.identity import AccessRule
 from lb.plugin.loader import (
     MODULE_PREFIX,
@@ -38,7 +39,9 @@ from lb.plugin.loader import (
     read_declared_names,
     unload_unused_plugin_modules,
 )
+from lb.plugin.protocols import RequestSource
 from lb.plugin.subrequests import Subrequest, SubrequestResult
+from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.plugins.chain import (
     DISABLED_S,
     ERRORS_MAX,
@@ -335,6 +338,19 @@ class PluginHost:
             plugins = [*self._plugins_for(listener, None), *own]
             self._chains[key] = self._build_chain(listener, plugins, ()) if plugins else None
         return self._chains[key]
+
+    def apply_rate_limits(self, exchange: FilterExchange, uses: Sequence[PluginUse]) -> Reply | None:
+        """Run other routes' `rate_limit` plugins for a request. Return the response if one rejects it."""
+        req = Request(cast("RequestSource", exchange))  # Handlers see only a part of the `Exchange`.
+        for use in uses:
+            key = ("", use.config_path, use.settings)  # No listener has an empty name.
+            if key not in self._chains and use in self._plugins:  # A reload may have removed the limit.
+                self._chains[key] = self._build_chain(Listener("", ()), [self._plugins[use]], ())
+            chain = self._chains.get(key)
+            outcome = None if chain is None else chain.run_request_hooks(req)
+            if isinstance(outcome, Reply):
+                return outcome
+        return None
 
     def _build_chain(
         self, listener: Listener, plugins: list[LoadedPlugin], replaced: Sequence[int]

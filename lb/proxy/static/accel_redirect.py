@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Final
 
+from lb.errors import ClientError
 from lb.http.access.file_guards import FileAccessChecker, RoutingInputs, with_canonical_path
 from lb.http.conditional import OK, StatusAndRange, request_conditions
 from lb.http.files.accel_redirect import merge_response_heads, parse_accel_redirect_path
@@ -150,26 +151,29 @@ class AccelFilter(ResponseFilter):
             self._send_not_found(
                 route, path, "does not exist, is one of Accord's own files, or is a PHP script"
             )
-        elif (guard := self._find_protecting_route(route, path, result.original)) is not None:
-            self._send_not_found(route, path, f"is protected by route {guard.name}")
+        elif reason := self._reason_to_withhold(route, path, result.original):
+            self._send_not_found(route, path, reason)
         else:
             variant = self._best_encoding_variant(result)
             is_compressed = variant is not result.original
-            if is_compressed and self._find_protecting_route(route, path, variant) is not None:
+            if is_compressed and self._reason_to_withhold(route, path, variant):
                 variant = result.original
             self._send_file(route.cache, variant)
 
     def _best_encoding_variant(self, entry: CachedFile) -> Representation:
         return choose_variant(entry, self._exchange.head.fields.block)
 
-    def _find_protecting_route(
-        self, route: InternalRoute, path: str, variant: Representation
-    ) -> Route | None:
+    def _reason_to_withhold(self, route: InternalRoute, path: str, variant: Representation) -> str:
         head = self._exchange.head
         values = HeaderCookieQueryLookup(head.fields.block, head.target)
         host = routed_host(self._redirects.hosts, normalise_host(head.fields.host))
         request = RoutingInputs(host, path, "GET", values.get)
-        return route.guards.find_forbidding_route(request, variant.name, variant.real_path, variant.suffix)
+        try:
+            with head.work_budget():
+                refusal = route.guards.check_file(request, variant.name, variant.real_path, variant.suffix)
+        except ClientError as error:
+            return f"could not be checked, because {error.message}"
+        return "" if refusal is None else f"is protected by route {refusal.rule.name}"
 
     def _send_file(self, cache: FileCache, variant: Representation) -> None:
         exchange = self._exchange

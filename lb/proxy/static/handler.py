@@ -10,6 +10,7 @@ from __future__ import annotations
 from time import monotonic
 from typing import Final
 
+from lb.errors import ClientError
 from lb.http.access.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.conditional import OK, UNCONDITIONAL, request_conditions
 from lb.http.files.static_mounts import Mount
@@ -19,6 +20,7 @@ from lb.http.reply import Reply
 from lb.http.routes.routing import normalise_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.proxy.bodies.filters import FilterExchange
+from lb.proxy.plugins.target_check import log_refusal
 from lb.proxy.static.file_cache import (
     ENTRIES_MAX,
     CachedFile,
@@ -164,13 +166,14 @@ class StaticHandler:
         if (
             guards is not None
             and variant is not entry.original
-            and not self._is_allowed(guards, exchange, variant)
+            and self._refusal_of(guards, exchange, variant) is not None
         ):
             variant = entry.original
         if not (fresh or self._cache.is_current(entry, variant, now)):
             return False
-        if guards is not None and not self._is_allowed(guards, exchange, entry.original):
-            self._send_reply(exchange, NOT_FOUND)
+        refusal = None if guards is None else self._refusal_of(guards, exchange, entry.original)
+        if refusal is not None:
+            self._send_reply(exchange, refusal)
             return True
         conditions = request_conditions(fields)
         selection = variant.full_selection
@@ -182,25 +185,28 @@ class StaticHandler:
         send_file_response(exchange, self._cache, variant, head, selection, now)
         return True
 
-    def _is_allowed(
+    def _refusal_of(
         self, guards: FileAccessChecker, exchange: FilterExchange, variant: Representation
-    ) -> bool:
-        """Whether this request may access the file, which another route may protect."""
+    ) -> Reply | None:
+        """Return the response for a request that may not have a file, which another route may protect."""
         head = exchange.head
         path, host = head.target.partition(b"?")[0], head.fields.host
         key = (path, host, head.method, variant.path, variant.real_path)
         allowed = self._allowed.get(key)
         if allowed is not None:
-            return allowed
+            return None if allowed else NOT_FOUND
         headers = HeaderCookieQueryLookup(head.fields.block, head.target)
-        guard = guards.find_forbidding_route(
-            RoutingInputs(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.get),
-            variant.name,
-            variant.real_path,
-            variant.suffix,
-        )
+        request = RoutingInputs(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.get)
+        try:
+            with head.work_budget():
+                refusal = guards.check_file(request, variant.name, variant.real_path, variant.suffix)
+        except ClientError as error:
+            return Reply(error.status, "client_error", error.message)
         if not headers.was_queried and len(path) + len(host or b"") <= TARGET_CACHED_MAX:
             if len(self._allowed) >= ENTRIES_MAX:
                 self._allowed.clear()
-            self._allowed[key] = guard is None
-        return guard is None
+            self._allowed[key] = refusal is None
+        if refusal is None:
+            return None
+        log_refusal(refusal)
+        return NOT_FOUND

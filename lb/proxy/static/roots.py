@@ -9,6 +9,7 @@ from lb.http.access.file_guards import FileGuardFactory
 from lb.http.files.static_mounts import Mount
 from lb.model import Files, Route, WorkerConfig
 from lb.proxy.fastcgi.loader import load_hook_factory
+from lb.proxy.plugins.target_check import RateLimitHook
 from lb.proxy.route_context import StaticHook
 from lb.proxy.static.accel_redirect import AccelRedirectTargets, InternalRoute
 from lb.proxy.static.file_cache import MEMORY_BYTES_MAX, OPEN_MAX, FileCache
@@ -53,7 +54,7 @@ class StaticRoots:
             cache.memory_max = MEMORY_BYTES_MAX // len(self._caches)
             cache.open_max = OPEN_MAX // len(self._caches)
 
-    def handler_for(self, listener: str, route: Route | None) -> StaticHook | None:
+    def handler_for(self, listener: str, route: Route | None, limit: RateLimitHook) -> StaticHook | None:
         """Return the handler for a route's files and scripts on a listener, or None if it has neither."""
         guards = self._guards
         if route is None or guards is None or not (route.files or route.fastcgi):
@@ -69,7 +70,7 @@ class StaticRoots:
             )
         if fastcgi is None:
             return None if static is None else static.try_serve
-        return load_hook_factory()(fastcgi, mount, guards.for_scripts(listener, route), cache, static)
+        return load_hook_factory()(fastcgi, mount, guards.for_scripts(listener, route), cache, static, limit)
 
     def accel_redirect_targets_for(self, listener: str, route: Route | None) -> AccelRedirectTargets:
         """Return the internal routes that a route's backends may name in X-Accel-Redirect."""

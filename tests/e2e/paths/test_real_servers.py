@@ -156,14 +156,18 @@ def test_no_spelling_runs_a_protected_script(
     """PHP-FPM has no HTTP port, so a site without rules shows which spellings run a script."""
     scripts = {"/tool.php": "tool.php", "/report/": "report/index.php"}
     files = {file: f"<?php echo '{content(page)}';" for page, file in scripts.items()}
-    root = write_tree(tmp_path / "site", files | {PUBLIC_PAGE[1:]: content(PUBLIC_PAGE), "index.php": ""})
-    settings = f'protocol = "fastcgi"\nfiles = "{root}"\n'
-    unprotected = Rule("unprotected", settings, ())
-    rules = [
-        replace(rule, settings=settings + rule.settings.replace("index.html", "index.php"))
-        for rule in RULES
-        if not rule.mount and scripts.keys() & rule.pages  # FastCGI rejects `strip_prefix`.
-    ]
+    files |= {PUBLIC_PAGE[1:]: content(PUBLIC_PAGE), "index.php": ""}
+
+    def with_php(rule: Rule) -> Rule:
+        root = write_tree(tmp_path / rule.name, files)
+        own = rule.settings.replace("index.html", "index.php").replace(
+            "skip =", "exposes = '/index.php', skip ="
+        )
+        return replace(rule, settings=f'protocol = "fastcgi"\nfiles = "{root}"\n{own}')
+
+    unprotected = with_php(Rule("unprotected", "", ()))
+    # FastCGI rejects `strip_prefix`.
+    rules = [with_php(rule) for rule in RULES if not rule.mount and scripts.keys() & rule.pages]
 
     with php_pool(tmp_path / "fpm") as pool:
         proxy = shared(config(pool.address, farm[0].address, authorizer, [unprotected, *rules]))

@@ -22,26 +22,26 @@ protocol = "fastcgi"
 [route.app]
 host = "a.test"
 upstream = "app"
-files = "ROOT"
+files = "ROOT/flat"
 plugins = { use = "forward_auth", url = "http://SERVICE/" }
 [route.mounted]
 host = "a.test"
 path = "/app/"
 upstream = "app"
-files = "ROOT"
+files = "ROOT/flat"
 plugins = { use = "forward_auth", url = "http://SERVICE/" }
 [route.nested]
 host = "a.test"
 path = "/api/"
 upstream = "app"
-files = "ROOT"
+files = "ROOT/flat"
 fallback = "/public/index.php"
 plugins = { use = "forward_auth", url = "http://SERVICE/" }
 [site.denying]
 host = "denying.test"
 tls = false
 upstream = "app"
-files = "ROOT"
+files = "ROOT/denying"
 fallback = "/public/index.php"
 deny = "/admin/"
 route.blog = { path = "/blog/", fallback = "/blog/index.php" }
@@ -49,7 +49,7 @@ route.blog = { path = "/blog/", fallback = "/blog/index.php" }
 host = "assets.test"
 tls = false
 upstream = "app"
-files = "ROOT"
+files = "ROOT/assets"
 fallback = "/public/index.php"
 deny = ["/private/", "/public/staff/", "/public/index.php/users/"]
 plugins = { use = "forward_auth", url = "http://SERVICE/" }
@@ -58,16 +58,16 @@ route.assets = { path = "/public/", cache = true }
 host = "long.test"
 tls = false
 upstream = "app"
-files = "ROOT"
+files = "ROOT/long"
 deny = '~^/index\\.php/export$'
 route.staff = { path = "/index.php/staff/", plugins = { use = "ip_filter", allow = "192.0.2.1" } }
 route.open = { path = "/index.php/staff/open/", skip = "ip_filter" }
-route.app = { path = "/app/", upstream = "app", files = "ROOT" }
+route.app = { path = "/app/", upstream = "app", files = "ROOT/long" }
 [site.short]
 host = "short.test"
 tls = false
 upstream = "app"
-files = "ROOT"
+files = "ROOT/short"
 deny = ['~^/index\\.php/.', '~^/[^/]+/edit$']
 """
 STATUSES = {
@@ -116,7 +116,9 @@ def deny_admin(call: Call) -> Answer:
 
 
 def test_a_rule_of_the_service_covers_the_page_below_the_script(daemon: Make, tmp_path: Path) -> None:
-    root = write_tree(tmp_path / "site", {f"{each}/index.php": "page" for each in (".", "public", "blog")})
+    root = tmp_path / "sites"
+    for site in "flat", "denying", "assets", "long", "short":
+        write_tree(root / site, {f"{each}/index.php": "page" for each in (".", "public", "blog")})
     with php_pool(tmp_path / "fpm", children=1) as pool, stand_in(deny_admin) as service:
         config = CONFIG.replace("POOL", pool.address).replace("SERVICE", service).replace("ROOT", str(root))
         one = daemon(config, workers=1).start()

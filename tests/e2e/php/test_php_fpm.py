@@ -153,7 +153,7 @@ def test_path_info_avoids_no_rule_of_a_page_and_no_rate_limit(
     settings = f"""files = "{root}"
         deny = ["/settings/", "=/export", "=/a.sql"]
         route.staff = {{ path = "/staff/", plugins = {BLOCK} }}
-        route.signin = {{ path = ["/signin", "/signup"], plugins = {{ use = "rate_limit", rate = "9/m" }} }}
+        route.signin = {{ path = ["/signin", "/signup"], plugins = {{ use = "rate_limit", rate = "9/h" }} }}
         route.signup = {{ path = "/index.php/signup", plugins = {{ use = "rate_limit", rate = "8/m" }} }}
         route.login = {{ path = "=/wp-login.php", plugins = {{ use = "rate_limit", rate = "1/m" }} }}"""
     daemon = shared(site(pool.address, settings))
@@ -162,7 +162,7 @@ def test_path_info_avoids_no_rule_of_a_page_and_no_rate_limit(
         daemon.ask(each).status for each in ("/index.php/settings/a", "/wp-login.php/a", "/wp-login.php")
     ]
 
-    assert statuses == [403, 403, 200]
+    assert statuses == [403, 200, 429]
     pages = [
         "/%2Fsettings/a",
         "/settings;a/b",
@@ -172,7 +172,8 @@ def test_path_info_avoids_no_rule_of_a_page_and_no_rate_limit(
         "/Export",
         "/A.sql/b",
     ]
-    pages += ["/signin", "/SignIn/", "/Staff/a"]
+    pages += ["/Staff/a"]
+    assert [daemon.ask(each).status for each in ("/index.php/SignIn/", "/signin")] == [200, 429]
     assert [each for each in pages if daemon.ask(f"/index.php{each}").status != 403] == []
     assert [each for each in pages if explain(daemon, f"/index.php{each}")[0] == "forward"] == []
     assert [daemon.ask(f"/index.php{each}").status for each in ("/Settings2", "/signup")] == [200, 200]
@@ -215,7 +216,7 @@ def test_a_rewrite_or_a_second_mount_hides_no_page_from_its_rule(
         deny = ["/settings/", "/app/logs/", "/static/news/"]
         route.staff = {{ path = "/staff/", plugins = {BLOCK} }}
         route.open = {{ path = "/staff/open/", skip = "ip_filter" }}
-        route.signin = {{ path = "/signin", plugins = {{ use = "rate_limit", rate = "9/m" }} }}
+        route.limit = {{ path = "/signin", plugins = {{ use = "rate_limit", rate = "1/h", burst = 2 }} }}
         route.rewrite = {{ path = "/r/", {rewrite("^/r(/.*)")} }}
         route.app = {{ path = "/app/", {mount}, {rewrite("^/app/r(/.*)")} }}
         route.wiki = {{ path = "/wiki/", {mount}, {rewrite("^/wiki/", "/index.php?wiki")} }}
@@ -223,7 +224,7 @@ def test_a_rewrite_or_a_second_mount_hides_no_page_from_its_rule(
         route.static = {{ path = "/static/", files = "{root}" }}"""
     daemon = shared(site(pool.address, settings))
     prefixes = ("/r", "/app", "/app/r", "/app/r/app")
-    pages = ("/settings/a", "/Staff/a", "/signin", "/logs/a", "/index.php/staff/a", "/index.phpstaff/a")
+    pages = ("/settings/a", "/Staff/a", "/logs/a", "/index.php/staff/a", "/index.phpstaff/a")
     refused = [prefix + page for prefix in prefixes for page in pages]
     refused += ["/logs/a", "/app/r/a/app/index.php/news", "/index.php/settings%3Fa"]
     allowed = [prefix + page for prefix in ("", *prefixes) for page in ("/", "/news/a", "/staff/open/a")]
@@ -231,6 +232,7 @@ def test_a_rewrite_or_a_second_mount_hides_no_page_from_its_rule(
 
     assert [each for each in refused if daemon.ask(each).status != 403] == []
     assert [each for each in allowed if daemon.ask(each).status != 200] == []
+    assert [daemon.ask(f"{prefix}/signin").status for prefix in prefixes] == [200, 200, 429, 429]
     assert explain(daemon, "/r/settings/a")[0] == "refuse"
 
 
@@ -258,7 +260,7 @@ def test_a_public_route_of_a_protected_site_runs_only_the_fallback(
 ) -> None:
     settings = f"""files = "{root}"
         plugins = {BLOCK}
-        route.hook = {{ path = "/hook/", skip = "ip_filter" }}
+        route.hook = {{ path = "/hook/", skip = "ip_filter", exposes = "/index.php" }}
         route.linked = {{ path = "=/alias.php", skip = "ip_filter" }}
         route.api = {{ path = "/api.php/public/", skip = "ip_filter" }}"""
     daemon = shared(site(pool.address, settings))

@@ -37,15 +37,16 @@ plugins = { use = "ip_filter", allow = "192.0.2.1" }
 path = "/staff/"
 query = { feed = "1" }
 skip = "ip_filter"
-plugins = { use = "rewrite", match = '^/staff/', to = '/staff/feed.php' }
+exposes = "=/staff/feed.php"
+plugins = { use = "rewrite", match = '^/staff/', to = '/staff/feed.php?' }
 """
 STATUSES = {
     "/api.php?action=delete": 403,
     "/api/view": 200,
     "/api/delete": 403,
-    "/api/view&action=delete": 403,
+    "/api/view&action=delete": 200,  # The script gets a single parameter.
     "/wiki/Home": 200,
-    "/wiki/Home&action=delete": 403,
+    "/wiki/Home&action=delete": 200,
     "/staff/feed.php": 403,
     "/staff/feed.php?feed=1": 200,  # The exception holds, although the rewrite removes its parameter.
 }

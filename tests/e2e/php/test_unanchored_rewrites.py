@@ -23,7 +23,7 @@ plugins = [
     { use = "rewrite", match = '/en/(.*)', to = '/\1' },
     { use = "rewrite", match = '^/[^/]+(/admin.*)', to = '\1' },
 ]
-route.public = { path = ["/public/", "=/health"], skip = "ip_filter" }
+route.public = { path = ["/public/", "=/health"], skip = "ip_filter", exposes = "/index.php" }
 route.assets = { path = "/assets/", files = "ROOT/public", skip = "ip_filter" }
 """
 PHP = 'backends = "POOL"\nprotocol = "fastcgi"\n'
@@ -41,9 +41,6 @@ STATUSES = {
     "/public/en;x/page": 403,
     "/public/en;x/staff.php": 403,
     "/public/en%2Fstaff.txt": 403,
-    "/health?/en/page": 403,
-    "/health?/en/staff.php": 403,
-    "/health?/en/staff.txt": 403,
 }
 
 
@@ -57,4 +54,5 @@ def test_a_discarded_public_path_is_no_exception(daemon: Make, tmp_path: Path, k
 
         found = {url: one.ask(url, fields={"Host": "a.test"}).status for url in STATUSES}
 
-    assert found == STATUSES
+    withheld = 404 if kind == "static" else 403
+    assert found == {url: status if status == 200 else withheld for url, status in STATUSES.items()}

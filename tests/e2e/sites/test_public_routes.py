@@ -43,7 +43,7 @@ route.public = { path = ["/public/", "/v1/public/", "=/login", "=/missing", "/do
 route.stripped = { path = "/s/", skip = "ip_filter", plugins = { use = "rewrite", strip_prefix = "/s" } }
 route.moved = { path = "/m/", skip = "ip_filter", plugins = [
     { use = "rewrite", strip_prefix = "/m", add_prefix = "/public" } ] }
-route.one = { path = "=/one", skip = "ip_filter", plugins = [
+route.one = { path = "=/one", skip = "ip_filter", exposes = "=/one.txt", plugins = [
     { use = "rewrite", match = ".*", to = "/one.txt" } ] }
 route.own = { path = "/own/", skip = "ip_filter", files = "site/public", external_symlinks = true }
 route.again = { path = "/again/", skip = "ip_filter", files = "site", fallback = "/index.html" }
@@ -74,9 +74,21 @@ plugins = { use = "check", on_error = "open" }
 
 [route]
 flat = { host = "flat.test", files = "site", plugins = OFFICE }
-flat-public = { host = "flat.test", path = "~^/public/", files = "site", fallback = "/index.html" }
 app = { host = "app.test", upstream = "checked", plugins = OFFICE }
-app-pages = { host = "app.test", path = "~^/sign-in", files = "spa", fallback = "/index.html" }
+
+[route.flat-public]
+host = "flat.test"
+path = "~^/public/"
+skip = "ip_filter"
+files = "site"
+fallback = "/index.html"
+
+[route.app-pages]
+host = "app.test"
+path = "~^/sign-in"
+skip = "ip_filter"
+files = "spa"
+fallback = "/index.html"
 """.replace("OFFICE", '{ use = "ip_filter", allow = "10.0.0.0/8" }')
 FILES = {
     **dict.fromkeys(
@@ -138,13 +150,19 @@ def test_files_outside_the_path_stay_protected(site: Daemon, url: str) -> None:
     [
         *("nested/public/a.txt", "nested/public/", "nested/public/same.txt", "nested/public/b.txt"),
         *("nested/v1/public/a.txt", "nested/login", "nested/m/a.txt", "nested/one", "nested/own/same.txt"),
-        *("nested/report.html", "spa/public/missing", "flat/public/a.txt", "app/sign-in"),
+        *("spa/public/missing", "flat/public/a.txt", "app/sign-in"),
     ],
 )
 def test_files_that_the_config_publishes_stay_public(site: Daemon, url: str) -> None:
     response = get(site, url)
 
-    assert response.text == "public"  # For the report, this is the page for 403.
+    assert (response.status, response.text) == (200, "public")
+
+
+def test_the_error_page_for_a_refusal_is_public(site: Daemon) -> None:
+    response = get(site, "nested/report.html")
+
+    assert (response.status, response.text) == (403, "public")
 
 
 def test_maintenance_protects_files_while_it_is_on(site: Daemon) -> None:
@@ -165,7 +183,8 @@ def test_explain_names_the_route_that_protects_the_fallback_page(site: Daemon) -
     explanation = site.admin("/v1/explain", "POST", body=body).json()
 
     assert explanation["status"] == 404
-    assert "index.html is protected by route nested" in explanation["reason"]
+    assert "index.html is protected by site.nested" in explanation["reason"]
+    assert 'exposes = "=/index.html" in site.nested.route.public' in explanation["reason"]
 
 
 def test_a_plugin_checks_the_path_that_is_forwarded(site: Daemon) -> None:

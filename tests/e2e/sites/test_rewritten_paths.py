@@ -34,7 +34,12 @@ tls = false
 upstream = "app"
 cache = true
 deny = "/admin/"
-route.view = { path = "=/view", plugins = { use = "rewrite", match = '^/view[?]page=(.*)', to = '/\\1' } }
+route.office = { path = "/office/", plugins = [
+    { use = "ip_filter", allow = "10.0.0.0/8" },
+    { use = "rewrite", strip_prefix = "/office", add_prefix = "/internal" } ] }
+route.help = { path = "/help/", exposes = "/admin/help/", plugins = [
+    { use = "rewrite", add_prefix = "/admin" } ] }
+route.login = { path = "=/login", plugins = { use = "rate_limit", rate = "1/h", burst = 2 } }
 route.v2 = { path = "/v2/", upstream = { app = "50%", next = "50%" }, plugins = [
     { use = "rewrite", strip_prefix = "/v2" } ] }
 route.v1 = { path = "/v1/", files = "assets", upstream = "app", plugins = [
@@ -67,8 +72,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
         ("shop.test", "/v1/admin/list", 403),
         ("shop.test", "/v2/admin/list", 403),
         ("shop.test", "/v2;a/admin/list", 403),
-        ("shop.test", "/view?page=admin/list", 403),
-        ("shop.test", "/view?page=news", 200),
+        ("shop.test", "/internal/list", 403),
+        ("shop.test", "/help/news", 200),
         ("shop.test", "/v1/staff/list", 200),
         ("shop.test", "/v1/admin/base.css", 200),  # The rule is about the backend, and not about this file.
         ("a.example.com", "/en/admin/list", 403),
@@ -83,3 +88,21 @@ def test_the_proxy_and_explain_agree(site: Daemon, host: str, target: str, statu
 
     assert site.ask(target, fields={"Host": host}).status == status
     assert (explanation["status"] or 200) == status, explanation
+
+
+def test_the_log_and_explain_name_the_rule_and_the_remedy(site: Daemon) -> None:
+    question = {"method": "GET", "url": "http://shop.test/v2/internal/a", "listener": "web"}
+    expected = (
+        "/internal/a is protected by site.shop.route.office (ip_filter) as /office/a; to allow this without"
+        ' that protection, set exposes = "=/internal/a" in site.shop.route.v2'
+    )
+
+    assert "office" not in site.ask("/v2/internal/a", fields={"Host": "shop.test"}).text
+    assert expected in site.admin("/v1/explain", "POST", body=question).json()["reason"]
+    until(lambda: expected in site.log().replace("\\", ""), site.log)
+
+
+def test_a_rewritten_request_counts_towards_the_rate_limit_of_its_target(site: Daemon) -> None:
+    urls = ["/login", "/v2/login", "/en/login", "/login", "/en/news"]
+
+    assert [site.ask(each, fields={"Host": "shop.test"}).status for each in urls] == [200, 200, 429, 429, 200]

@@ -164,9 +164,9 @@ async def test_authorization_service_is_asked_about_every_reading(path: str) -> 
     assert (await run_forward_auth(lambda uri: uri != "/admin/x", path)).reply is not None
 
 
-@pytest.mark.parametrize("target", ["/img../admin", "/img?name=../admin", "/img?name=%2e%2E/admin"])
+@pytest.mark.parametrize("target", ["/img../admin", "/img%2e%2E/admin"])
 async def test_a_rewrite_cannot_create_a_parent_segment(target: str) -> None:
-    outcome = await with_plugin(plugin("rewrite"), match=r"^/img(?:\?name=)?(.*)", to=r"/public/\1")(target)
+    outcome = await with_plugin(plugin("rewrite"), match="^/img(.*)", to=r"/public/\1")(target)
 
     assert outcome.reply is not None
     assert outcome.reply.status == 400

@@ -1,0 +1,227 @@
+"""
+Reports the routes that need an entry in `exposes`, and the entries that have no effect (decision 104).
+
+The workers' guards protect each target. This module asks the same guards about example URLs, so that the
+operator learns about a refusal before a visitor does.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from lb import model
+from lb.config.checks.cross_checks import LISTED_MAX, ConfigErrorAtKey
+from lb.config.checks.shared_scripts import find_shared_script_errors
+from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.sections.schema import Config, Route
+from lb.errors import ClientError
+from lb.http.access.exposes import Refusal, display_shape, exposes_entry, refuses_or_checks
+from lb.http.access.rewrite_analysis import WILDCARD, new_shapes, pattern_shapes, shape_start, target_shapes
+from lb.http.access.rewrite_guards import RewriteGuard, RewriteGuardFactory, split_at_forward_auth
+from lb.http.rewriting import PathRewriteRule, path_rewrite_rules, rewritten_path
+from lb.http.routes.route_patterns import applies_to_listener, path_matches
+from lb.http.routes.routing import Router
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
+
+EXAMPLES_MAX: Final = 2_000  # For one site. The workers protect the targets of any further URLs too.
+_UNCHECKED_REWRITE: Final = (
+    "rewrite runs after forward_auth, so the service does not see the path that the backend gets, and clients"
+    " can avoid its rules for that path"
+)
+_REORDER: Final = "list rewrite before forward_auth"
+
+
+def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[str]]:
+    """Return the errors and the warnings of a config whose plugins have been validated."""
+    listeners = [
+        model.Listener(name, (), each.upstream, plugins=_uses([*config.plugins.use, *each.plugins]))
+        for name, each in config.listener.items()
+        if each.protocol != model.TCP
+    ]
+    rewrites_all = any(path_rewrite_rules(each.plugins) for each in listeners)
+    sites: dict[str, list[model.Route]] = {  # The flat routes count as one site.
+        route.site: []
+        for route in config.route.values()
+        if rewrites_all
+        or route.exposes
+        or config.uses_fastcgi(route)
+        or any(each.use == "rewrite" for each in route.plugins)
+    }
+    for name, route in config.route.items():
+        if route.site in sites:
+            sites[route.site] += _as_models(config, name, route)
+    errors = [*find_shared_script_errors(sites, listeners), *_check_default_upstreams(config, listeners)]
+    warnings: dict[str, None] = {}
+    for routes in sites.values():
+        site = _Site(routes, listeners)
+        errors += [*site.find_unchecked_rewrites(), *site.find_unused_entries()]
+        for url, refusal in site.find_refusals():
+            problem = _describe(url, refusal)
+            hint = f"give that path the same protection, or deny it; {refusal.remedy()}"
+            if refusal.url or not refusal.route.name:
+                where = model.route_key_path(refusal.route.name, refusal.route.site)
+                warnings[f"{where if refusal.route.name else 'the default upstream'}: {problem}; {hint}"] = (
+                    None
+                )
+            else:
+                errors.append(ConfigErrorAtKey(("route", refusal.route.name), problem, hint, at_key=True))
+    first = {each.path: each for each in reversed(errors)}
+    return list(reversed(first.values())), list(warnings)[:LISTED_MAX]
+
+
+class _Site:
+    """The routes of one site, with their guards on each listener."""
+
+    def __init__(self, routes: list[model.Route], listeners: list[model.Listener]) -> None:
+        self._routes = routes
+        self._router = Router(routes, listeners, ())
+        self._factory = RewriteGuardFactory(self._router, routes, ())
+        self._guards: dict[tuple[str, model.Route | None], list[RewriteGuard]] = {}
+        self._serving = [
+            (listener, route)
+            for listener in listeners
+            for route in routes
+            if applies_to_listener(route, listener.name) and route.respond is None and not route.passthrough
+        ]
+
+    def find_unchecked_rewrites(self) -> Iterator[ConfigErrorAtKey]:
+        """Yield an error for each route that changes the path after `forward_auth` without `exposes`."""
+        for listener, route in self._serving:
+            before, after = split_at_forward_auth(self._factory.plugins_of(listener, route))
+            seen = target_shapes(before, route.path) if after and not route.exposes else {}
+            changed = [
+                rewritten_path(after[at + 1 :], new)
+                for at, rule in enumerate(after)
+                for shape in seen
+                for new in new_shapes(rule, shape)
+            ]
+            if changed:
+                entry = exposes_entry(changed[0])
+                hint = (
+                    f"{_REORDER}; if the service's rules name the clients' URLs, set exposes = {entry} here"
+                )
+                yield ConfigErrorAtKey(("route", route.name), _UNCHECKED_REWRITE, hint, at_key=True)
+
+    def find_unused_entries(self) -> Iterator[ConfigErrorAtKey]:
+        """Yield an error for each route whose `exposes` has nothing to waive."""
+        used = {
+            route.name
+            for listener, route in self._serving
+            if route.exposes and self._may_expose(listener, route)
+        }
+        for route in self._routes:
+            if route.exposes and route.name not in used:
+                yield ConfigErrorAtKey(
+                    ("route", route.name, "exposes"),
+                    "exposes has no effect here, because no rewrite or file leads to a protected target",
+                    "move it to the route that needs it, or remove it; to make a path public, use skip",
+                    at_key=True,
+                )
+
+    def _may_expose(self, listener: model.Listener, route: model.Route) -> bool:
+        if route.fastcgi is not None or split_at_forward_auth(self._factory.plugins_of(listener, route))[1]:
+            return True  # The protection is that of another site, or of an authentication service.
+        has_target = route.files is not None or bool(self._guards_of(listener, route))
+        return has_target and any(refuses_or_checks(each, route) for each in self._routes)
+
+    def find_refusals(self) -> Iterator[tuple[str, Refusal]]:
+        """Yield the first example URL that each rule refuses on each route."""
+        seen: set[tuple[str, str]] = set()
+        for listener, origin, url in islice(self._examples(), EXAMPLES_MAX):
+            with suppress(ClientError):  # The workers answer such a URL with 400.
+                refusal = self._check(listener, origin, url)
+                if refusal is not None and (refusal.route.name, refusal.rule.name) not in seen:
+                    seen.add((refusal.route.name, refusal.rule.name))
+                    yield url, refusal
+
+    def _examples(self) -> Iterator[tuple[model.Listener, model.Route, str]]:
+        """Yield the URLs that routes and rewrites name, and the targets of the protected ones."""
+        for listener, route in self._serving:
+            for guard in self._guards_of(listener, route):
+                urls = pattern_shapes(route.path)[:1]
+                for rule in self._rules_of(listener, route):
+                    is_exact = rule.rewrite_target(rule.start + WILDCARD) is None and rule.start[-1] != "/"
+                    urls.append(rule.start if is_exact else rule.start + WILDCARD)
+                for entrance in guard.stricter:
+                    for other in entrance.protecting:
+                        urls += target_shapes(entrance.rules, other.path)
+                yield from ((listener, route, url) for url in dict.fromkeys(urls))
+
+    def _check(self, listener: model.Listener, origin: model.Route, url: str) -> Refusal | None:
+        """Route an example URL with the host and the conditions of `origin`, and check its targets."""
+        host, method = (*origin.hosts, "")[0].replace("*", "any"), (*origin.methods, "GET")[0]
+        given = {key: [pattern.removeprefix("=")] for key, pattern in origin.value_patterns()}
+        route = self._router.find(listener.name, host, url, method, lambda key: given.get(key, [])).route
+        for guard in self._guards_of(listener, route):
+            target = url
+            for rule in self._rules_of(listener, guard.route):
+                is_named = shape_start(target).startswith(rule.start) and rule.start != "/"
+                target = [*(new_shapes(rule, target) if is_named else []), rule.rewrite_path(target)][0]
+            values = HeaderCookieQueryLookup(b"\r\n", b"/")
+            refusal = guard.check(host, method, url, target, values).refusal
+            if refusal is not None and not (given and path_matches(guard.route.path, refusal.url or "/")):
+                return refusal
+        return None
+
+    def _rules_of(self, listener: model.Listener, route: model.Route) -> list[PathRewriteRule]:
+        return path_rewrite_rules(self._factory.plugins_of(listener, route))
+
+    def _guards_of(self, listener: model.Listener, route: model.Route | None) -> list[RewriteGuard]:
+        key = (listener.name, route)
+        if key not in self._guards:
+            guards = [self._factory.for_route(listener, route, on_disk=each) for each in (True, False)]
+            self._guards[key] = [each for each in guards if each is not None]
+        return self._guards[key]
+
+
+def _describe(url: str, refusal: Refusal) -> str:
+    start = f'requests for "{display_shape(url)}" are refused'
+    if url != refusal.target:
+        return f"{start} after their rewrite, because {refusal.problem()}"
+    return f"{start}, because {refusal.problem()}" + (", which is rewritten to it" if refusal.url else "")
+
+
+def _check_default_upstreams(config: Config, listeners: list[model.Listener]) -> Iterator[ConfigErrorAtKey]:
+    for each in listeners:
+        if (each.upstream or config.implicit_upstream()) and split_at_forward_auth(each.plugins)[1]:
+            hint = f"{_REORDER}, or replace the default upstream with a route that has exposes"
+            yield ConfigErrorAtKey(("listener", each.name), _UNCHECKED_REWRITE, hint, at_key=True)
+
+
+def _uses(entries: Iterable[PluginEntry]) -> tuple[model.PluginUse, ...]:
+    return tuple(model.PluginUse(each.use, each.owner, "", json.dumps(each.values or {})) for each in entries)
+
+
+def _as_models(config: Config, name: str, route: Route) -> list[model.Route]:
+    """Return a route in the router's model, once for each path, with all that the guards read."""
+    files = None if route.files is None else model.Files(route.files, resolved=os.path.realpath(route.files))
+    status = 404 if route.internal else route.respond and route.respond.status
+    fastcgi = None
+    if config.uses_fastcgi(route):
+        root, scripts = (route.fastcgi.root, route.fastcgi.scripts) if route.fastcgi else ("", [])
+        fastcgi = model.FastCgi(route.fallback_script()[1:], root or "", tuple(scripts))
+    return [
+        model.Route(
+            name,
+            path=path,
+            **route.conditions(),
+            split=tuple((each, 0.0) for each in route.upstream_names()),
+            respond=model.Respond(status) if status else None,
+            plugins=_uses(route.plugins),
+            files=None if route.internal else files,
+            internal_files=files if route.internal else None,
+            passthrough=route.passthrough,
+            site=route.site,
+            inherits_destination=route.inherits_destination,
+            refusal=route.refusal,
+            requires_client_cert=route.client_auth == "require",
+            fastcgi=fastcgi,
+            exposes=tuple(route.exposes),
+        )
+        for path in route.paths()
+    ]

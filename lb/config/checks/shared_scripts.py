@@ -1,0 +1,134 @@
+"""
+Rejects a route that runs a protected application's fallback script without naming it (decision 104).
+
+Many applications select the page by a parameter, so any URL of that script can show every page. The check
+does not look at the application, because its files can change after the config has been loaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from lb.config.checks.cross_checks import ConfigErrorAtKey
+from lb.config.checks.route_overlap import is_below, paths_overlap
+from lb.http.access.exposes import is_exposed, refuses
+from lb.http.access.file_guards import protects_fallback
+from lb.http.access.rewrite_analysis import shape_start, target_shapes
+from lb.http.access.rewrite_guards import target_roots
+from lb.http.files.static_paths import mount_prefix
+from lb.http.rewriting import path_rewrite_rules
+from lb.http.routes.match import missing_checks
+from lb.http.routes.route_patterns import applies_to_listener, path_matches
+from lb.model import DENIED, Listener, Route, route_key_path
+
+
+def find_shared_script_errors(
+    sites: Mapping[str, list[Route]], listeners: list[Listener]
+) -> Iterator[ConfigErrorAtKey]:
+    """Yield an error for each route that needs `exposes` for a script. `sites` has the routes by site."""
+    running = [each for routes in sites.values() for each in routes if each.fastcgi is not None]
+    protected: dict[str, dict[object, Route]] = {}  # By script. Many sites may have the same rule.
+    for owner in running:
+        assert owner.fastcgi is not None
+        rules = [owner] if missing_checks(owner, None) else []
+        rules += [each for each in sites[owner.site] if each.refusal == DENIED] if owner.path is None else []
+        for root in target_roots(owner, on_disk=True) if owner.fastcgi.fallback else ():
+            for rule in rules:
+                key = (rule.path, protects_fallback(rule), *missing_checks(rule, None))
+                protected.setdefault(f"{root}/{owner.fastcgi.fallback}", {}).setdefault(key, rule)
+    for route in running if protected else ():
+        yield from _check_route(route, sites[route.site], protected, listeners)
+
+
+def _check_route(
+    route: Route,
+    siblings: list[Route],
+    protected: Mapping[str, dict[object, Route]],
+    listeners: list[Listener],
+) -> Iterator[ConfigErrorAtKey]:
+    if route.path is None and any(
+        each.path == "/" and _has_all_requests_of(each, route) for each in siblings
+    ):
+        return  # No request reaches this route.
+    for root in target_roots(route, on_disk=True):
+        for file in (each for each in protected if each.startswith(root + "/")):
+            script = file[len(root) :]
+            names = (script, mount_prefix(route.mount_path) + script)
+            if any(is_exposed(route, each, None) for each in names) or not _runs(route, script, listeners):
+                continue
+            for rule in protected[file].values():
+                if _avoids(route, rule, siblings, script):
+                    yield _error(route, rule, script)
+                    return
+
+
+def _avoids(route: Route, rule: Route, siblings: list[Route], script: str) -> bool:
+    """Whether a route that runs `script` lacks protection that `rule` gives to that script's pages."""
+    if not (missing_checks(rule, route) or (refuses(rule) and not missing_checks(route, None))):
+        return False
+    if protects_fallback(rule):
+        return True
+    if rule.site == route.site and (rule.site or rule.hosts == route.hosts):
+        # A rule for some pages of a public application protects only their paths.
+        is_public = any(
+            protects_fallback(each) and each.fastcgi and "/" + each.fastcgi.fallback == script
+            for each in siblings
+        )
+        return not is_public and not refuses(rule)
+    is_repeated = any(
+        each.hosts == route.hosts
+        and is_below(rule.path or "/", each.path or "/")
+        and (refuses(each) or (missing_checks(each, None) and not missing_checks(rule, each)))
+        for each in siblings
+    )
+    return not is_repeated and (protects_fallback(route) or paths_overlap(route.path, rule.path))
+
+
+def _runs(route: Route, script: str, listeners: list[Listener]) -> bool:
+    """Whether a route's requests can run a script, by its name or as the fallback."""
+    assert route.fastcgi is not None
+    url = mount_prefix(route.mount_path) + script
+    if "/" + route.fastcgi.fallback != script:
+        is_named = path_matches(route.path, url) or is_below(route.path or "/", url)
+        return is_named and _is_listed(route, script)
+    for listener in (each for each in listeners if applies_to_listener(route, each.name)):
+        for shape in target_shapes(path_rewrite_rules([*listener.plugins, *route.plugins]), route.path):
+            # If such a script turns out to be missing, `file_guards` refuses to run the fallback instead.
+            start = shape + "/" if shape_start(shape) == shape else shape_start(shape)
+            name, found, _ = start.removeprefix(mount_prefix(route.mount_path)).partition(".php/")
+            if not found or name + ".php" == script or not _is_listed(route, name + ".php"):
+                return True
+    return False
+
+
+def _is_listed(route: Route, script: str) -> bool:
+    scripts = route.fastcgi.scripts if route.fastcgi is not None else ()
+    return any(path_matches(each, script) for each in scripts) if scripts else route.files is not None
+
+
+def _has_all_requests_of(other: Route, route: Route) -> bool:
+    is_conditional = other.methods or other.value_patterns()
+    return not is_conditional and (other.hosts, other.listeners) == (route.hosts, route.listeners)
+
+
+def _error(route: Route, rule: Route, script: str) -> ConfigErrorAtKey:
+    checks = ", ".join(dict.fromkeys(name for name, _ in missing_checks(rule, route))) or "protection"
+    directory = (route.files.directory if route.files else "LOCAL_COPY") + mount_prefix(route.path)
+    if route.path is None or not route.inherits_destination:
+        safe = "add the same protection here, or use a directory that does not contain this script"
+    elif route.path.endswith(".php") and not route.path.endswith(script):
+        safe = "to run another script, make sure that fastcgi.scripts lists it"
+    else:
+        safe = (
+            f'for static files, give this path its own route with files = "{directory}"; for a webhook, set'
+            " the route's fallback to a script that handles nothing else"
+        )
+    return ConfigErrorAtKey(
+        ("route", route.name),
+        f"{route_key_path(route.name, route.site)} runs {script} without the {checks} of"
+        f" {route_key_path(rule.name, rule.site)}; some applications, such as WordPress, then show every"
+        " page, because a parameter can select it",
+        f"{safe}; if the application checks access itself or selects pages only by their path, set exposes ="
+        f' "{script}" here',
+        at_key=True,
+    )

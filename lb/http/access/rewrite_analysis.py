@@ -1,0 +1,183 @@
+"""
+Computes which URLs a list of rewrite rules turns into a target, and which targets it can produce.
+
+A rule is *reversible* if it only replaces fixed text at the start and the end of a path, as `strip_prefix`
+and `^/old/(.*)` do. `sources_of` then finds the URLs of a target exactly. Any other rule may drop text, so
+that a target has endless URLs. For such a rule, `target_shapes` gives an upper bound of the targets.
+
+A *shape* is a path in which `WILDCARD` stands for any text. It is also a valid example of such a path.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from lb.http.paths import decode_punctuation
+from lb.http.rewriting import ANY_NAME, PathRewriteRule
+from lb.http.routes.pattern_prefixes import (
+    LITERAL,
+    common_start,
+    literal_text,
+    matches_all_from,
+    may_match_from,
+)
+from lb.http.routes.route_patterns import normalise_path_pattern
+from lb.http.work_budget import STEP_WORK, charge
+
+WILDCARD: Final = ANY_NAME[1:]
+SHAPES_MAX: Final = 256  # Each rule can double the shapes. Beyond this number, any target counts as possible.
+_ANY_TEXT: Final = r"/?(?:\.|\[\^\?\])[*+]"
+# An expression that spells out the whole path, except for at most one group.
+_WHOLE_PATH: Final = re.compile(rf"\^({LITERAL}*)(?:\({_ANY_TEXT}\)|\((?!\?)[^()]*\)({LITERAL}*)\$|\$)")
+_ENDS_WITH_REST: Final = re.compile(rf"\({_ANY_TEXT}\??\)(?:/\?)?\$?$")
+
+
+class Source:
+    """
+    A URL that leads to a target.
+
+    Attributes:
+        url: The path that a client would request.
+        fixed: How many characters at the start of the target come from the rules and not from the URL.
+        shift: What to add to a later position in the target to get that in the URL.
+    """
+
+    __slots__ = ("fixed", "shift", "url")
+
+    def __init__(self, url: str, shift: int = 0, fixed: int = 0) -> None:
+        self.url = url
+        self.shift = shift
+        self.fixed = fixed
+
+
+class Reversal:
+    """Undoes one rule. If the rule is not reversible, it finds only the paths that the rule leaves alone."""
+
+    __slots__ = ("_end", "_new_end", "_new_start", "_rule", "_starts")
+
+    def __init__(self, rule: PathRewriteRule) -> None:
+        self._rule = rule
+        self._starts: list[str] = []  # The texts that `_new_start` may have replaced.
+        self._end = self._new_end = ""
+        self._new_start = _fold(rule.add or rule.new_path.texts[0])
+        if rule.pattern is None:
+            self._starts = [rule.strip, ""]
+        elif (parts := _reversible_parts(rule)) is not None:
+            start, self._end = literal_text(parts[1]), literal_text(parts[2] or "")
+            self._starts = [start, start.rstrip("/") + "/"]  # A repeated slash in the result is merged.
+            self._new_end = _fold("".join(rule.new_path.texts[1:]))
+
+    def sources(self, target: Source) -> list[Source]:
+        """Return the paths that the rule turns into `target`, ignoring letter case and a final slash."""
+        found = {target.url: target}
+        bare, length = target.url.rstrip("/"), len(self._new_start)
+        for path in [target.url, bare if bare != target.url else bare + "/"]:
+            charge(STEP_WORK // 4 + len(path))
+            if path.lower().startswith(self._new_start) and path.lower().endswith(self._new_end):
+                kept = path[length : len(path) - len(self._new_end)]
+                for start in self._starts:
+                    shift, fixed = (
+                        target.shift + len(start) - length,
+                        max(target.fixed, length - target.shift),
+                    )
+                    for url in [start + kept + self._end, start + kept.lower() + self._end]:
+                        found.setdefault(url, Source(url, shift, fixed))
+        wanted = _page(target.url)
+        by_page: dict[str, Source] = {}  # The guards look up the other spellings of each URL themselves.
+        for url, source in found.items():
+            if url[:1] == "/" and _page(url) not in by_page and _page(self._rule.rewrite_path(url)) == wanted:
+                by_page[_page(url)] = source
+        return list(by_page.values())
+
+
+def sources_of(reversals: Sequence[Reversal], target: Source) -> list[Source]:
+    """Return the URLs that some rules turn into a target. `reversals` has the order of those rules."""
+    found = [target]
+    for reversal in reversed(reversals):
+        found = list({source.url: source for each in found for source in reversal.sources(each)}.values())
+    return found
+
+
+def pattern_shapes(pattern: str | None) -> list[str]:
+    """Return shapes that together cover all paths of a path pattern."""
+    normal = normalise_path_pattern(pattern) or "/"
+    if normal[0] == "=":
+        return [normal[1:]]
+    below = (common_start(normal) or "/") + WILDCARD
+    return [below] if normal == "/" or normal[0] == "~" else [below, normal]
+
+
+def target_shapes(rules: Sequence[PathRewriteRule], pattern: str | None) -> dict[str, bool]:
+    """Map the shapes into which rules can turn a pattern's paths to whether `sources_of` can undo that."""
+    shapes = dict.fromkeys(pattern_shapes(pattern), True)
+    for rule in rules:
+        is_reversible = rule.pattern is None or _reversible_parts(rule) is not None
+        results = [(shape, flag) for shape, flag in shapes.items() if not _always_applies(rule, shape)]
+        results += [
+            (new, flag and is_reversible) for shape, flag in shapes.items() for new in new_shapes(rule, shape)
+        ]
+        shapes = {shape: (shape, False) not in results for shape, _ in results}
+        if len(shapes) > SHAPES_MAX:
+            return {ANY_NAME: False}
+    return shapes
+
+
+def new_shapes(rule: PathRewriteRule, shape: str) -> list[str]:
+    """Return the shapes into which a rule turns those paths of a shape that it applies to."""
+    start = shape_start(shape)
+    if rule.pattern is None or start == shape:
+        found = [] if rule.rewrite_target(shape) is None else [rule.rewrite_path(shape)]
+        may_strip = start != shape and rule.strip.startswith(start)
+        return [*found, rule.add + ANY_NAME, rule.add or "/"] if may_strip else found
+    if not may_match_from(rule.pattern.source, start):
+        return []
+    captured = [WILDCARD] * (rule.pattern.groups + 1)
+    example = rule.pattern.search(start + WILDCARD)
+    if example is not None and start[-1] == "/" and _keeps_rest(rule.pattern.source):
+        captured[-1] = example[-1]
+    return ["/" + rule.new_path.expand(captured).lstrip("/").replace("//", "/")]
+
+
+def shape_start(shape: str) -> str:
+    """Return the text before a shape's first wildcard, or all of a shape without one."""
+    return shape.partition(WILDCARD)[0]
+
+
+def has_shape(path: str, shape: str) -> bool:
+    """Whether a path may be one of those that a shape stands for, ignoring letter case and a final slash."""
+    charge(STEP_WORK // 4 + len(path))
+    page, parts = _page(path), _page(shape).split(WILDCARD)
+    if len(parts) == 1:
+        return page == parts[0]
+    return (page + "/").startswith(parts[0]) and page.endswith(parts[-1])
+
+
+def _always_applies(rule: PathRewriteRule, shape: str) -> bool:
+    """Whether a rule is known to apply to every path of a shape."""
+    if rule.pattern is not None and WILDCARD in shape:
+        return matches_all_from("~" + rule.pattern.source, shape_start(shape))
+    return rule.rewrite_target(shape) is not None
+
+
+def _keeps_rest(expression: str) -> bool:
+    """Whether the last group takes the rest of the path, and no other part can take several segments."""
+    head = _ENDS_WITH_REST.sub("", expression)
+    return head != expression and head[:1] == "^" and re.search(r"(?<!\\)\.|\[\^(?!/)|\)[*+]", head) is None
+
+
+def _reversible_parts(rule: PathRewriteRule) -> re.Match[str] | None:
+    """Return the literal start and end of a reversible rule's expression as two groups, or else None."""
+    if rule.pattern is None or rule.new_path.groups != [1] * rule.pattern.groups:
+        return None
+    return _WHOLE_PATH.fullmatch(rule.pattern.source)
+
+
+def _fold(path: str) -> str:
+    return (decode_punctuation(path) if "%" in path else path).lower()
+
+
+def _page(path: str) -> str:
+    """Return the same text for all spellings of a path that a tolerant backend does not distinguish."""
+    return _fold(path).replace("//", "/").rstrip("/")
