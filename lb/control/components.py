@@ -54,7 +54,6 @@ class InstanceState:
         pid: The supervisor's process ID.
         start_time: When the supervisor started, on the event loop's clock.
         started: The listeners are bound, and the first config snapshot has been published.
-        workers_wait: Config snapshots are withheld from the supervisor, so no worker serves yet.
         stopping: True from the first stop signal onwards.
         readiness_probed: Readiness has been queried since the last heartbeat.
         reloads: Reload counts by result.
@@ -64,7 +63,6 @@ class InstanceState:
     pid: int = 0
     start_time: float = 0.0
     started: bool = False
-    workers_wait: bool = False
     stopping: bool = False
     readiness_probed: bool = False
     reloads: dict[str, int] = field(default_factory=lambda: {"ok": 0, "failed": 0})

@@ -165,7 +165,7 @@ class Controller:
         socks = await self._supervisor.bind_controller_addresses([*own, *listen])
         self._supervisor.unbind(set(init.listeners) - set(addresses))
         is_new_member = config.cluster is not None and not components.storage.member.registry.members
-        self._state.workers_wait = saved is None and is_new_member
+        self._propagator.workers_wait = saved is None and is_new_member
         components.rules.start()
         components.publisher.publish()
         self._state.started = True
@@ -173,7 +173,7 @@ class Controller:
             self._on_message(message, descriptors)
         admin = await self._start_admin_servers(socks[: len(own)], local)
         await self._start_serving_peers(socks[-1] if listen else None, admin, serving=serving)
-        if self._state.workers_wait:
+        if self._propagator.workers_wait:
             await self._release_workers_after_joining()
         # These objects are long-lived and include almost no garbage. Scanning them would block the
         # event loop on every collection, for milliseconds with thousands of upstreams.
@@ -189,7 +189,7 @@ class Controller:
         self._propagator.on_backends_change()
         await components.backends.resolver.wait_first_lookups(FIRST_LOOKUPS_S)
         snapshot = components.publisher.publish()
-        self._state.workers_wait = False
+        self._propagator.workers_wait = False
         components.supervisor.save_snapshot(snapshot)
 
     async def _initial_config(self, saved: ConfigSnapshot | None) -> ActiveConfig:

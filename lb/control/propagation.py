@@ -25,6 +25,7 @@ class ChangePropagator:
         self._state = state
         self._get_components = get_components
         self.changes = Waiters()  # Notified when the config, a certificate or a DNS result has changed.
+        self.workers_wait = False  # Snapshots are withheld from the supervisor, so no worker serves yet.
         # The upstreams being health-checked.
         self._checked_upstreams: Mapping[str, UpstreamEntry] | None = None
 
@@ -92,7 +93,7 @@ class ChangePropagator:
 
     def on_new_snapshot(self, snapshot: ConfigSnapshot) -> None:
         """Hand a config snapshot to the supervisor, for processes that start later."""
-        if not self._state.workers_wait:
+        if not self.workers_wait:
             self._components.supervisor.save_snapshot(snapshot)
         # Every change of the config or the host names causes a snapshot.
         if acme := self._components.acme.built:

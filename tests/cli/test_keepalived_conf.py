@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from pydantic import ValidationError
 
-from lb.cli.cluster.keepalived import find_interface, keepalived
+from lb.cli.instance.keepalived import find_interface, keepalived
 from lb.config.checks.virtual_addresses import local_probe_address, virtual_address_warnings
 from lb.config.display.keepalived import assign_router_ids, render_keepalived_conf
 from lb.config.sections.schema import Config

@@ -61,7 +61,7 @@ class ClusterCommands(LazyGroup):
         ),
         "cert": ("cluster.cluster_cert:cert", "Create a TLS certificate for a cluster member."),
         "keepalived": (
-            "cluster.keepalived:keepalived",
+            "instance.keepalived:keepalived",
             "Print a keepalived.conf for the cluster's virtual addresses.",
         ),
         "bootstrap": (
