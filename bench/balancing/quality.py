@@ -65,11 +65,15 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def batches(runs: Sequence[Run], rate_max: float) -> Iterator[list[Run]]:
-    """Group the runs that can share the proxies, with at most `rate_max` requests per second for each."""
+def batches(runs: Sequence[Run], contenders: Sequence[Contender], rate_max: float) -> Iterator[list[Run]]:
+    """Group the runs that can share the proxies, with at most `rate_max` requests per second in total."""
+    has_cluster = any(each.instances > 1 for each in contenders)
     batch: list[Run] = []
     for run in runs:
-        rate = run.row.rate + sum(each.row.rate for each in batch)
+        if has_cluster and run.name == "single":  # Other busy upstreams would slow down load sharing.
+            yield [run]
+            continue
+        rate = len(contenders) * sum(each.row.rate for each in (*batch, run))
         if batch and (rate > rate_max or run.row.link_delay != batch[0].row.link_delay):
             yield batch
             batch = []
@@ -115,7 +119,7 @@ def main() -> int:
         results.set_length(options.seconds)
     if options.resume:
         runs = incomplete(runs, options.proxies, results)
-    for batch in batches(runs, options.rate / len(options.proxies)):
+    for batch in batches(runs, options.proxies, options.rate):
         for run, found in uvloop.run(measure(batch, options.proxies, options.seconds, options.lb)).items():
             results.add(run.name, run.seed, found)
             print(f"{run.name}, seed {run.seed}: {run.row.about}", file=sys.stderr)
