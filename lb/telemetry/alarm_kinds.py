@@ -74,7 +74,7 @@ ALARMS: Final = {
     "backend-degraded": AlarmKind(
         WARNING,
         "upstreams",
-        summary="Many recent requests to backend {subject} failed or were slow",
+        summary="Backend {subject} has many failed or slow requests, or some unusable addresses",
         effect="The requests themselves may be the cause, so the backend stays in use",
         command="lb backend list {upstream}",
         notifies=False,

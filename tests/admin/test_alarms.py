@@ -279,3 +279,13 @@ def test_overview_has_the_usage_of_each_worker(
 
     assert usage["cpu_s"] == pytest.approx(sum(os.times()[:2]), abs=2)
     assert usage["memory_bytes"] > 10 << 20
+
+
+def test_starting_member_has_a_minute_to_find_its_cluster(tmp_path: Path) -> None:
+    starting = AdminHarness(tmp_path)
+    starting.instance.cluster.quorum = False
+    with starting:
+        [alarm] = until(lambda: starting.admin.alarms.latest).values()
+
+    assert alarm.finding.name == "no-quorum"
+    assert [alarm.should_notify(alarm.started + age) for age in (59, 61)] == [False, True]

@@ -29,6 +29,7 @@ backends = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
 """
 STICKY = 'plugins = { use = "sticky", secret = "0123456789abcdef0123456789abcdef" }'
 OK, IDLE, SLOW = "2xx", "", "slow"
+SECONDS = {SLOW: 2.0, "sluggish": 0.4}
 
 
 class Site:
@@ -55,7 +56,7 @@ class Site:
                 if outcome == "connect":
                     meters.view[meters.counter("lb_backend_errors_total", **labels, kind=outcome)] += count
                 elif outcome:
-                    code, seconds = (OK, 2.0) if outcome == SLOW else (outcome, 0.02)
+                    code, seconds = (OK, SECONDS[outcome]) if outcome in SECONDS else (outcome, 0.02)
                     meters.view[meters.counter("lb_backend_requests_total", **labels, code=code)] += count
                     meters.view[meters.histogram(BACKEND, **labels) + bisect_left(BOUNDS, seconds)] += count
             self.now += 2
@@ -96,6 +97,15 @@ def test_alarm_expires_on_an_instance_without_traffic(site: Site) -> None:
     site.now += IDLE_MAX_S
 
     assert site.run(1) == []
+
+
+def test_very_slow_backend_is_found_where_slow_responses_are_common(site: Site) -> None:
+    for _ in range(3):
+        site.run(1, IDLE, OK, OK)
+        site.run(1, IDLE, "sluggish", OK)
+        site.run(1, SLOW, OK, OK)
+
+    assert site.run(1) == ["backend-slow"]
 
 
 def test_one_stall_is_no_alarm(site: Site) -> None:

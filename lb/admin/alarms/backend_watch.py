@@ -23,10 +23,12 @@ from lb.model import Health, State
 from lb.registry.values import BackendEntry
 from lb.telemetry.metrics import BOUNDS, Histogram
 
-FAILING, REJECTING, SLOW = SYMPTOMS = "failing", "rejecting", "slow"
-# A response is slow if it takes this long, and this many times the median of a typical backend.
-SLOW_MIN_S: Final = 0.1
-SLOW_FACTOR: Final = 5
+FAILING: Final = "failing"
+REJECTING: Final = "rejecting"
+# A response is slow if it takes these seconds, and this many times the median of a typical backend.
+# Where slow responses are common, a few very slow ones still stand out.
+SLOWNESS: Final = {"slow": (0.1, 5), "very-slow": (1.0, 20)}
+SYMPTOMS: Final = (FAILING, REJECTING, *SLOWNESS)
 UNREACHABLE: Final = ("connect", "tls")  # These failures precede the request, so no client can cause them.
 UNREACHABLE_MIN: Final = 3
 SHARED_STREAKS_MAX: Final = 50  # Streaks of each symptom that are reported to the other members.
@@ -58,7 +60,7 @@ class _Pool:
     def add_period(
         self, backends: Mapping[str, BackendKey], period: _Period, elsewhere: Mapping[str, Mapping[str, int]]
     ) -> None:
-        tallies = {FAILING: {}, REJECTING: {}, SLOW: dict(self._slow_tallies(backends, period))}
+        tallies = {FAILING: {}, REJECTING: {}, **self._slow_tallies(backends, period)}
         for name, ident in backends.items():
             if ident in period.attempts:
                 total, failures = period.attempts[ident]
@@ -70,7 +72,7 @@ class _Pool:
 
     def _slow_tallies(
         self, backends: Mapping[str, BackendKey], period: _Period
-    ) -> Iterator[tuple[str, Tally]]:
+    ) -> dict[str, dict[str, Tally]]:
         durations = {name: period.durations[key] for name, key in backends.items() if key in period.durations}
         self._medians = {name: each for name, each in self._medians.items() if name in backends}
         self._medians |= {name: each.quantile(0.5) or 0.0 for name, each in durations.items()}
@@ -79,13 +81,13 @@ class _Pool:
         usual = median_low(
             [each for name, each in self._medians.items() if name not in broken] or [BOUNDS[-1]]
         )
-        first_slow = bisect_left(BOUNDS, max(SLOW_MIN_S, SLOW_FACTOR * usual)) + 1
-        for name, each in durations.items():
-            reason = ""
-            if slow := sum(each.buckets[first_slow:]):
-                mean = format_seconds(each.seconds / each.observations)
-                reason = f"its responses take {mean}, compared with {format_seconds(usual)} for others"
-            yield name, Tally(slow, each.observations, reason)
+        return {
+            symptom: {
+                name: _count_slow(each, max(least_s, factor * usual), usual)
+                for name, each in durations.items()
+            }
+            for symptom, (least_s, factor) in SLOWNESS.items()
+        }
 
 
 class BackendWatch:
@@ -157,11 +159,10 @@ class BackendWatch:
             for symptom, streaks in pool.symptoms.items():
                 if (streak := streaks.streaks.get(name)) and streak.is_confirmed:
                     # A streak that one client could have caused needs independent evidence.
-                    streak.is_proven |= symptom not in steerable or (
-                        symptom == SLOW and check_s >= SLOW_MIN_S
-                    )
+                    is_check_slow = symptom in SLOWNESS and check_s >= SLOWNESS[symptom][0]
+                    streak.is_proven |= symptom not in steerable or is_check_slow
                     if streak.is_proven:
-                        alarm = "backend-slow" if symptom == SLOW else "backend-failing"
+                        alarm = "backend-slow" if symptom in SLOWNESS else "backend-failing"
                         yield (upstream, backend.key), Diagnosis(alarm, streak.own.reason)
                         break
 
@@ -190,6 +191,14 @@ def _upstreams_with_affinity(config: Config) -> set[str]:
         if entry.use == "sticky":
             names.update(config.route[str(name)].upstream_names() if table == "route" else config.upstream)
     return names
+
+
+def _count_slow(durations: Histogram, threshold_s: float, usual_s: float) -> Tally:
+    reason = ""
+    if slow := sum(durations.buckets[bisect_left(BOUNDS, threshold_s) + 1 :]):
+        mean = format_seconds(durations.seconds / durations.observations)
+        reason = f"its responses take {mean}, compared with {format_seconds(usual_s)} for others"
+    return Tally(slow, durations.observations, reason)
 
 
 def _is_unreachable(streak: Streak) -> bool:

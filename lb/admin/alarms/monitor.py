@@ -34,15 +34,16 @@ from lb.support.aligned_timers import aligned_delay
 from lb.support.fair_limiter import FairLimiter
 from lb.support.waiters import Waiters
 from lb.support.wall_clock import wall_time
-from lb.telemetry.alarm_kinds import ALARMS, INFO
+from lb.telemetry.alarm_kinds import ALARMS, INFO, TRANSITION_S
 from lb.telemetry.metrics import MetricsSnapshot
 
 log = logging.getLogger(__name__)
 
 REFRESH_S: Final = 5.0
 NOTIFYING_REFRESH_S: Final = 2.0  # With a webhook, an early message is worth more than an idle process.
-CPU_FRACTION_MAX: Final = 0.03  # With thousands of backends, the checks run less often.
+CPU_FRACTION_MAX: Final = 0.05  # With thousands of backends, the checks run less often.
 COMPARISON_S: Final = 60.0  # How often the leader collects all members' figures, to find a slow instance.
+JOIN_S: Final = 60.0  # How long a new controller may look for its cluster before that is notified.
 FRESH_BACKENDS_MAX: Final = 500  # With more backends, a query gets their alarms from the last refresh.
 LISTED_MAX: Final = 50  # Alarms of one name in a response, or in the log lines of one refresh.
 OWNERS_LISTED_MAX: Final = 5  # The owners that are named for each limiter.
@@ -77,6 +78,7 @@ class AlarmMonitor:
         self._of_hosts: list[Finding] = []
         self._of_comparison: list[Finding] = []
         self._compared_at = monotonic()
+        self._first_quorum_at = inf
         self._cpu_s = 0.0
 
     def limiters(self) -> list[FairLimiter]:
@@ -144,6 +146,8 @@ class AlarmMonitor:
 
     def _check(self, cluster: ClusterStatus, now: float, reading: MetricsSnapshot) -> ActiveAlarms:
         cpu_before = thread_time()
+        if cluster.quorum:
+            self._first_quorum_at = min(self._first_quorum_at, now)
         self.backends.update(CounterSample(now, reading), cluster.backend_streaks)
         self._recent.lasting_problems = {key: each.reason for key, each in self.backends.faults.items()}
         stats = self._recent.stats(reading)
@@ -156,13 +160,17 @@ class AlarmMonitor:
 
     def _other_findings(self, cluster: ClusterStatus, stats: TrafficStats) -> list[Finding]:
         instance = self._instance
+        join_s = JOIN_S if monotonic() < self._first_quorum_at + TRANSITION_S else 0.0
         return [
             *primary_findings(instance),
             *instance_checks.traffic_findings(instance, stats, self._history),
             *instance_checks.limiter_findings(instance, self.held_back()),
             *instance_checks.file_findings(instance, cluster, stats.own_reading),
             *instance_checks.status_findings(instance),
-            *cluster_findings(cluster, instance.name),
+            *(
+                each._replace(delay_s=max(each.delay_s, join_s))
+                for each in cluster_findings(cluster, instance.name)
+            ),
             *instance_checks.webhook_findings(instance, self.delivery_errors),
             *self._of_hosts,
             *self._of_comparison,

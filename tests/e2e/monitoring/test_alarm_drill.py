@@ -171,12 +171,12 @@ class Drill:
 
 
 FAULTS = (
-    Drill.failing_backend,
-    Drill.slow_backend,
     Drill.address_without_holder,
     Drill.expiring_certificate,
     Drill.dead_leader,
     Drill.full_disk,
+    Drill.slow_backend,
+    Drill.failing_backend,
 )
 
 
