@@ -32,7 +32,7 @@ ENDPOINT_S: Final = 0.00025
 # These totals for all receivers take precedence, and bound the CPU time in a large cluster.
 REPORTS_PER_S_MAX: Final = 200
 COUNTS_PER_S_MAX: Final = 30_000
-# With few shared endpoints, reports take effect as they arrive. With more, they wait for the next tick.
+# For a single small upstream, reports take effect as they arrive. Otherwise, they wait for the next tick.
 PROMPT_ENDPOINTS_MAX: Final = 24
 WRITES_PER_INTERVAL_MAX: Final = 4
 # A count has no effect after the sum of these, even if the controller stops.
@@ -78,7 +78,7 @@ class LoadSharer:
         if now - self._ticked_at >= ANNOUNCE_S:
             return  # After a long pause of this process, the records may belong to other endpoints.
         is_due = now - self._written_at >= self.interval_s / WRITES_PER_INTERVAL_MAX
-        if is_due and _endpoint_count(self._shared) <= PROMPT_ENDPOINTS_MAX:
+        if is_due and len(self._shared) == 1 and len(self._shared[0].endpoints) <= PROMPT_ENDPOINTS_MAX:
             self._write_loads(now)
 
     def tick(self, members: Collection[int], now: float) -> dict[int, bytes]:
@@ -133,10 +133,6 @@ def report_interval_s(shared: Sequence[BusyUpstream], receivers: int) -> float:
     if not shared:
         return ANNOUNCE_S
     useful_s = min(INTERVAL_S_MAX, min(each.duration_s for each in shared) / REPORTS_PER_DURATION)
-    counts = _endpoint_count(shared)
+    counts = sum(len(each.endpoints) for each in shared)
     minimum_s = INTERVAL_MIN_S + len(shared) * UPSTREAM_S + counts * ENDPOINT_S
     return max(minimum_s, useful_s, receivers / REPORTS_PER_S_MAX, receivers * counts / COUNTS_PER_S_MAX)
-
-
-def _endpoint_count(upstreams: Sequence[BusyUpstream]) -> int:
-    return sum(len(each.endpoints) for each in upstreams)
