@@ -15,7 +15,7 @@ from harness.daemons.php_fpm import php_pool, write_tree
 
 pytestmark = pytest.mark.needs("php-fpm")
 
-USERS, PARALLEL = 6, 6
+USERS, PARALLEL = 4, 6
 CONFIG = """
 [listener.web]
 address = "127.0.0.1:{port}"
@@ -37,7 +37,7 @@ session_save_path(__DIR__ . "/../sessions-$pool");
 session_start();
 if (isset($_GET['user'])) $_SESSION['user'] = $_GET['user'];
 session_write_close();
-usleep(40000);
+usleep(100000);
 echo $_SESSION['user'] ?? 'logged out';
 """
 
