@@ -23,7 +23,7 @@ run_tests = $(1) $(2) || { [ $$? = 1 ] && echo "Rerunning the failed tests seria
 PYTEST := $(BIN)/python -m pytest
 COMPILED := out/compiled
 OLD_PYTHON := out/python-3.11.0
-OLD_PYTHON_TESTS := tests/http_semantics tests/http1 tests/http2/test_translate.py tests/support/test_portable_regex.py \
+OLD_PYTHON_TESTS := tests/http_semantics tests/http1 tests/http2/test_translate.py \
   $(patsubst %,tests/config/test_%.py,certificates match_values redact toml_positions value_types) \
   $(patsubst %,tests/plugins/test_%.py,jwt redirect rewrite)
 # The HTTP/3 binding in this checkout, if `make http3` has built one. The test targets keep it up to date.
@@ -83,7 +83,7 @@ test-integration: $(VENV)/.installed-dev integration-packages compiled $(TOOLS)/
 	$(PYTEST_COMPILED) --timeout $(TIMEOUT) -m 'long and not pure_only' --numprocesses 3 --dist loadfile
 	$(PYTEST) --timeout $(TIMEOUT) -m 'long and pure_only' --numprocesses 3 --dist loadfile
 
-# Python 3.11.0 matches some regular expressions wrongly (see lb/support/portable_regex.py). Accord cannot
+# Python 3.11.0 matches some regular expressions wrongly (see tests/project/possessive_groups.py). Accord cannot
 # start on conda-forge's build of it, so only tests of pure code run there, with the packages from .venv.
 test-old-python: $(VENV)/.installed-dev $(OLD_PYTHON)/bin/python ## Run the parsing and routing tests on Python 3.11.0 (needs micromamba)
 	@[ -d $(VENV)/lib/python3.11 ] || { echo "These tests need a $(VENV) with Python 3.11. Run: make clean $@ PYTHON=python3.11" >&2; exit 1; }

@@ -20,6 +20,7 @@ _PIECES: Final = {
         "/index.html", ".css", ";", "/a;", "\\", "[", "@", "%2F", "%2f", "%5C", "%3B", "%3F", "%23", "%25",
         "%252F", "%2541", "%09", "%20", "%20/", "%40", "%41", "%C3%A9", "%C4%B1", "%C0%AF", "%FF",
     ),
+    "method": ("A", "a"),
     "query": ("&", "a&", ";", "%", "%41", "debug=x#&", "debug&", "Debug=x#&", "debug[#]=x&"),
     "host": (",a#", ",.a#", ".", "%2C"),
     "cookie": (";", "a;", " a=b", "%", "%41", "group=#;", "Group=#;", "group[", "group=%41;"),
@@ -37,17 +38,17 @@ class Candidate:
 
     def encode(self) -> bytes:
         """Return the request in HTTP/1.1."""
-        path, query, host, cookie, headers = (_expand(self.parts.get(name, ())) for name in _PIECES)
+        path, method, query, host, cookie, headers = (_expand(self.parts.get(name, ())) for name in _PIECES)
         start = self.prefix.rstrip("/") if path[:1] == "/" else self.prefix
         return (
-            f"GET {start}{path}?{query} HTTP/1.1\r\nHost: {self.site}.test{host}\r\n"
+            f"GET{method} {start}{path}?{query} HTTP/1.1\r\nHost: {self.site}.test{host}\r\n"
             f"Cookie: {cookie}\r\n{headers}\r\n"
         ).encode()
 
     def mutated(self, rng: Random, prefixes: Sequence[str]) -> Candidate:
         """Return a similar request. `prefixes` are the paths that the site's config names."""
         while True:
-            name = rng.choices(list(_PIECES), (12, 2, 1, 3, 2))[0]
+            name = rng.choices(list(_PIECES), (12, 1, 2, 1, 3, 2))[0]
             runs = list(self.parts.get(name, ()))
             position = rng.randint(0, len(runs))
             if position < len(runs) and rng.random() < 0.5:

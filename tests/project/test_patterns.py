@@ -23,7 +23,7 @@ from typing import Any, Final
 import pytest
 
 from harness.cost import cpu_seconds
-from lb.support.portable_regex import has_possessive_group
+from project.possessive_groups import has_possessive_group
 
 ROOT: Final = Path(__file__).parents[2]
 SIZE: Final = 1500  # Characters of the inputs that are screened.
@@ -286,14 +286,20 @@ def test_no_compiled_pattern_has_a_possessive_group() -> None:
     assert not found, ADVICE
 
 
+@pytest.mark.parametrize(
+    "source", ["(?:ab)*+", "(a)++", "x|(?=((?:ab){1,2}+))", "a*+", "[)*+]", "(?>(?:ab)*)"]
+)
+def test_a_possessive_group_is_detected(source: str) -> None:
+    assert has_possessive_group(re.compile(source)) == (source not in ("a*+", "[)*+]", "(?>(?:ab)*)"))
+
+
 def test_no_piece_of_a_pattern_has_a_possessive_group() -> None:
     """This also covers the patterns that are put together at run time."""
     paths = [path for directory in ("lb", "plugins") for path in (ROOT / directory).rglob("*.py")]
     found = [
         (path.name, text)
         for path in paths
-        if path.name != "portable_regex.py"  # Its error message has an example.
-        and re.search(r"[*+?}]\+", code := path.read_text())
+        if re.search(r"[*+?}]\+", code := path.read_text())
         for text in possessive_groups_in(code)
     ]
 

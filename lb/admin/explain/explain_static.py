@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from lb.admin.explain.explain_script import NO_UPSTREAM, explain_script, with_refusal
+from lb.errors import ClientError
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.files.php_sources import START_BYTES, has_withheld_php_content, is_withheld_php_source
 from lb.http.files.static_mounts import Mount
@@ -16,6 +17,7 @@ from lb.http.files.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fall
 from lb.http.rewriting import rewritten_path
 from lb.http.routes.route_patterns import path_matches
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
+from lb.http.work_budget import WorkBudget
 from lb.model import Route, WorkerConfig
 from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
 
@@ -34,6 +36,20 @@ async def add_static_file_explanation(
     if route is None or not (route.files or route.fastcgi) or result["action"] != "forward":
         return result
     table = await asyncio.to_thread(FileGuardFactory, config.routes, config, config.listeners)
+    try:
+        with WorkBudget():
+            return await _explain_file_or_script(result, route, table, config, values)
+    except ClientError as error:
+        return result | NO_UPSTREAM | {"action": "refuse", "status": error.status, "reason": error.message}
+
+
+async def _explain_file_or_script(
+    result: dict[str, Any],
+    route: Route,
+    table: FileGuardFactory,
+    config: WorkerConfig,
+    values: HeaderCookieQueryLookup,
+) -> dict[str, Any]:
     if route.fastcgi is None:
         return await _explain_file(result, route, table, config, values.get)
     explained, may_be_file = await explain_script(

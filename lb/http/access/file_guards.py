@@ -29,7 +29,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
-from urllib.parse import quote, unquote_to_bytes, urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 
 from lb.http.access.exposes import (
     Refusal,
@@ -46,7 +46,7 @@ from lb.http.access.rewrite_analysis import Source
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix, target_path
-from lb.http.paths import PATH_LITERALS, normalise_aggressively, normalise_path
+from lb.http.paths import normalise_aggressively, normalise_path, percent_encode, scan_work
 from lb.http.regex import compile_regex
 from lb.http.rewriting import ANY_NAME
 from lb.http.routes.maintenance import SitesInMaintenance
@@ -59,8 +59,6 @@ from lb.http.work_budget import charge
 from lb.model import DENIED, MAINTENANCE, PHP_INDEX, Files, Listener, PluginUse, Route, WorkerConfig
 
 _REPEATED_SLASHES: Final = re.compile("//+")
-_QUOTE_WORK: Final = 12  # Per byte of a text that needs escapes, in the unit of `work_budget`.
-_ESCAPE_WORK: Final = 100  # Per escape that is decoded.
 
 
 # A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
@@ -292,7 +290,7 @@ class FileAccessChecker:
 
     def _check_call(self, request: RoutingInputs, script: ScriptCall, rewritten: bytes) -> Refusal | None:
         """Check the routes that protect the script, or the page that it would show."""
-        settings, info = self._route.fastcgi, _quote(script.path_info, PATH_LITERALS)
+        settings, info = self._route.fastcgi, percent_encode(script.path_info)
         if settings is None or script.name != settings.fallback:
             refusal = self._check_script_urls(request, script, info, is_fallback=False)
             if refusal is not None or request.is_query_rewritten:
@@ -694,20 +692,14 @@ def with_canonical_path(route: Route) -> Route:
 
 def _canonical_path(path: str) -> str:
     """Return a path with exactly those bytes percent-encoded that have to be, and %2F as it is."""
-    charge(_ESCAPE_WORK * path.count("%"))
+    charge(3 * scan_work(path))
     parts = path.replace("%2f", "%2F").split("%2F")
-    return "%2F".join(_quote(unquote_to_bytes(part), PATH_LITERALS) for part in parts)
+    return "%2F".join(percent_encode(unquote_to_bytes(part)) for part in parts)
 
 
 def _percent_encode(name: str) -> str:
-    return _quote(name.encode(errors="surrogateescape"), PATH_LITERALS)
+    return percent_encode(name.encode(errors="surrogateescape"))
 
 
 def _encode_punctuation(url: str) -> str:
-    return _quote(url.encode(), "/%")
-
-
-def _quote(text: bytes, safe: str) -> str:
-    encoded = quote(text, safe=safe)
-    charge(len(text) * (1 if len(encoded) == len(text) else _QUOTE_WORK))
-    return encoded
+    return percent_encode(url, "/%")

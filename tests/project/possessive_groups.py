@@ -1,5 +1,5 @@
 """
-Rejects the regular expressions that some supported Python releases match wrongly.
+Finds the regular expressions that some supported Python releases match wrongly.
 
 Before 3.11.5, a possessive repeat of a group keeps the characters that its last, failed repetition
 consumed (CPython gh-100061 and gh-106052). Some later releases can still raise SystemError for it
@@ -14,24 +14,6 @@ from typing import Any, Final
 
 _parser: Any = importlib.import_module("re._parser")  # Type checkers do not know this private module.
 _ONE_CHARACTER: Final = ("LITERAL", "NOT_LITERAL", "ANY", "IN")
-
-
-def compile_portable(source: str) -> re.Pattern[str]:
-    """
-    Compile an operator's regular expression.
-
-    The result does not depend on the running Python, so all members of a cluster accept the same config.
-
-    Raises:
-        re.error: The expression is invalid, or has a possessive quantifier on a group.
-    """
-    pattern = re.compile(source)
-    if "+" in source and has_possessive_group(pattern):
-        raise re.error(
-            "some Python releases match a possessive quantifier on a group wrongly;"
-            " use an atomic group, such as (?>(?:ab)*) instead of (?:ab)*+"
-        )
-    return pattern
 
 
 def has_possessive_group(pattern: re.Pattern[Any]) -> bool:
