@@ -43,6 +43,7 @@ _AMBIGUOUS_ESCAPE = re.compile(
 _ESCAPED_PERCENTS = re.compile(r"%25(?:25)*(?=[0-9A-Fa-f]{2})")
 _ESCAPED_PERCENT: Final = re.compile(r"%25(?=[0-9A-Fa-f]{2})")
 _NESTED_PERCENTS: Final = re.compile(_ESCAPED_PERCENTS.pattern.encode())
+_ESCAPE: Final = re.compile(rb"%[0-9A-Fa-f]{2}")
 _STRAY_PERCENT: Final = re.compile(_MALFORMED_ESCAPE.pattern.encode())
 _DOT_SEGMENT: Final = re.compile(r"/\.\.?(?![^/])")
 _ENCODED_DOT_SEGMENT: Final = re.compile(r"/(?:%2[Ee](?:\.|%2[Ee])?|\.%2[Ee])(?![^/])")
@@ -106,6 +107,7 @@ _SEPARATORS: Final = "/\\;" + _WHITESPACE  # Decoded only in the plainest form.
 _AGGRESSIVE_ESCAPES: Final = _escape_table(_UNRESERVED + _SEPARATORS)
 _SEPARATOR_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in _SEPARATORS]
 _PUNCTUATION_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in "!$&'()*+,:=@"]
+_ESCAPED_PUNCTUATION: Final = re.compile("%(?:2[146-9A-C]|3[AD]|40)")
 
 
 def normalise_path(target_path: str) -> str:
@@ -119,13 +121,17 @@ def normalise_path(target_path: str) -> str:
         raise ClientError(400, "the path does not begin with /")
     if not _has_special_syntax(target_path):
         return target_path
-    charge_once("normalise", target_path, 3 * scan_work(target_path))
+    charge_once("normalise", target_path, _normalising_work(target_path))
     return _normalise_cached(target_path)
 
 
 def scan_work(path: str) -> int:
     """Return the work of one pass over a path with `re`, which stops at each escape, slash or dot."""
     return STEP_WORK // 4 + len(path) + _STOP_WORK * (path.count("%") + path.count("/") + path.count("."))
+
+
+def _normalising_work(path: str) -> int:
+    return 4 * scan_work(path) + 2 * _REPLACEMENT_WORK * path.count("%25")
 
 
 def _has_special_syntax(path: str) -> bool:
@@ -174,7 +180,7 @@ def _reveal_separators(path: str) -> bytes:
     """
     data = path.encode(errors="replace")
     for _ in range(DECODINGS_MAX):
-        if b"%" in data:
+        if _ESCAPE.search(data):
             data = _decode_escapes(_STRAY_PERCENT.sub(b"%25", _NESTED_PERCENTS.sub(b"%", data)))
     if not data.isascii():
         for escapes, char in _OVERLONG_UTF8:
@@ -327,7 +333,7 @@ def _after_one_step(path: str) -> list[str]:
             charge(min(len(steps), 2) * scan)
             results += [pattern.sub(replacement, path) or "/" for pattern, replacement in steps]
     if "%25" in path:
-        charge(scan + _REPLACEMENT_WORK * path.count("%"))
+        charge(scan + 2 * _REPLACEMENT_WORK * path.count("%"))
         results.append(_normalise_escapes(_ESCAPED_PERCENT.sub("%", path)))
     if "%C" in path or "%E0" in path:
         results.append(_decode_overlong_utf8(path))
@@ -345,7 +351,10 @@ def _decode_overlong_utf8(path: str) -> str:
 
 def decode_punctuation(path: str) -> str:
     """Decode the punctuation that a normalised path may also contain literally (RFC 3986 3.3)."""
-    charge(STEP_WORK + 7 * len(path))
+    charge(STEP_WORK // 4 + len(path) + _STOP_WORK // 2 * path.count("%"))
+    if not _ESCAPED_PUNCTUATION.search(path):
+        return path
+    charge(STEP_WORK // 2 + 7 * len(path))
     for escape, char in _PUNCTUATION_ESCAPES:
         path = path.replace(escape, char)
     return path
@@ -353,7 +362,7 @@ def decode_punctuation(path: str) -> str:
 
 def decode_path(path: str) -> str:
     """Decode all escapes of a normalised path, as most backends do before they route it."""
-    charge(STEP_WORK // 2 + 5 * len(path))
+    charge(STEP_WORK // 4 + 5 * len(path))
     return percent_decode(path).decode(errors="replace")
 
 
@@ -397,7 +406,7 @@ def normalise_aggressively(path: str) -> str:
     """
     if not is_ambiguous_path(path):
         return path
-    charge_once("normalise aggressively", path, 4 * scan_work(path))
+    charge_once("normalise aggressively", path, _normalising_work(path))
     return _normalise_aggressively(path)
 
 

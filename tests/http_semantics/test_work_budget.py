@@ -65,7 +65,7 @@ def test_an_ordinary_request_is_within_the_budget(target: str) -> None:
     assert 0 < routed(target, f"Cookie: {cookies}; group=a\r\n").work_budget().spent < WORK_MAX
 
 
-@pytest.mark.parametrize(("headers", "host"), [(agents(30), ""), (agents(3), "a,b,c,d,e,f,g,h")])
+@pytest.mark.parametrize(("headers", "host"), [(agents(40), ""), (agents(5), "a,b,c,d,e,f,g,h")])
 def test_readings_that_are_each_affordable_do_not_multiply(headers: str, host: str) -> None:
     path = "/a.b/c%2Fd\\e%5Cf."
     routed(path)

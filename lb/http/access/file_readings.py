@@ -54,7 +54,7 @@ def find_avoided_file_routes(
     may_protect_index = any(table.names_index_file for table in tables)
     if "." not in path and not may_protect_index:
         return []
-    charge(2 * STEP_WORK + len(path))
+    charge(STEP_WORK + len(path))
     search = _Search(tables, method, values, match, maintenance)
     avoided = search.for_index_file(path.rstrip("/"))
     if 0 <= path.find(".") < path.rfind("/"):

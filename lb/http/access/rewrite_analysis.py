@@ -69,6 +69,10 @@ class Reversal:
             self._starts = [start, start.rstrip("/") + "/"]  # A repeated slash in the result is merged.
             self._new_end = _fold("".join(rule.new_path.texts[1:]))
 
+    def may_undo(self, path: str) -> bool:
+        """Whether `sources` may find anything but the path itself."""
+        return bool(self._starts) and (path + "/").lower().startswith(self._new_start)
+
     def sources(self, target: Source) -> list[Source]:
         """Return the paths that the rule turns into `target`, ignoring letter case and a final slash."""
         found = {target.url: target}
@@ -87,8 +91,9 @@ class Reversal:
         wanted = _page(target.url)
         by_page: dict[str, Source] = {}  # The guards look up the other spellings of each URL themselves.
         for url, source in found.items():
-            if url[:1] == "/" and _page(url) not in by_page and _page(self._rule.rewrite_path(url)) == wanted:
-                by_page[_page(url)] = source
+            page = _page(url)
+            if url[:1] == "/" and page not in by_page and _page(self._rule.rewrite_path(url)) == wanted:
+                by_page[page] = source
         return list(by_page.values())
 
 

@@ -251,12 +251,14 @@ class _Search:
         self._host = host
         self._method = method
         self._url = url
+        self._unprotected: set[str] = set()  # See `find_avoided_file_routes`.
         self._verdict = verdict
         self._tables = guard.router.tables_for_host(guard.listener, host)
 
     def run(self, readings: list[str], *, is_rewritten: bool) -> Refusal | None:
         """Check each reading of the target's path, and add its rate limits to the verdict."""
         guard = self._guard
+        self._unprotected.clear()  # The values may have changed.
         for path in readings:
             name = path[len(unread_prefix(guard.prefix, self._url, path)) :]
             target = guard.prefix + name
@@ -298,6 +300,8 @@ class _Search:
 
     def _rules_behind(self, entrance: Entrance, path: Source, prefix: str) -> list[tuple[Route, Source]]:
         """Return the rules for each URL that an entrance rewrites to `path`, except for the routed URL."""
+        if not any(each.may_undo(path.url) for each in entrance.reversals):
+            return []
         return [
             (rule, source)
             for source in sources_of(entrance.reversals, path)
@@ -329,7 +333,7 @@ class _Search:
         own, maintenance = Match(MatchKind.FORWARD, self._route), self._guard.router.maintenance
         matches = [match, *matches_behind_deny(tables, url, method, values)] if match.is_denied else [match]
         matches += find_avoided_routes(tables, url, method, values, own, maintenance)
-        matches += find_avoided_file_routes(tables, url, method, values, own, maintenance)
+        matches += find_avoided_file_routes(tables, url, method, values, own, maintenance, self._unprotected)
         routes = [each.route for each in matches if each.route is not None]
         return [each for each in routes if refuses_or_checks(each, self._route)]
 

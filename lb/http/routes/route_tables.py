@@ -127,7 +127,7 @@ class PathTable:
                 self._lengths = tuple(sorted([*self._lengths, len(path)], reverse=True))
 
     def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
-        charge(STEP_WORK + 2 * len(method))  # A client can also make its method kilobytes long.
+        charge(STEP_WORK // 4 + 2 * len(method))  # A client can also make its method kilobytes long.
         denied = self._denied
         if denied is not None and (path.startswith(self._denied_starts) or "%" in path):
             match = denied._find_in_either_spelling(path, method, values)
@@ -161,7 +161,7 @@ class PathTable:
         loose = self._loose
         if loose is None:
             return []
-        charge((2 * STEP_WORK if loose._patterns else STEP_WORK) + len(path))
+        charge(STEP_WORK + len(path))
         decoded = decode_path(path) if "%" in path else path
         rules = loose._literal_rules(fold_case(decoded))
         if loose._patterns:

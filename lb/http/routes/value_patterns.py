@@ -258,7 +258,7 @@ class _FoldedReadings:
         # Each backend folds in its own way, so any of these values may be the one that it uses.
         # The list grows if a reading leads to a route with further conditions.
         for key, value in self._variants:
-            charge(8 * STEP_WORK)
+            charge(12 * STEP_WORK)
             yield partial(self._get_with_only, key, _with_decoded_cookies(key, Values([value])))
 
     def _get_with_only(self, changed: str, values: Values, key: str) -> Sequence[str]:

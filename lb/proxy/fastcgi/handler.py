@@ -200,9 +200,9 @@ class ScriptHandler:
             return verdict
         values = HeaderCookieQueryLookup(head.fields.block, head.target)
         url = "/" if path == b"*" else path.decode("ascii")
-        request = RoutingInputs(normalise_host(host), url, head.method.decode().upper(), values.get)
         changed = b"" if rewritten == path else rewritten
         with head.work_budget():
+            request = RoutingInputs(normalise_host(host), url, head.method.decode().upper(), values.get)
             verdict = guards.check_script(request, values, script, changed)
             has_new_query = target[len(rewritten) :] != head.target[len(path) :]
             if verdict.refusal is None and values.was_queried and has_new_query:

@@ -196,9 +196,11 @@ class StaticHandler:
         if allowed is not None:
             return None if allowed else NOT_FOUND
         headers = HeaderCookieQueryLookup(head.fields.block, head.target)
-        request = RoutingInputs(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.get)
         try:
             with head.work_budget():
+                request = RoutingInputs(
+                    normalise_host(host), path.decode("ascii"), head.method.decode(), headers.get
+                )
                 refusal = guards.check_file(request, variant.name, variant.real_path, variant.suffix)
         except ClientError as error:
             return Reply(error.status, "client_error", error.message)

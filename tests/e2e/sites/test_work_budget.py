@@ -65,7 +65,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     [
         ("app.test", MANY_READINGS),
         ("rewritten.test", "/old/b" + MANY_READINGS),
-        ("files.test", "/" + "%C3%A9[/" * 900),
+        ("files.test", "/%5B" * 1990),
         ("php.test", "/index.php/a/?" + "&".join(f"Debug=x{each}" for each in range(300))),
     ],
     ids=["routing", "rewrite", "file", "script"],
@@ -79,7 +79,10 @@ def test_a_request_beyond_the_budget_gets_400_with_the_reason(site: Daemon, host
 def test_explain_also_stops_at_the_budget(site: Daemon) -> None:
     url = "http://php.test/index.php/a/?" + "&".join(f"Debug={each}x" for each in range(150))
 
-    assert site.admin("/v1/explain", "POST", body={"url": url}).json()["reason"] == TOO_MUCH_WORK
+    assert (
+        site.admin("/v1/explain", "POST", body={"method": "GET", "url": url}).json()["reason"]
+        == TOO_MUCH_WORK
+    )
 
 
 @pytest.mark.parametrize("host", ["app.test", "rewritten.test", "files.test"])
