@@ -115,7 +115,7 @@ class LiveConfig:
         self._listeners: dict[str, Listener] = {}
         self._by_address: dict[str, str] = {}  # includes addresses that were removed
         self.addresses: dict[str, str] = {}  # The name of the listener for each configured address.
-        self._route_contexts: dict[tuple[str, str, str], RouteContext] = {}
+        self._route_contexts: dict[tuple[str, str, str, str | None], RouteContext] = {}
         self._log: AccessLogWriter | None = None
         self._config: WorkerConfig | None = None
         self._tables: PreparedConfig | None = None  # The lookup tables of `_config`.
@@ -158,7 +158,9 @@ class LiveConfig:
 
     def route_context(self, listener: str, route: Route | None, upstream: str) -> RouteContext:
         """Return the metrics and limits for this listener, route and upstream."""
-        key = (listener, route.name if route is not None else "", upstream)
+        # Each path of a route maps to the top of its directory, and so needs its own handler and guards.
+        mount = route.mount_path if route is not None and (route.files or route.fastcgi) else None
+        key = (listener, route.name if route is not None else "", upstream, mount)
         context = self._route_contexts.get(key)
         if context is None:
             known = self._listeners.get(listener) or Listener(listener, ())

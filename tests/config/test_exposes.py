@@ -98,6 +98,7 @@ route.all = {{ upstream = "app", plugins = {OFFICE} }}
                 LOGIN + MIRROR,
                 LOGIN + MIRROR + 'fallback = "/hook.php"',
                 ADMIN + MIRROR,
+                f'route.a = {{ path = "/admin/", fallback = "/admin.php", plugins = {OFFICE} }}',
                 'deny = "/admin/"\n' + MIRROR,
             ]
         ],
@@ -137,6 +138,8 @@ def test_the_error_for_a_shared_script_gives_the_safe_alternatives_first(workdir
         f'{PHP}{LOGIN}{PUBLIC}path = "/assets/"\nfiles = "www/assets"',
         f'{PHP}{LOGIN}{PUBLIC}path = ["=/cron.php", "/api.php"]',
         f'{PHP}{ADMIN}{PUBLIC}path = "/admin/ajax/"',
+        f'{PHP}[site.shop.route.a]\npath = "/admin/"\nfallback = "/admin/index.php"\n{LOGIN}',
+        f'{PHP}[site.shop.route.a]\npath = "/assets/"\nfiles = "www/assets"\nupstream = "shop"\n{LOGIN}',
         PHP + LOGIN + MIRROR + LOGIN,
         PHP + ADMIN + MIRROR + ADMIN,
         FLAT + 'host = "a.test"\nfiles = "www/assets"',

@@ -58,11 +58,13 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
     errors = [*find_shared_script_errors(sites, listeners), *_check_default_upstreams(config, listeners)]
     warnings: dict[str, None] = {}
     for routes in sites.values():
+        if not (rewrites_all or any(each.exposes or path_rewrite_rules(each.plugins) for each in routes)):
+            continue
         site = _Site(routes, listeners)
         errors += [*site.find_unchecked_rewrites(), *site.find_unused_entries()]
         for url, refusal in site.find_refusals():
             problem = _describe(url, refusal)
-            hint = f"give that path the same protection, or deny it; {refusal.remedy()}"
+            hint = f"give these requests the same protection, or deny them; {refusal.remedy()}"
             if refusal.url or not refusal.route.name:
                 where = model.route_key_path(refusal.route.name, refusal.route.site)
                 warnings[f"{where if refusal.route.name else 'the default upstream'}: {problem}; {hint}"] = (

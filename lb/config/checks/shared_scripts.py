@@ -7,6 +7,7 @@ does not look at the application, because its files can change after the config 
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Iterator, Mapping
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
@@ -18,6 +19,7 @@ from lb.http.access.rewrite_guards import target_roots
 from lb.http.files.static_paths import mount_prefix
 from lb.http.rewriting import path_rewrite_rules
 from lb.http.routes.match import missing_checks
+from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.model import DENIED, Listener, Route, route_key_path
 
@@ -36,30 +38,16 @@ def find_shared_script_errors(
             for rule in rules:
                 key = (rule.path, protects_fallback(rule), *missing_checks(rule, None))
                 protected.setdefault(f"{root}/{owner.fastcgi.fallback}", {}).setdefault(key, rule)
-    for route in running if protected else ():
-        yield from _check_route(route, sites[route.site], protected, listeners)
-
-
-def _check_route(
-    route: Route,
-    siblings: list[Route],
-    protected: Mapping[str, dict[object, Route]],
-    listeners: list[Listener],
-) -> Iterator[ConfigErrorAtKey]:
-    if route.path is None and any(
-        each.path == "/" and _has_all_requests_of(each, route) for each in siblings
-    ):
-        return  # No request reaches this route.
-    for root in target_roots(route, on_disk=True):
-        for file in (each for each in protected if each.startswith(root + "/")):
-            script = file[len(root) :]
-            names = (script, mount_prefix(route.mount_path) + script)
-            if any(is_exposed(route, each, None) for each in names) or not _runs(route, script, listeners):
-                continue
-            for rule in protected[file].values():
-                if _avoids(route, rule, siblings, script):
-                    yield _error(route, rule, script)
-                    return
+    files = sorted(protected)
+    for route in running:
+        for root in target_roots(route, on_disk=True):
+            for file in files[bisect(files, root + "/") : bisect(files, root + "0")]:  # "0" follows "/".
+                script, siblings = file[len(root) :], sites[route.site]
+                rules = [each for each in protected[file].values() if _avoids(route, each, siblings, script)]
+                names = (script, mount_prefix(route.mount_path) + script)
+                is_named = any(is_exposed(route, each, None) for each in names)
+                if rules and not is_named and _runs(route, script, siblings, listeners):
+                    yield _error(route, rules[0], script)
 
 
 def _avoids(route: Route, rule: Route, siblings: list[Route], script: str) -> bool:
@@ -84,13 +72,15 @@ def _avoids(route: Route, rule: Route, siblings: list[Route], script: str) -> bo
     return not is_repeated and (protects_fallback(route) or paths_overlap(route.path, rule.path))
 
 
-def _runs(route: Route, script: str, listeners: list[Listener]) -> bool:
+def _runs(route: Route, script: str, siblings: list[Route], listeners: list[Listener]) -> bool:
     """Whether a route's requests can run a script, by its name or as the fallback."""
     assert route.fastcgi is not None
     url = mount_prefix(route.mount_path) + script
     if "/" + route.fastcgi.fallback != script:
-        is_named = path_matches(route.path, url) or is_below(route.path or "/", url)
-        return is_named and _is_listed(route, script)
+        is_named = path_matches(route.path, url) and not _is_overridden(route, "=" + url, siblings)
+        return (is_named or is_below(route.path or "/", url)) and _is_listed(route, script)
+    if _is_overridden(route, route.path or "/", siblings):
+        return False
     for listener in (each for each in listeners if applies_to_listener(route, each.name)):
         for shape in target_shapes(path_rewrite_rules([*listener.plugins, *route.plugins]), route.path):
             # If such a script turns out to be missing, `file_guards` refuses to run the fallback instead.
@@ -106,9 +96,15 @@ def _is_listed(route: Route, script: str) -> bool:
     return any(path_matches(each, script) for each in scripts) if scripts else route.files is not None
 
 
-def _has_all_requests_of(other: Route, route: Route) -> bool:
-    is_conditional = other.methods or other.value_patterns()
-    return not is_conditional and (other.hosts, other.listeners) == (route.hosts, route.listeners)
+def _is_overridden(route: Route, pattern: str, siblings: list[Route]) -> bool:
+    """Whether another route takes all of a route's requests for the paths of a pattern."""
+    return any(
+        not (each.methods or each.value_patterns())
+        and (each.hosts, each.listeners) == (route.hosts, route.listeners)
+        and path_precedence(each) < path_precedence(route)
+        and is_below(pattern, each.path or "/")
+        for each in siblings
+    )
 
 
 def _error(route: Route, rule: Route, script: str) -> ConfigErrorAtKey:

@@ -45,7 +45,7 @@ route.moved = { path = "/m/", skip = "ip_filter", plugins = [
     { use = "rewrite", strip_prefix = "/m", add_prefix = "/public" } ] }
 route.one = { path = "=/one", skip = "ip_filter", exposes = "=/one.txt", plugins = [
     { use = "rewrite", match = ".*", to = "/one.txt" } ] }
-route.own = { path = "/own/", skip = "ip_filter", files = "site/public", external_symlinks = true }
+route.own = { path = ["/own/", "/o/"], skip = "ip_filter", files = "site/public", external_symlinks = true }
 route.again = { path = "/again/", skip = "ip_filter", files = "site", fallback = "/index.html" }
 
 [site.spa]
@@ -150,7 +150,7 @@ def test_files_outside_the_path_stay_protected(site: Daemon, url: str) -> None:
     [
         *("nested/public/a.txt", "nested/public/", "nested/public/same.txt", "nested/public/b.txt"),
         *("nested/v1/public/a.txt", "nested/login", "nested/m/a.txt", "nested/one", "nested/own/same.txt"),
-        *("spa/public/missing", "flat/public/a.txt", "app/sign-in"),
+        *("nested/own/a.txt", "nested/o/a.txt", "spa/public/missing", "flat/public/a.txt", "app/sign-in"),
     ],
 )
 def test_files_that_the_config_publishes_stay_public(site: Daemon, url: str) -> None:
