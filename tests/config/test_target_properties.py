@@ -149,12 +149,16 @@ def test_a_request_passes_every_check_of_its_target(workdir: ConfigDir, upstream
                 outcome = guarded.request(url + "?/v1/a")
             except ClientError:
                 continue  # Routing has rejected it as ambiguous.
+            if (outcome.route.path or "/") != site.handler_of(url).path:
+                assert "css/" in url  # A protected route for a file also takes that file's path info.
+                continue
             missing = required[target] - site.checks_of(url)
             if site.target_of(path) == target:  # A route without a rewrite needs only `skip`.
                 missing -= set(site.handler_of(path).skip)
             is_named = any(matches(each, path) for each in site.handler_of(url).exposes)
 
-            assert (outcome.route.upstream or "", outcome.target.removesuffix("?/v1/a")) == target
+            received = outcome.route.upstream or "", outcome.target.removesuffix("?/v1/a")
+            assert received == target, f"{url}:\n{site.toml()}"
             assert outcome.refusal or is_named or not missing, f"{url} reaches {target}:\n{site.toml()}"
             seen["refused" if outcome.refusal else "exposed" if missing else "served"] += 1
 
