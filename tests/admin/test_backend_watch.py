@@ -83,8 +83,8 @@ def test_avoided_backend_keeps_its_alarm_until_it_responds_well(site: Site, outc
 
 
 def test_members_add_up_their_evidence(site: Site) -> None:
-    site.run(1, "5xx", OK, OK)
-    assert site.run(3, IDLE, OK, OK) == []
+    site.run(1, "5xx", OK)
+    assert site.run(3) == []
     assert site.watch.for_peers["failing"] == {"app/127.0.0.1:1": 1}
 
     site.elsewhere = {"failing": {"app/127.0.0.1:1": 2}}

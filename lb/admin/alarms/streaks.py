@@ -64,7 +64,7 @@ class Streak:
     @property
     def stands_out(self) -> bool:
         """Whether the peers have done well in the meantime."""
-        return self.peers.total >= PEER_RESPONSES_MIN and self.peers.is_good
+        return self.peers.total > 0 and self.peers.is_good
 
 
 class PoolStreaks:
@@ -129,6 +129,8 @@ class PoolStreaks:
         bad = streak.own.bad + elsewhere
         # One short stall can spoil many responses at once.
         has_lasted = now - streak.started >= DURATION_MIN_S and (streak.periods > 1 or elsewhere > 0)
-        if bad < BAD_MIN or not has_lasted or not streak.stands_out:
+        # The other members report only the streaks that stand out for them.
+        has_witnesses = streak.stands_out and streak.peers.total + elsewhere >= PEER_RESPONSES_MIN
+        if bad < BAD_MIN or not has_lasted or not has_witnesses:
             return False
         return bool((self._usual.bad / self._usual.total) ** bad <= CHANCE_MAX)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import http.client
-import io
 import json
-import socketserver
 import subprocess
 import threading
 import time
@@ -14,7 +12,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from itertools import cycle, product
 from pathlib import Path
-from typing import cast
 
 import pytest
 from cryptography import x509
@@ -54,23 +51,12 @@ backends = {api}
 """
 
 
-class DelayedBackend(Backend):
-    """A backend that takes `delay_s` for each response."""
-
-    delay_s = 0.0
-
-    def answer(self, handler: socketserver.StreamRequestHandler) -> bool:
-        if cast(io.BufferedReader, handler.rfile).peek(1):
-            self.hold.wait(self.delay_s)
-        return super().answer(handler)
-
-
 class Drill:
     """The cluster, its surroundings, and the faults. Each fault is repaired at the end of its block."""
 
     def __init__(self, workdir: Path, stack: ExitStack) -> None:
         self.receiver = stack.enter_context(Receiver())
-        self.backends = [stack.enter_context(closing(DelayedBackend(str(each)))) for each in range(7)]
+        self.backends = [stack.enter_context(closing(Backend(str(each)))) for each in range(7)]
         self._pem = workdir / "site.pem"
         self._issue_certificate(days_left=60)
         addresses = [each.address for each in self.backends]
