@@ -18,6 +18,10 @@ from lb.balance.record_table import COUNTS, Record, RecordTable
 NOT_ACTIVE: Final = -1.0  # Replaces the start time of an attempt after `EndpointLoad.set_aside`.
 
 FRESH_S: Final = 0.002  # How long a worker reuses the figures of the others.
+# If a count changes this often within `FRESH_S`, nobody would read most of its values. Differences of up to
+# `UNPUBLISHED_MAX` then wait for the next read or tick.
+RAPID_CHANGES: Final = 8
+UNPUBLISHED_MAX: Final = 2.0
 SAMPLE_S: Final = 0.01  # The minimum interval between a worker's samples of an endpoint's successes.
 RECOUNT_EVERY: Final = 32  # Times the number of workers, the updates after which a total is recounted.
 PEERS_MAX: Final = 8  # The other endpoints with which one is compared.
@@ -136,7 +140,8 @@ class EndpointLoad(Record):
         self._own = COUNTS * upstream.table.worker
         for count in range(COUNTS):  # The previous worker in this slot may have been killed.
             self.parts[self._own + count] = 0.0
-        self._updates_left = 0
+        self._updates_left = self._changes = 0
+        self._published = self._slack = 0.0  # `_active` as the others see it, and by how much it may differ.
         # What `cost` last read.
         self._fresh_until = self._others = self._errors = 0.0
         self._scale = 1.0
@@ -174,8 +179,12 @@ class EndpointLoad(Record):
 
     def _add_active(self, change: float) -> None:
         self._active += change
-        if not self.upstream.is_watched:
-            return
+        self._changes += 1
+        if self.upstream.is_watched and abs(self._active - self._published) > self._slack:
+            self._publish_active()
+
+    def _publish_active(self) -> None:
+        change, self._published = self._active - self._published, self._active
         self._updates_left -= 1
         if self._updates_left < 0:
             self._updates_left = RECOUNT_EVERY * self.table.workers
@@ -281,6 +290,12 @@ class EndpointLoad(Record):
         return (self._active + self._others + 1.0) * self._scale - 1.0
 
     def _refresh(self, now: float) -> None:
+        is_rapid = self._changes >= RAPID_CHANGES and now < self._fresh_until + FRESH_S
+        # Turns that are in order need exact counts.
+        may_lag = is_rapid and now < self.upstream.words[figures.RANDOM_UNTIL]
+        self._changes, self._slack = 0, UNPUBLISHED_MAX if may_lag else 0.0
+        if self._published != self._active:
+            self._publish_active()
         words = self.words
         total: float = words[figures.ACTIVE]
         marked_until: float = words[figures.MARKED_UNTIL]
@@ -385,7 +400,9 @@ class EndpointLoad(Record):
     def publish_counts(self) -> None:
         """Write this worker's counts, and correct the totals."""
         words = self.words
-        if self._active or words[figures.ACTIVE]:
+        self._slack = 0.0
+        if self._active or self._published or words[figures.ACTIVE]:
+            self._published = self._active
             self._recount(figures.ACTIVE, self._active)
         if self._lasting or words[figures.LASTING]:
             self._recount(figures.LASTING, self._lasting)

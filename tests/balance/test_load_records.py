@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from balance.simulation import Attempt, Instance, Worker
-from lb.balance.load import RECOUNT_EVERY, EndpointLoad, UpstreamLoad
+from lb.balance.load import RECOUNT_EVERY, UNPUBLISHED_MAX, EndpointLoad, UpstreamLoad
 from lb.balance.load_figures import ACTIVE, LASTING, endpoint_record_name
 from lb.balance.record_table import ABSENT_S, LEASE_S, RENEW_S, Record, RecordTable, table_bytes
 from lb.ipc.load_memory import create_load_memory, map_load_memory
@@ -91,6 +91,25 @@ def test_a_lost_update_is_corrected(error: int, is_busy: bool) -> None:
         instance.clock.advance(0.5)
 
     assert other.endpoints[0].in_flight == 1
+
+
+def test_a_rapidly_changing_count_lags_only_a_little_and_until_the_next_tick() -> None:
+    instance = Instance([1], workers=2)
+    busy, other = instance.workers
+    busy.load.randomise_turns(instance.clock.now)
+    for _ in range(50):
+        busy.endpoints[0].load.cost(instance.clock.now)
+        start_on(busy).end()
+        instance.clock.advance(0.0001)
+
+    lags = []
+    for count in range(1, 11):
+        start_on(busy)
+        lags.append(count - other.endpoints[0].in_flight)
+    instance.clock.advance(0.25)
+
+    assert max(lags) == UNPUBLISHED_MAX
+    assert other.endpoints[0].in_flight == 10
 
 
 def test_a_full_table_gives_private_records_until_a_lease_ends(caplog: pytest.LogCaptureFixture) -> None:
