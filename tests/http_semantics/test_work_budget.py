@@ -19,7 +19,17 @@ from lb.http.message import RequestFields, RequestHead
 from lb.http.regex import RegexSet, compile_regex
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
-from lb.http.work_budget import TOO_MUCH_WORK, WORK_MAX, WorkBudget, charge
+from lb.http.work_budget import (
+    RULE_WORK,
+    RULES_CHARGED_MAX,
+    TOO_MUCH_WORK,
+    WORK_MAX,
+    WorkBudget,
+    charge,
+    charge_once,
+    charge_rules,
+    current_budget,
+)
 
 ROUTER: Final = router_for(
     OPEN,
@@ -129,3 +139,19 @@ def test_each_pass_over_a_path_is_charged_by_its_length(operation: Callable[[str
         operation("/%2F;" + "a" * 5000)
 
     assert budget.spent > 5000
+
+
+def test_a_remembered_result_is_paid_for_in_full_only_once() -> None:
+    with current_budget() as budget:
+        for operation in ("first", "first", "second"):
+            charge_once(operation, "/path", 1000)
+
+    assert budget.spent == 2 * 1000 + 2 * len("/path")
+
+
+@pytest.mark.parametrize(("count", "charged"), [(3, 3), (RULES_CHARGED_MAX + 1, RULES_CHARGED_MAX)])
+def test_a_lookup_pays_for_a_limited_number_of_routes(count: int, charged: int) -> None:
+    with WorkBudget() as budget:
+        charge_rules(count)
+
+    assert budget.spent == charged * RULE_WORK
