@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome, classify_stream_reset
@@ -82,11 +84,10 @@ def test_grpc_statuses_are_classified(name: str) -> None:
 def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
     fact: str, failures: set[Failure]
 ) -> None:
-    changed = {
-        each for each in FAILURES if classify_outcome(each, **{fact: True}) is not classify_outcome(each)
-    }
+    facts: dict[str, Any] = {fact: True}
+    changed = {each for each in FAILURES if classify_outcome(each, **facts) is not classify_outcome(each)}
     assert changed == failures
-    assert {classify_outcome(each, **{fact: True}) for each in failures} == {NO_BLAME}
+    assert {classify_outcome(each, **facts) for each in failures} == {NO_BLAME}
 
 
 @pytest.mark.parametrize(

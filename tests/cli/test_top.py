@@ -138,7 +138,16 @@ def test_keys_select_rows_and_trigger_actions(screen: TopViewState) -> None:
 
 def test_flooding_client_is_found_and_blocked(screen: TopViewState) -> None:
     assert screen.overview
-    screen.overview["alarms"] = [{"alarm": "accept-paused", "text": "NEW CLIENTS WAIT", "view": "clients"}]
+    screen.overview["alarms"] = [
+        {
+            "alarm": "accept-paused",
+            "severity": "warning",
+            "subject": "",
+            "since": 0.0,
+            "text": "NEW CLIENTS WAIT",
+            "view": "clients",
+        }
+    ]
     assert "NEW CLIENTS WAIT" in [line.text for line in screen.header_lines(200)]
     screen.handle_key("c")
     screen.clients = dashboard_fixture.ANSWERS["/v1/clients"]["clients"]

@@ -139,7 +139,7 @@ class Worker:
 
     def release_request(self) -> None:
         if self.held is not None:
-            self.config.upstreams["app"].end_attempt(self.held, 0.0, self.now)
+            self.config.upstreams["app"].end_attempt(self.held, self.now)
         self.held = None
 
     def serve(self, client: int, cookie: str, *, is_cacheable: bool) -> tuple[Response, str]:

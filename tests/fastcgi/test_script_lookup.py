@@ -72,6 +72,10 @@ def choose(
     return finder.find(*finder.split_target(target.encode(), target.encode()), "/srv", directory.locate)
 
 
+def script_name(choice: ScriptChoice) -> str:
+    return choice.script.name if choice.script else ""
+
+
 def summary(choice: ScriptChoice) -> str:
     script = choice.script
     assert script is not None
@@ -125,7 +129,7 @@ def test_no_path_runs_a_file_that_must_not_run(root: Path, segments: list[str], 
 )
 def test_uploads_and_dotfiles_do_not_run(root: Path, target: str) -> None:
     for settings in FastCgi(), FastCgi(scripts=("/",)):
-        assert choose(root, target, settings, links=True).script.name == "index.php"
+        assert script_name(choose(root, target, settings, links=True)) == "index.php"
 
 
 @pytest.mark.parametrize(
@@ -140,7 +144,7 @@ def test_uploads_and_dotfiles_do_not_run(root: Path, target: str) -> None:
     ],
 )
 def test_scripts_limits_what_runs(root: Path, scripts: str, target: str, name: str) -> None:
-    assert choose(root, target, FastCgi(scripts=(scripts,))).script.name == name
+    assert script_name(choose(root, target, FastCgi(scripts=(scripts,)))) == name
 
 
 @pytest.mark.parametrize(

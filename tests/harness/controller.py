@@ -13,6 +13,7 @@ from lb.control.parser_client import ParserClient
 from lb.control.saved_state import restore_config
 from lb.ipc.channel import make_channel_sockets
 from lb.ipc.config_snapshot import ConfigSnapshot
+from lb.ipc.load_memory import create_load_memory
 from lb.support.linux import create_growable_memfd
 
 
@@ -29,7 +30,9 @@ async def assembled_controller(
         controller = Controller(str(path), ParserClient(str(path)), theirs.detach())
         try:
             rules_fd = create_growable_memfd("test")
-            await controller._assemble(active, saved, rules_fd, disk_failed=False, serving=False)
+            await controller._assemble(
+                active, saved, rules_fd, create_load_memory(), disk_failed=False, serving=False
+            )
             yield controller
         finally:
             await controller._close()

@@ -116,11 +116,18 @@ class Machine:
                 process.wait(WAIT_TIMEOUT_S)
 
     def _start(self, log: str, *command: str) -> subprocess.Popen[bytes]:
-        start = partial(
-            subprocess.Popen[bytes], cwd=self.directory, env=self._environ, start_new_session=True
-        )
-        with (self.directory / log).open("wb") as out:
-            self._processes.append(self.place.within(lambda: start(command, stdout=out, stderr=out)))
+        def start() -> subprocess.Popen[bytes]:
+            with (self.directory / log).open("wb") as out:
+                return subprocess.Popen(
+                    command,
+                    stdout=out,
+                    stderr=out,
+                    cwd=self.directory,
+                    env=self._environ,
+                    start_new_session=True,
+                )
+
+        self._processes.append(self.place.within(start))
         return self._processes[-1]
 
 

@@ -175,7 +175,8 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
         churn, start = SteadyChurn(stack, directory), time.monotonic()
-        while (now := time.monotonic()) < start + seconds:
+        deadline = start + seconds
+        while (now := time.monotonic()) < deadline:
             churn.run_round()
             for name, kib in churn.measure():
                 series[name].append(kib)

@@ -79,7 +79,6 @@ TABLE_EXAMPLES: Final[Mapping[str, str]] = {
     "a listener's timeouts": '{ idle = "75s" }',
     "a route's fastcgi": '{ root = "/var/www/html" }',
     "a fixed response": "{ status = 404 }",
-    "outlier ejection": {"within": "remove it: consecutive failures add up, however far apart they are"},
     "an upstream's keepalive": "{ idle_max = 32 }",
     "an upstream's limits": "{ requests_per_backend = 100 }",
     "an upstream's retries": "{ attempts = 3 }",
@@ -370,6 +369,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "keys_zone": "remove it: responses are cached in memory",
     },
     "an upstream": {**_UPSTREAM_HINTS, "backend_tls": "write tls"},
+    "outlier ejection": {"within": "remove it: consecutive failures add up, however far apart they are"},
     "an upstream's drain": {"soft": "write soft_timeout", "force": "write timeout"},
     "an upstream's keepalive": {"idle": "write idle_timeout"},
     "an upstream's tls": {

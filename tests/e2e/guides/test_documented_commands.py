@@ -77,6 +77,7 @@ def run(line: str, instance: Instance, desk: Path) -> subprocess.CompletedProces
         "PYTHONPATH": str(IMPORT_PATH),
         "LB_TOKEN": instance.token,
         "LB_CONFIG": str(instance.path),
+        **instance.environ,
     }
     keyboard, terminal = os.openpty()
     try:

@@ -68,7 +68,7 @@ class Drill:
             subprocess.run(
                 ["mount", "-t", "tmpfs", "-o", "size=48m,mode=700", "tmpfs", each.data_dir], check=True
             )
-            stack.callback(subprocess.run, ["umount", "-l", each.data_dir], check=True)
+            stack.callback(subprocess.run, ["umount", "-l", str(each.data_dir)], check=True)
         stack.enter_context(running(self.cluster))
 
     @contextmanager
