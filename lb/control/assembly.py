@@ -157,7 +157,9 @@ async def build_components(
     watcher, reloader = _build_watcher_and_reloader(deps, storage, tls, proxy_lists, backends, publisher)
 
     def on_rollout_applied(rollout: Rollout, changed: Sequence[str]) -> None:
-        deps.state.reload_error = None  # A rollout also loads the local file, so it counts as a reload.
+        if deps.state.reload_error:  # A rollout also loads the local file, so it counts as a reload.
+            deps.state.reload_error = None
+            deps.supervisor.notify_reloaded("")
         storage.changes.record_rollout(rollout, changed)
 
     rollouts = RolloutManager(member, reloader, deps.parser, wall_time, on_rollout_applied)

@@ -116,9 +116,14 @@ def test_start_reload_and_stop_are_notified(
     assert before <= int(reloading["MONOTONIC_USEC"]) <= time.monotonic_ns() // 1000
     manager.wait_for("READY", count_before)
     count_before = len(manager.hear())
+    valid = one.path.read_text()
     one.write("this is not TOML")
     assert lb(one, "reload", config=False).status == 3
     assert "the last reload failed" in manager.wait_for("READY", count_before)["STATUS"]
+    count_before = len(manager.hear())
+    one.path.write_text(valid)
+    assert lb(one, "rollout", "apply", str(one.path), config=False).status == 0
+    assert manager.wait_for("READY", count_before)["STATUS"] == ready["STATUS"]
     one.send(signal.SIGTERM)
     # Covers the `drain` time.
     assert int(manager.wait_for("STOPPING")["EXTEND_TIMEOUT_USEC"]) > 1_000_000
