@@ -131,10 +131,22 @@ def test_client_that_chooses_its_backend_blames_nobody(
     assert site.run(10, outcome, OK, OK) == []
 
 
-def test_missing_icon_in_a_strict_rotation_blames_nobody(site: Site) -> None:
+@pytest.mark.parametrize("outcome", ["5xx", "4xx", "sluggish"])
+def test_bad_page_in_a_strict_rotation_blames_nobody(site: Site, outcome: str) -> None:
     site.configure(upstream='balance = "round_robin"')
 
-    assert site.run(10, "4xx", OK, OK) == []
+    assert site.run(30, outcome, OK, OK) == []
+
+
+def test_sluggish_backend_is_blamed_only_once_the_turns_are_random(site: Site) -> None:
+    assert site.run(10, "sluggish", OK, OK) == []
+    assert site.run(10, "sluggish", OK, OK) == ["backend-slow"]
+
+
+def test_sluggish_backend_is_blamed_sooner_if_it_is_avoided(site: Site) -> None:
+    site.run(3, "sluggish", OK, OK)
+
+    assert site.run(1, IDLE, OK, OK, count=5) == ["backend-slow"]
 
 
 def test_refused_connections_need_no_comparison(site: Site) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,9 @@ from harness.admin_api import CONFIG, AdminHarness
 from harness.waiting import until
 from harness.webhook import SECRET_PATH, Receiver
 from lb.admin.alarms import active, monitor, notifier, outbox, webhook
+from lb.admin.alarms.messages import build_message
 from lb.admin.alarms.notifier import CollectAlarms
+from lb.cluster.log.state_machine import AppliedEntry
 from lb.config.load import load
 from lb.model import Health
 from lb.registry.deploys import Deploy, DeploySettings, DeployStage
@@ -22,6 +25,7 @@ from lb.registry.values import Actor, ChangeStamp
 from lb.support.wall_clock import wall_time
 
 BACKEND = "127.0.0.1:9001"
+NEW_BACKEND = "127.0.0.1:9002"
 
 
 @pytest.fixture(autouse=True)
@@ -50,6 +54,11 @@ def configure(admin_api: AdminHarness, tables: str) -> None:
     config = load(str(instance.path), {}).config
     Path(config.instance.data_dir).mkdir(mode=0o700, exist_ok=True)
     instance.config = config
+
+
+def deploy_at(stage: DeployStage) -> Deploy:
+    settings = DeploySettings(expect=1, addresses=(NEW_BACKEND,))
+    return Deploy(changed=ChangeStamp(Actor(), 9, wall_time()), id=7, settings=settings, stage=stage)
 
 
 def alarms(admin_api: AdminHarness) -> set[str]:
@@ -155,6 +164,97 @@ def test_rollback_is_reported_once(admin_api: AdminHarness, receiver: Receiver) 
     until(lambda: receiver.alarms("started"))
 
     assert receiver.alarms("occurred") == ["deploy-rolled-back"]
+
+
+def test_rollback_is_reported_although_the_next_deploy_replaces_it_at_once(
+    admin_api: AdminHarness, receiver: Receiver
+) -> None:
+    configure(admin_api, receiver.config)
+    store = admin_api.instance.memory_store
+
+    async def roll_back_and_deploy_again() -> None:
+        for stage in (DeployStage.ROLLED_BACK, DeployStage.WAITING):
+            registry = replace(store.registry, deploys={"app": deploy_at(stage)})
+            store.notify_applied(AppliedEntry(0, 1, registry))
+
+    admin_api.run(roll_back_and_deploy_again())
+
+    assert until(lambda: receiver.alarms("occurred")) == ["deploy-rolled-back"]
+
+
+def test_waiting_deploy_delays_only_the_alarms_of_its_new_backends(admin_api: AdminHarness) -> None:
+    store = admin_api.instance.memory_store
+    store.registry = replace(store.registry, deploys={"app": deploy_at(DeployStage.WAITING)})
+    for each in (BACKEND, NEW_BACKEND):
+        admin_api.set_health("app", each, Health.UNHEALTHY)
+
+    admin_api.run(admin_api.admin.alarms.refresh())
+
+    findings = [each.finding for each in admin_api.admin.alarms.latest.values()]
+    delayed = [each.subject for each in findings if each.name == "backend-down" and each.delay_s]
+    assert delayed == [f"app/{NEW_BACKEND}"]
+
+
+def test_follower_delivers_what_the_leader_cannot(
+    admin_api: AdminHarness, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(notifier, "TAKEOVER_S", 2.0)
+    admin_api.instance.cluster.leader = "b"
+    configure(admin_api, receiver.config)
+    leader = outbox.Outbox()
+    leader.observe({"b": [outbox.ReportedAlarm("disk-full", "b", "", 0.0)]}, (), 0.0, wall_time())
+
+    def fail_and_ask() -> bool:
+        leader.on_failed(0.0)
+        call = CollectAlarms("b", True, [], list(leader.notices.values()), leader.is_stuck)
+        admin_api.run(admin_api.admin.notifier.answer_peer(call))
+        return "disk-full" in json.dumps(receiver.messages)
+
+    assert until(fail_and_ask)
+
+
+def test_failure_ends_when_another_member_has_delivered(admin_api: AdminHarness, receiver: Receiver) -> None:
+    receiver.status, admin_api.instance.error = 500, "invalid"
+    configure(admin_api, receiver.config)
+    until(lambda: "notify-failed" in alarms(admin_api))
+    answer = admin_api.admin.notifier.answer_peer
+    notices = admin_api.run(answer(CollectAlarms("b", False, [], []))).notices
+
+    admin_api.run(answer(CollectAlarms("b", False, [], [replace(each, is_done=True) for each in notices])))
+
+    assert until(lambda: "notify-failed" not in alarms(admin_api))
+
+
+def test_costly_backend_checks_do_not_delay_other_alarms(
+    admin_api: AdminHarness, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor, "CPU_FRACTION_MAX", 1e-9)
+    admin_api.run(admin_api.admin.alarms.refresh())
+    configure(admin_api, receiver.config)
+
+    for state, error in (("started", "invalid"), ("ended", None)):
+        admin_api.instance.error = error
+        assert until(partial(receiver.alarms, state)) == ["reload-failed"]
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_local_receiver_is_reached_without_the_proxy(
+    host: str, admin_api: AdminHarness, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+    monkeypatch.setenv("no_proxy", "")
+    url = receiver.url.replace("127.0.0.1", host)
+
+    assert admin_api.run(webhook.post_message(url, build_message([], "a", "id"))) == ""
+
+
+def test_url_in_place_of_the_table_is_not_shown(tmp_path: Path) -> None:
+    (tmp_path / "lb.toml").write_text(f'notify = "https://chat.example/PRIVATE"\n{CONFIG}')
+
+    output = run("check", str(tmp_path / "lb.toml")).output
+
+    assert "write [notify]" in output
+    assert "PRIVATE" not in output
 
 
 def test_url_can_come_from_a_file(admin_api: AdminHarness, receiver: Receiver) -> None:

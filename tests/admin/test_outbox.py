@@ -9,8 +9,10 @@ from pathlib import Path
 import orjson
 import pytest
 
+from lb.admin.alarms.active import SUBJECTS_MAX, Finding, update_alarms
 from lb.admin.alarms.messages import KINDS, NotifiedEvent, WebhookBody, build_message
 from lb.admin.alarms.outbox import BURST_MESSAGES_MAX, NOTICES_MAX, Notice, Outbox, ReportedAlarm
+from lb.cluster.transport.frames import BODY_BYTES_MAX
 
 DOWN = ReportedAlarm("backend-down", "app/one", "", 0.0)
 
@@ -114,6 +116,41 @@ def test_more_problems_than_fit_are_not_repeated() -> None:
     assert [len(each) for each in sender.messages] == [NOTICES_MAX]
 
 
+def test_one_upstream_cannot_crowd_out_the_alarm_of_another() -> None:
+    flood = [Finding(each.name, each.subject, "") for each in backends(SUBJECTS_MAX)]
+    known = update_alarms({}, flood, 0.0, 0.0)
+
+    alarms = update_alarms(known, [*flood, Finding(DOWN.name, "shop/one", "")], 1.0, 1.0)
+
+    assert (len(alarms), list(alarms)[1]) == (SUBJECTS_MAX, (DOWN.name, "shop/one"))
+
+
+def test_one_upstream_cannot_crowd_out_the_notices_of_another() -> None:
+    sender, flood = Sender(), backends(NOTICES_MAX)
+    sender.run(6, a=[*flood, replace(DOWN, subject="shop/one")])
+    sender.run(14, a=flood)
+
+    assert ["shop/one" in build_message(each, "a", "id")["text"] for each in sender.messages] == [True, True]
+
+
+def test_notices_with_long_names_fit_into_a_call_between_members() -> None:
+    outbox, members = Outbox(), tuple(f"balancer-{number}.example.com" for number in range(20))
+
+    outbox.merge(Notice(each, "started", 1.0, members) for each in backends(NOTICES_MAX))
+
+    assert len(orjson.dumps(list(outbox.notices.values()))) < BODY_BYTES_MAX
+
+
+def test_throttle_does_not_delay_another_kind_of_problem() -> None:
+    sender = Sender()
+    for count in range(1, BURST_MESSAGES_MAX + 2):
+        sender.run(10, a=backends(count))
+
+    sender.run(6, a=[ReportedAlarm("member-down", "b", "", 0.0)])
+
+    assert "member-down" in {each.alarm.name for each in sender.messages[-1]}
+
+
 def test_retries_end_after_an_hour() -> None:
     sender = Sender()
     sender.can_deliver = False
@@ -139,11 +176,11 @@ def test_next_sender_continues_even_if_its_clock_is_behind(was_delivered: bool, 
 
 def test_every_kind_makes_a_message_that_mentions_nobody() -> None:
     for name in (*KINDS, "of-a-newer-version"):
-        notice = Notice(ReportedAlarm(name, "<!channel>\n{x}", "", 1.0), "started", 1.0, ("a",))
+        notice = Notice(ReportedAlarm(name, "<!channel> @all [a](b)\n{x}", "", 1.0), "started", 1.0, ("a",))
         text = orjson.loads(orjson.dumps(build_message([notice], "a", "id")))["text"]
 
         assert "Run `" in text
-        assert not {*"<\n"} & {*text}
+        assert not {*"<@(\n"} & {*text}
 
 
 def test_every_field_is_documented() -> None:

@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from lb.admin import api_types as api
+from lb.admin.alarms.fair_order import in_fair_order
 from lb.telemetry.alarm_kinds import ALARMS, GLITCH_S, SEVERITIES, TRANSITION_S
 
-SUBJECTS_MAX: Final = 2_000  # Alarms of one name. The oldest are kept.
+SUBJECTS_MAX: Final = 2_000  # Alarms of one name. The oldest of each upstream are kept.
 
 
 class Finding(NamedTuple):
@@ -64,13 +65,11 @@ ActiveAlarms = dict[tuple[str, str], ActiveAlarm]  # By name and subject.
 
 def update_alarms(known: ActiveAlarms, findings: Iterable[Finding], now: float, wall: float) -> ActiveAlarms:
     """Return the alarms for `findings`, the most severe first. Those in `known` keep their start time."""
-
-    def order(finding: Finding) -> tuple[int, bool]:
-        return SEVERITIES.index(ALARMS[finding.name].severity), (finding.name, finding.subject) not in known
-
+    known_first = sorted(findings, key=lambda each: (each.name, each.subject) not in known)
+    ordered = in_fair_order(known_first, lambda each: (each.name, each.subject))
     alarms: ActiveAlarms = {}
     counts = Counter[str]()
-    for finding in sorted(findings, key=order):
+    for finding in sorted(ordered, key=lambda each: SEVERITIES.index(ALARMS[each.name].severity)):
         key = finding.name, finding.subject
         if same := alarms.get(key):
             text = f"{same.finding.text}; {finding.text}"

@@ -25,8 +25,9 @@ def backend_findings(
     for name, upstream in instance.config.upstream.items():
         reader, backends = StatusReader(instance, name), upstream_entry(instance, name).backends
         forced, deploy = instance.forced().get(name, {}), instance.store.registry.deploys.get(name)
-        # The new backends of a deploy may still be starting.
-        delay_s = PLANNED_WORK_S if deploy and deploy.stage is DeployStage.WAITING else 0.0
+        starting: set[str] = set()
+        if deploy and deploy.stage is DeployStage.WAITING:
+            starting = {each.key for each in deploy.settings.select(backends.values())}
         usable = total = 0
         for key, backend in backends.items():
             subject, status = f"{name}/{key}", reader.status(backend, problems.get((name, key), ""))
@@ -38,6 +39,7 @@ def backend_findings(
                     continue
             if status.reason and backend.state is State.ACTIVE and backend.weight:
                 alarm, detail = _classify(status, faults.get((name, key)))
+                delay_s = PLANNED_WORK_S if key in starting else 0.0
                 yield Finding(alarm, subject, f"backend {subject}: {status.reason}", detail, delay_s)
         is_panic = (name,) in panics
         # Upstreams with a primary, or with backends for each host name, have alarms of their own.

@@ -9,7 +9,7 @@ from itertools import islice
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from lb.admin.alarms.streaks import PoolStreaks, Streak, Tally
+from lb.admin.alarms.streaks import GOOD_FRACTION, PoolStreaks, Streak, Tally
 from lb.admin.controller_api import ControllerApi
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.stats.figures import BACKEND, CounterSample, Figures
@@ -31,6 +31,8 @@ SLOWNESS: Final = {"slow": (0.1, 5), "very-slow": (1.0, 20)}
 SYMPTOMS: Final = (FAILING, REJECTING, *SLOWNESS)
 UNREACHABLE: Final = ("connect", "tls")  # These failures precede the request, so no client can cause them.
 UNREACHABLE_MIN: Final = 3
+ROTATING: Final = ("round_robin", "least_requests")  # Their turns stay predictable for sequential requests.
+UNTIMED_RESPONSES: Final = 20  # `auto` draws its turns at random well before this many slow responses.
 SHARED_STREAKS_MAX: Final = 50  # Streaks of each symptom that are reported to the other members.
 
 
@@ -69,6 +71,19 @@ class _Pool:
         for symptom, streaks in self.symptoms.items():
             streaks.retain(backends, period.end)
             streaks.add_period(tallies[symptom], elsewhere.get(symptom, {}), period.end)
+
+    def could_be_slow_page(self, name: str, share: float, balance: str) -> bool:
+        """
+        Return whether a slow page that keeps falling on a backend's turn could explain its streak.
+
+        A very slow backend gets no such benefit of the doubt, because waiting for evidence costs too much.
+        """
+        if self._medians.get(name, 0.0) > SLOWNESS["very-slow"][0]:
+            return False
+        streak = self.symptoms["slow"].streaks[name]
+        is_long = streak.own.bad >= max(UNTIMED_RESPONSES, GOOD_FRACTION * streak.own.total)
+        is_timed = streak.fits_rotation(share) and (balance in ROTATING or not is_long)
+        return is_timed or not streak.stands_out
 
     def _slow_tallies(
         self, backends: Mapping[str, BackendKey], period: _Period
@@ -146,7 +161,9 @@ class BackendWatch:
         if not has_ejections and not any(each.streaks for each in pool.symptoms.values()):
             return
         reader, failing = StatusReader(self._instance, upstream), pool.symptoms[FAILING]
-        steerable = self._steerable_symptoms(upstream)
+        steerable, weights = self._steerable_symptoms(upstream), sum(each.weight for each in backends)
+        configured = self._instance.config.upstream.get(upstream)
+        balance = configured.balance if configured else ""
         for backend in backends:
             name, status = f"{upstream}/{backend.key}", reader.status(backend)
             if status.health == Health.UNHEALTHY:  # The health check will also report its recovery.
@@ -160,7 +177,10 @@ class BackendWatch:
                 if (streak := streaks.streaks.get(name)) and streak.is_confirmed:
                     # A streak that one client could have caused needs independent evidence.
                     is_check_slow = symptom in SLOWNESS and check_s >= SLOWNESS[symptom][0]
-                    streak.is_proven |= symptom not in steerable or is_check_slow
+                    is_doubtful = symptom in steerable or (
+                        symptom == "slow" and pool.could_be_slow_page(name, backend.weight / weights, balance)
+                    )
+                    streak.is_proven |= is_check_slow or not is_doubtful
                     if streak.is_proven:
                         alarm = "backend-slow" if symptom in SLOWNESS else "backend-failing"
                         yield (upstream, backend.key), Diagnosis(alarm, streak.own.reason)
@@ -171,7 +191,10 @@ class BackendWatch:
             return SYMPTOMS
         # In a strict rotation, a page and its missing icon can go to the same two backends every time.
         configured = self._instance.config.upstream.get(upstream)
-        return (REJECTING,) if configured and configured.balance == "round_robin" else ()
+        if configured is None or configured.balance != "round_robin":
+            return ()
+        # Outlier detection tests a failing backend out of turn, so its verdict replaces the streak's.
+        return (REJECTING, FAILING) if configured.outlier.errors else (REJECTING,)
 
     def _streak_lengths(self, symptom: str) -> Iterator[tuple[str, int]]:
         for pool in self._pools.values():

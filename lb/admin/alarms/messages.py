@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import Final, TypedDict
+from urllib.parse import quote
 
+from lb.admin.alarms.fair_order import in_fair_order
 from lb.admin.alarms.outbox import Notice, ReportedAlarm
 from lb.registry.deploys import Deploy, DeployStage
 from lb.support.sanitize import sanitize
@@ -70,6 +72,7 @@ class WebhookBody(TypedDict):
 
 def build_message(notices: Sequence[Notice], instance: str, cluster: str) -> WebhookBody:
     """Return the message that `instance` sends. Its text has one line for each alarm name and state."""
+    notices = in_fair_order(notices, lambda each: (each.alarm.name + each.state, each.alarm.subject))
     events = sorted(
         map(_event, notices), key=lambda each: (each["state"] == "ended", SEVERITIES.index(each["severity"]))
     )
@@ -98,7 +101,8 @@ def rollback_notices(deploys: Mapping[str, Deploy], wall: float) -> Iterator[Not
 def _event(notice: Notice) -> NotifiedEvent:
     alarm = notice.alarm
     kind = KINDS.get(alarm.name, UNKNOWN_KIND)
-    names = {"subject": alarm.subject, "upstream": alarm.subject.partition("/")[0]}
+    subject = _without_markup(alarm.subject)
+    names = {"subject": subject, "upstream": subject.partition("/")[0]}
     return {
         "alarm": alarm.name,
         "state": notice.state,
@@ -112,9 +116,14 @@ def _event(notice: Notice) -> NotifiedEvent:
     }
 
 
+def _without_markup(subject: str) -> str:
+    """Percent-encode mentions and Markdown, which a token could put into the path of a Unix socket."""
+    return quote(subject, safe="/:[]*+%", errors="replace")
+
+
 def _line(events: Sequence[NotifiedEvent]) -> str:
     first = events[0]
-    subjects = ", ".join(each["subject"] for each in events[:SUBJECTS_NAMED_MAX])
+    subjects = ", ".join(_without_markup(each["subject"]) for each in events[:SUBJECTS_NAMED_MAX])
     if len(events) > SUBJECTS_NAMED_MAX:
         subjects += f" and {len(events) - SUBJECTS_NAMED_MAX:,} more"
     if first["state"] == "ended":

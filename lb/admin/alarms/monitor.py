@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 REFRESH_S: Final = 5.0
 NOTIFYING_REFRESH_S: Final = 2.0  # With a webhook, an early message is worth more than an idle process.
-CPU_FRACTION_MAX: Final = 0.05  # With thousands of backends, the checks run less often.
+CPU_FRACTION_MAX: Final = 0.05  # With thousands of backends, the counters are checked less often.
 COMPARISON_S: Final = 60.0  # How often the leader collects all members' figures, to find a slow instance.
 JOIN_S: Final = 60.0  # How long a new controller may look for its cluster before that is notified.
 FRESH_BACKENDS_MAX: Final = 500  # With more backends, a query gets their alarms from the last refresh.
@@ -75,11 +75,12 @@ class AlarmMonitor:
         self._logged: ActiveAlarms = {}
         # The findings of the checks that are too costly to repeat for each query.
         self._of_backends: list[Finding] = []
+        self._of_counters: list[Finding] = []
         self._of_hosts: list[Finding] = []
         self._of_comparison: list[Finding] = []
         self._compared_at = monotonic()
         self._first_quorum_at = inf
-        self._cpu_s = 0.0
+        self._counters_due_at = -inf
 
     def limiters(self) -> list[FairLimiter]:
         """Return all limiters of the controller. Several may have the same name."""
@@ -108,23 +109,26 @@ class AlarmMonitor:
     async def run(self) -> None:
         """Refresh the alarms periodically until cancelled."""
         while True:
-            await self.refresh()
+            await self.refresh(with_counters=monotonic() >= self._counters_due_at)
             period = NOTIFYING_REFRESH_S if self._instance.config.notify else REFRESH_S
-            period = max(period, self._cpu_s / CPU_FRACTION_MAX)
             await asyncio.sleep(aligned_delay(monotonic(), period, fraction_min=0.5))
 
-    async def refresh(self) -> None:
-        """Run all checks, and log the changes."""
+    async def refresh(self, *, with_counters: bool = True) -> None:
+        """Run the checks, and log the changes. Without `with_counters`, the costly ones are not repeated."""
         async with self._refreshing:
-            await self._refresh()
+            await self._refresh(with_counters=with_counters)
 
-    async def _refresh(self) -> None:
+    async def _refresh(self, *, with_counters: bool) -> None:
         self._of_hosts = list(instance_checks.host_findings(await self._hosts.summary()))
         if monotonic() - self._compared_at >= COMPARISON_S:
             self._compared_at = monotonic()
             self._of_comparison = await self._compare_instances()
-        check = partial(self._check, self._instance.cluster.status(), now := monotonic())
-        self.latest = await compute_from_counters_in_thread(check, self._instance)
+        cluster, now = self._instance.cluster.status(), monotonic()
+        if with_counters:
+            check = partial(self._check_counters, cluster, now)
+            self.latest = await compute_from_counters_in_thread(check, self._instance)
+        else:
+            self.latest = await run_in_thread(partial(self._check_status, cluster, now))
         self.refreshed_at = now
         logged = {key: each for key, each in self.latest.items() if each.should_log(now)}
         _log_changes("started", [each for key, each in logged.items() if key not in self._logged])
@@ -138,34 +142,42 @@ class AlarmMonitor:
         upstreams = self._instance.store.registry.upstreams.values()
         if sum(len(each.backends) for each in upstreams) <= FRESH_BACKENDS_MAX:
             of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
-        findings = of_backends + self._other_findings(cluster, stats)
+        findings = of_backends + self._counter_findings(cluster, stats) + self._status_findings(cluster)
         with self._known_lock:
             alarms = update_alarms(self._known, findings, monotonic(), wall_time())
             self._known = self._known | alarms  # Only a refresh ends alarms, because `reading` may be old.
         return [each.to_dict() for each in _first_of_each_name(alarms.values())]
 
-    def _check(self, cluster: ClusterStatus, now: float, reading: MetricsSnapshot) -> ActiveAlarms:
+    def _check_counters(self, cluster: ClusterStatus, now: float, reading: MetricsSnapshot) -> ActiveAlarms:
         cpu_before = thread_time()
-        if cluster.quorum:
-            self._first_quorum_at = min(self._first_quorum_at, now)
         self.backends.update(CounterSample(now, reading), cluster.backend_streaks)
         self._recent.lasting_problems = {key: each.reason for key, each in self.backends.faults.items()}
         stats = self._recent.stats(reading)
         self._of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
-        findings = self._of_backends + self._other_findings(cluster, stats)
+        self._of_counters = self._counter_findings(cluster, stats)
+        self._counters_due_at = now + (thread_time() - cpu_before) / CPU_FRACTION_MAX
+        return self._check_status(cluster, now)
+
+    def _check_status(self, cluster: ClusterStatus, now: float) -> ActiveAlarms:
+        if cluster.quorum:
+            self._first_quorum_at = min(self._first_quorum_at, now)
+        findings = self._of_backends + self._of_counters + self._status_findings(cluster)
         with self._known_lock:
             alarms = self._known = update_alarms(self._known, findings, now, wall_time())
-        self._cpu_s = thread_time() - cpu_before
         return alarms
 
-    def _other_findings(self, cluster: ClusterStatus, stats: TrafficStats) -> list[Finding]:
+    def _counter_findings(self, cluster: ClusterStatus, stats: TrafficStats) -> list[Finding]:
+        return [
+            *instance_checks.traffic_findings(self._instance, stats, self._history),
+            *instance_checks.file_findings(self._instance, cluster, stats.own_reading),
+        ]
+
+    def _status_findings(self, cluster: ClusterStatus) -> list[Finding]:
         instance = self._instance
         join_s = JOIN_S if monotonic() < self._first_quorum_at + TRANSITION_S else 0.0
         return [
             *primary_findings(instance),
-            *instance_checks.traffic_findings(instance, stats, self._history),
             *instance_checks.limiter_findings(instance, self.held_back()),
-            *instance_checks.file_findings(instance, cluster, stats.own_reading),
             *instance_checks.status_findings(instance),
             *(
                 each._replace(delay_s=max(each.delay_s, join_s))

@@ -3,13 +3,15 @@ Collects the members' alarms, and sends the notifications that `outbox` asks for
 
 The leader is the sender. Any other member with a webhook becomes one if it has not been asked for its alarms
 lately by the leader, or by a member whose name sorts before its own. Each side of a partition therefore has
-one sender, and so does a cluster whose leader has no webhook.
+one sender, and so does a cluster whose leader has no webhook. A sender that cannot reach the receiver keeps
+trying, but no longer holds the others back.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 from time import monotonic
 from typing import Final
@@ -30,6 +32,8 @@ from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.cluster.transport.rpc import Call
 from lb.config.sections.notify import Notify
 from lb.errors import error_reason
+from lb.registry.deploys import Deploy
+from lb.registry.state import Registry
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.aligned_timers import aligned_delay
 from lb.support.fast_dataclass import dataclass
@@ -55,12 +59,13 @@ class MemberAlarms:
 
 
 class CollectAlarms(Call[MemberAlarms], method="collect_alarms"):
-    """Get a member's alarms with these `names`, and exchange notices with it."""
+    """Get a member's alarms with these `names`, and exchange notices with it. See `Outbox.is_stuck`."""
 
     sender: str
     is_leader: bool
     names: list[str]
     notices: list[Notice]
+    is_stuck: bool = False
 
 
 class Notifier:
@@ -71,8 +76,11 @@ class Notifier:
         self._outbox = Outbox()
         self._started = self._asked_at = monotonic()
         self._message: list[Notice] = []  # The notices that are being delivered.
+        self._failed: list[Notice] = []  # Those of the last attempt, if it failed.
+        self._deploys: Mapping[str, Deploy] = {}
         self._polled = Waiters()
         self.tasks = self._poll, self._deliver, self._save
+        instance.store.subscribe(self._note_rollbacks)  # The next deploy may replace one before a poll.
 
     @Operation("POST", "/v1/notify/test", Permission.ADMIN)
     async def send_test(self, request: web.Request) -> JsonResponse[api.NotifyResult]:
@@ -86,9 +94,12 @@ class Notifier:
 
     async def answer_peer(self, call: CollectAlarms) -> MemberAlarms:
         """Peer call: return this instance's alarms."""
-        if call.sender != self._instance.name and (call.is_leader or call.sender < self._instance.name):
+        takes_precedence = call.is_leader or call.sender < self._instance.name
+        if call.sender != self._instance.name and takes_precedence and not call.is_stuck:
             self._asked_at = monotonic()
         self._outbox.merge(call.notices)
+        if any(self._outbox.was_delivered(each, wall_time()) for each in self._failed):
+            self._failed, self._monitor.delivery_errors = [], {}  # This member may never send again.
         if lost := self._outbox.expire(wall_time()):
             log.warning("notifications that could not be delivered for an hour were dropped: %d", lost)
         theirs, checked_at = {each.alarm.key: each for each in call.notices}, self._monitor.refreshed_at
@@ -115,14 +126,19 @@ class Notifier:
     async def _collect(self, settings: Notify) -> None:
         instance, outbox = self._instance, self._outbox
         names, notices = sorted(settings.alarm_names()), list(outbox.notices.values())
-        call = CollectAlarms(instance.name, self._is_leader(), names, notices)
+        call = CollectAlarms(instance.name, self._is_leader(), names, notices, outbox.is_stuck)
         replies = await instance.cluster.member.ask_all(call, self.answer_peer(call))
         for each in replies.received.values():
             outbox.merge(each.notices)
-        outbox.merge(rollback_notices(instance.store.registry.deploys, wall_time()))
+        self._note_rollbacks(instance.store.registry)
         reports = {name: each.alarms for name, each in replies.received.items()}
         unsettled = {name for name, each in replies.received.items() if not each.is_settled}
         outbox.observe(reports, unsettled | replies.errors.keys(), monotonic(), wall_time())
+
+    def _note_rollbacks(self, registry: Registry) -> None:
+        if registry.deploys is not self._deploys and self._is_configured():
+            self._deploys = registry.deploys
+            self._outbox.merge(rollback_notices(registry.deploys, wall_time()))
 
     async def _deliver(self) -> None:
         while True:
@@ -141,6 +157,7 @@ class Notifier:
         body = build_message(notices, self._instance.name, self._instance.store.registry.id)
         error = await post_message(settings.url, body)
         self._monitor.delivery_errors = {settings.url: error}
+        self._failed = notices if error else []
         return error
 
     async def _save(self) -> None:

@@ -11,14 +11,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
-from heapq import nlargest
+from itertools import accumulate
 from math import inf
 from typing import Final, Literal
 
+import orjson
+
+from lb.admin.alarms.fair_order import in_fair_order
 from lb.support.fast_dataclass import dataclass
 from lb.telemetry.alarm_kinds import ALARMS
 
-NOTICES_MAX: Final = 8_000  # They must fit into one message between members.
+NOTICES_MAX: Final = 8_000
+NOTICES_BYTES_MAX: Final = 2 << 20  # They must fit into one message between members.
 RETAIN_S: Final = 3_600.0  # How long a notice is retried, and how long a problem's end is remembered.
 RELAPSE_S: Final = 900.0  # An alarm that returns within this time is flapping.
 END_DELAYS_S: Final = (5.0, 60.0, 900.0)  # How long an alarm must stay away, by its number of relapses.
@@ -26,7 +30,8 @@ END_DELAYS_S: Final = (5.0, 60.0, 900.0)  # How long an alarm must stay away, by
 GROUP_S: Final = 3.0
 GROUP_MAX_S: Final = 15.0
 RETRY_DELAYS_S: Final = (2.0, 5.0, 10.0, 20.0, 30.0, 60.0)  # The last one repeats.
-# After this many messages within `BURST_S`, further ones are `THROTTLED_S` apart.
+HANDOVER_FAILURES: Final = 3  # After this many failed attempts in a row, another member tries too.
+# After this many messages within `BURST_S`, further ones about the same alarm names are `THROTTLED_S` apart.
 BURST_MESSAGES_MAX: Final = 20
 BURST_S: Final = 3_600.0
 THROTTLED_S: Final = 180.0
@@ -81,21 +86,31 @@ class Outbox:
         self.notices: dict[tuple[str, str], Notice] = {}
         self._absent_since: dict[tuple[str, str], float] = {}
         self._first_added = inf
-        self._last_added = self._not_before = -inf
+        self._last_added = self._not_before = self._throttled_until = -inf
         self._failures = 0
         self._sent_at: deque[float] = deque(maxlen=BURST_MESSAGES_MAX)
+        self._name_sent_at: dict[tuple[str, str], float] = {}  # By alarm name and state.
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether notices are waiting because this member's attempts keep failing."""
+        return self._failures >= HANDOVER_FAILURES and not all(each.is_done for each in self.notices.values())
+
+    def was_delivered(self, notice: Notice, wall: float) -> bool:
+        """Return whether any member has delivered this notice, or a later one about its problem."""
+        latest = self.notices.get(notice.alarm.key)
+        return latest is not None and latest.is_done and wall - latest.at < RETAIN_S
 
     def merge(self, notices: Iterable[Notice]) -> None:
         """Adopt those of `notices` that are news."""
+        has_changed = False
         for each in notices:
             if each.supersedes(self.notices.get(each.alarm.key)):
                 self.notices[each.alarm.key] = each
                 self._absent_since.pop(each.alarm.key, None)
-        if len(self.notices) > NOTICES_MAX:
-            kept = nlargest(
-                NOTICES_MAX, self.notices.values(), lambda each: (each.state == "started", -each.at)
-            )
-            self.notices = {each.alarm.key: each for each in kept}
+                has_changed = True
+        if has_changed:
+            self.notices = {each.alarm.key: each for each in _within_limits(self.notices.values())}
 
     def observe(
         self,
@@ -129,7 +144,7 @@ class Outbox:
             if now - since >= END_DELAYS_S[min(notice.relapses, len(END_DELAYS_S) - 1)]:
                 changes.append(replace(notice, state="ended", at=_time_after(notice, wall), is_done=False))
         self.merge(changes)
-        if any(each.at >= wall for each in changes):
+        if any(each.at >= wall and each.alarm.key in self.notices for each in changes):
             self._first_added, self._last_added = min(self._first_added, now), now
 
     def stand_by(self) -> None:
@@ -142,15 +157,21 @@ class Outbox:
         if is_collecting or now < self._not_before:
             return []
         self._first_added = inf
-        return [each for each in self.notices.values() if not each.is_done]
+        waiting = [each for each in self.notices.values() if not each.is_done]
+        # A stream of failing backends must not delay the news of a dead member.
+        is_more_of_the_same = all(
+            now - self._name_sent_at.get((each.alarm.name, each.state), -inf) < BURST_S for each in waiting
+        )
+        return [] if is_more_of_the_same and now < self._throttled_until else waiting
 
-    def on_delivered(self, notices: Iterable[Notice], now: float) -> None:
+    def on_delivered(self, notices: Sequence[Notice], now: float) -> None:
         """Record that the receiver has accepted a message."""
         self.merge(replace(each, is_done=True) for each in notices)
         self._failures = 0
         self._sent_at.append(now)
+        self._name_sent_at |= {(each.alarm.name, each.state): now for each in notices}
         if len(self._sent_at) == BURST_MESSAGES_MAX and now - self._sent_at[0] < BURST_S:
-            self._not_before = now + THROTTLED_S
+            self._throttled_until = now + THROTTLED_S
 
     def on_failed(self, now: float) -> None:
         """Postpone the next attempt, which will include any newer notices."""
@@ -181,6 +202,14 @@ class Outbox:
         if known is not None and known.alarm.name == first.name and wall - known.at < RELAPSE_S:
             relapses = known.relapses + 1
         return Notice(first, "started", _time_after(known, wall), tuple(sorted(alarms)), relapses)
+
+
+def _within_limits(notices: Iterable[Notice]) -> list[Notice]:
+    """Return those that fit. The oldest are kept, or the problems that do not fit would be sent again."""
+    ordered = sorted(notices, key=lambda each: (each.state != "started", each.at, each.alarm.key))
+    ordered = in_fair_order(ordered, lambda each: each.alarm.key)[:NOTICES_MAX]
+    sizes = accumulate(len(orjson.dumps((each.alarm, each.instances))) for each in ordered)
+    return [each for each, size in zip(ordered, sizes, strict=True) if size <= NOTICES_BYTES_MAX]
 
 
 def _time_after(previous: Notice | None, wall: float) -> float:

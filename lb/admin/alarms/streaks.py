@@ -16,9 +16,10 @@ BAD_MIN: Final = 3  # Bad responses that confirm a streak, summed over the membe
 DURATION_MIN_S: Final = 3.0
 PEER_RESPONSES_MIN: Final = 3
 GOOD_FRACTION: Final = 0.9  # Responses are good as a whole if at least this fraction of them is.
-RECOVERY_RESPONSES: Final = 2  # Good responses that end a confirmed streak.
+RECOVERY_RESPONSES: Final = 2  # Good responses that end a proven streak.
 CHANCE_MAX: Final = 1e-7  # How likely a streak may be at the pool's usual rate of bad responses.
 USUAL_RESPONSES: Final = 500  # The usual rate covers about this many responses.
+ROTATION_FRACTION: Final = 0.75  # With less than this part of its share, a backend is being avoided.
 IDLE_MAX_S: Final = 3_600.0  # An instance that no longer gets traffic must not keep a streak for ever.
 
 
@@ -65,6 +66,10 @@ class Streak:
     def stands_out(self) -> bool:
         """Whether the peers have done well in the meantime."""
         return self.peers.total > 0 and self.peers.is_good
+
+    def fits_rotation(self, share: float) -> bool:
+        """Return whether the backend still gets its turns, which are this fraction of all requests."""
+        return self.own.total + 1 >= ROTATION_FRACTION * share * (self.own.total + self.peers.total)
 
 
 class PoolStreaks:
@@ -118,7 +123,7 @@ class PoolStreaks:
             return Tally()
         if streak is None:
             return tally
-        if not streak.is_confirmed:
+        if not streak.is_proven:
             return self.streaks.pop(backend).own.plus(tally)
         streak.recovered = streak.recovered + tally.total if tally.is_good else 0
         if streak.recovered >= RECOVERY_RESPONSES:

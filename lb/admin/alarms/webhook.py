@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
+from ipaddress import ip_address
 from typing import Final
+from urllib.parse import urlsplit
 
 import aiohttp
 
@@ -17,9 +19,11 @@ TIMEOUT_S: Final = 10.0
 
 async def post_message(url: str, body: WebhookBody) -> str:
     """Make one attempt. Return why it failed, or "" if the receiver responded with a 2xx status."""
+    # A proxy would learn the secret URL, and could not reach a receiver on this machine.
+    use_proxy = not _is_loopback(urlsplit(reveal(url)).hostname or "")
     try:
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S), trust_env=True) as session,
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S), trust_env=use_proxy) as session,
             session.post(
                 reveal(url), json=body, headers={"User-Agent": f"accord/{__version__}"}, allow_redirects=False
             ) as response,
@@ -39,3 +43,10 @@ async def post_message(url: str, body: WebhookBody) -> str:
         return "cannot connect to the receiver" + (f": {os.strerror(error.errno)}" if error.errno else "")
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return f"the request to the receiver failed ({type(error).__name__})"
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

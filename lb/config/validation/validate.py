@@ -295,7 +295,7 @@ def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigErrorAtKe
         case "too_short":
             return ConfigErrorAtKey(path, f"{section.noun} requires at least one {location[-1]}", "add one")
         case "model_type" | "dict_type" | "model_attributes_type":
-            return ConfigErrorAtKey(path, f"{quote_value(value)} is not a table", _table_hint(path, section))
+            return _not_a_table_finding(path, section, value)
         case _:
             return ConfigErrorAtKey(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
 
@@ -326,6 +326,13 @@ def _looks_like_dotted_name(value: object, section: type[Section]) -> bool:
         return False
     keys = config_keys(section)
     return not value or any(key in keys or isinstance(value[key], dict) for key in value)
+
+
+def _not_a_table_finding(path: Path, section: type[Section], value: object) -> ConfigErrorAtKey:
+    if path == ("notify",):  # The value is probably the webhook's secret URL.
+        hint = 'write [notify], and url = "..." on the next line'
+        return ConfigErrorAtKey(path, "notify is not a table", hint, secret=True)
+    return ConfigErrorAtKey(path, f"{quote_value(value)} is not a table", _table_hint(path, section))
 
 
 def _table_hint(path: Path, section: type[Section]) -> str:
