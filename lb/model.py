@@ -390,6 +390,7 @@ class Route:
         fastcgi: Set if, and only if, the route's upstreams use FastCGI.
         skips_maintenance: The route stays available while its site is in maintenance mode.
         exposes: The path patterns of the targets that the route may reach without other routes' protection.
+        upstream_aliases: The site's other upstreams that share a server with this route's.
     """
 
     name: str
@@ -425,6 +426,7 @@ class Route:
     skips_maintenance: bool = False
     fastcgi: FastCgi | None = None
     exposes: tuple[str, ...] = ()
+    upstream_aliases: tuple[str, ...] = ()
 
     @property
     def mount_path(self) -> str | None:

@@ -111,13 +111,16 @@ def with_listed_proxies(
 
 def route_inputs(
     config: schema.Config, splits: Mapping[str, Split]
-) -> Iterator[tuple[schema.Route, str, model.Files | None, Shares, ErrorPages, model.FastCgi | None]]:
+) -> Iterator[
+    tuple[schema.Route, str, model.Files | None, Shares, ErrorPages, model.FastCgi | None, tuple[str, ...]]
+]:
     """Yield the arguments of `build_route` for each route, with all that it needs from other tables."""
     known = config.instance.route_pages
     internal = [each.files for each in config.route.values() if each.internal and each.files is not None]
     beside_backends = config.file_routes_beside_backends()
     has_fastcgi = any(each.protocol == model.FASTCGI for each in config.upstream.values())
     beside_fastcgi = config.file_routes_beside_backends(fastcgi=True) if has_fastcgi else set()
+    aliases = config.upstream_aliases()
     for name, route in config.route.items():
         files = _build_static_files(route, config.instance, internal, withholds_php=name in beside_backends)
         fastcgi = build_fastcgi(route) if has_fastcgi and config.uses_fastcgi(route) else None
@@ -126,7 +129,7 @@ def route_inputs(
             files = replace(files, beside_fastcgi=True, fallback=page)
         shares = runtime_split_shares(name, find_runtime_split(name, route, splits), config)
         pages = tuple((int(code), known[file]["digest"]) for code, file in route.error_pages.items())
-        yield route, name, files, shares, pages, fastcgi
+        yield route, name, files, shares, pages, fastcgi, aliases.get(name, ())
 
 
 def build_route(
@@ -136,9 +139,12 @@ def build_route(
     shares: Shares,
     pages: ErrorPages,
     fastcgi: model.FastCgi | None,
+    aliases: tuple[str, ...],
 ) -> list[model.Route]:
     """Build the workers' routes for one route of the config: one per path, all with the same name."""
     built = [_build_route(name, route, path, files, pages) for path in route.paths()]
+    if aliases:
+        built = [replace(each, upstream_aliases=aliases) for each in built]
     if fastcgi is not None:
         built = [replace(each, fastcgi=fastcgi, upgrade=()) for each in built]
     return [replace(each, upstream=None, split=shares) for each in built] if shares else built
@@ -306,6 +312,7 @@ def _build_route(
         internal_files=files if route.internal else None,
         error_pages=pages,
         fastcgi=None,
+        upstream_aliases=(),
         requires_client_cert=route.client_auth == "require",
     )
     return replace(result, respond=model.Respond(404, body="404 Not Found\n")) if route.internal else result

@@ -6,11 +6,13 @@ import re
 
 import pytest
 
+from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
 
 OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'
 SHOP = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:8000"\n'
 PHP = SHOP + 'protocol = "fastcgi"\nfiles = "www"\n'
+REMOTE = SHOP + 'protocol = "fastcgi"\nfastcgi.root = "/srv/www"\n'
 LOGIN = f"plugins = {OFFICE}\n"
 PUBLIC = '[site.shop.route.public]\nskip = "ip_filter"\n'
 ADMIN = f'route.admin = {{ path = "/admin/", plugins = {OFFICE} }}\n'
@@ -98,10 +100,19 @@ route.all = {{ upstream = "app", plugins = {OFFICE} }}
                 LOGIN + MIRROR,
                 LOGIN + MIRROR + 'fallback = "/hook.php"',
                 ADMIN + MIRROR,
+                ADMIN + MIRROR + ADMIN.replace("path", 'method = "POST", path'),
+                'route.a = { path = "/admin/", respond.status = 403 }\n' + MIRROR,
+                f"{LOGIN}fallback = false\n{MIRROR}",
+                f'{LOGIN}fallback = false\n{PUBLIC}path = "/hook/"\nfallback = "/index.php"',
+                f'{LOGIN}{PUBLIC}path = "=/"\nfallback = false',
+                f"{LOGIN}{MIRROR}plugins = " + regex("^/.*$", "/missing.php"),
                 f'route.a = {{ path = "/admin/", fallback = "/admin.php", plugins = {OFFICE} }}',
                 'deny = "/admin/"\n' + MIRROR,
             ]
         ],
+        (REMOTE + LOGIN + REMOTE.replace("shop", "mirror"), "then show every page"),
+        (f"{SHOP}deny = '~^/admin/5-a$'\nplugins = {ORDERS}", "cannot be reversed"),
+        (f"{SHOP}{ADMIN}plugins = " + regex("^/(?:admin/old/)?(.*)", r"/\1"), "cannot be reversed"),
         (FLAT + 'path = "/a/"\nupstream = "app"', "without its ip_filter plugin"),
         (FLAT + 'path = "=/healthz"\nupstream = "app"', "without its ip_filter plugin"),
         (FLAT + 'host = "a.test"\nupstream = "app"', "without its ip_filter plugin"),
@@ -141,6 +152,9 @@ def test_the_error_for_a_shared_script_gives_the_safe_alternatives_first(workdir
         f'{PHP}[site.shop.route.a]\npath = "/admin/"\nfallback = "/admin/index.php"\n{LOGIN}',
         f'{PHP}[site.shop.route.a]\npath = "/assets/"\nfiles = "www/assets"\nupstream = "shop"\n{LOGIN}',
         PHP + LOGIN + MIRROR + LOGIN,
+        PHP + LOGIN + MIRROR + 'fallback = false\nfastcgi.scripts = "=/hook.php"',
+        REMOTE + LOGIN + REMOTE.replace("shop", "mirror").replace("8000", "8001"),
+        f"{SHOP}deny = '~/[.]git/'\nplugins = " + regex("^/[^/]+(/.*)", r"\1"),
         PHP + ADMIN + MIRROR + ADMIN,
         FLAT + 'host = "a.test"\nfiles = "www/assets"',
         FLAT + 'path = "/a/"\nrespond.status = 204',
@@ -164,3 +178,19 @@ def test_an_exception_without_an_effect_is_an_error(workdir: ConfigDir, text: st
     [error] = workdir.errors(text)
 
     assert "has no effect" in error.message
+
+
+@pytest.mark.parametrize(
+    ("route", "url"),
+    [
+        ('path = "~^/[a-z.]+/feed$"\nfallback = false', "/index.php/feed"),
+        ('path = "=/missing.php"\nfastcgi.env.MODE = "cron"', "/missing.php"),
+        ('path = "/hook/"\nfallback = "/link.php"', "/hook/a"),
+    ],
+)
+def test_workers_refuse_the_other_ways_to_a_shared_script(workdir: ConfigDir, route: str, url: str) -> None:
+    text, disk = PHP + LOGIN + PUBLIC + route, {"index.php": "index.php", "link.php": "index.php"}
+    refusal = GuardedSite(workdir, text, disk).request(url).refusal
+
+    assert refusal is not None
+    assert GuardedSite(workdir, text + suggested_line(refusal.remedy()), disk).request(url).refusal is None

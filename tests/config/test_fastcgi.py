@@ -121,6 +121,9 @@ def test_a_rollout_with_fastcgi_requires_a_token() -> None:
         "RewriteEngine on\nRewriteRule ^drafts/ - [F]",
         "RedirectMatch 404 ^/drafts/",
         "AuthType Basic",
+        "AddType text/plain .php",
+        "php_value engine off",
+        "Options -Indexes -ExecCGI",
         pytest.param("#" * (htaccess.HTACCESS_BYTES_MAX + 1), id="too large to judge"),
     ],
 )

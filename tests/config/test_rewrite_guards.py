@@ -294,3 +294,54 @@ def test_the_guard_stops_when_the_work_budget_is_used_up(workdir: ConfigDir) -> 
         budget.spent = WORK_MAX
         with pytest.raises(ClientError, match="too ambiguous"):
             guard.check("shop.test", "GET", "/a", "/a", HeaderCookieQueryLookup(b"\r\n", b"/a"))
+
+
+ANY_VERSION = regex("^/api/[^/]+/(.*)", r"/\1")
+
+
+@pytest.mark.parametrize(
+    ("deny", "rewrites", "refused", "served"),
+    [
+        ("^/api/v[13]/admin/", ANY_VERSION, "/api/v2/admin/a", "/api/v2/a/admin/"),
+        ("^/api/v[0-9]+/admin/", ANY_VERSION, "/api/x/ADMIN", "/api/x/a"),
+        ("^/api/[^/]+/admin/", ANY_VERSION, "/admin/a", "/a"),
+        ("^/api/[^/]+/admin/", ANY_VERSION, "/api/;/admin;/a", "/api/;/a;/a"),
+        ("^/api/[^/]+/admin/", ANY_VERSION, "/api/a%2Fb/admin%2Fa", "/api/v1/a%2Fb"),
+        ("(?i)^/api/[^/]+/admin/", ANY_VERSION, "/admin/a", "/a"),
+        ("/api/v1/café$", ANY_VERSION, "/api/v2/caf%C3%A9/", "/api/v2/caf%C3%A9s"),
+        ("^/api/.*[.]sql$", ANY_VERSION, "/a/b.sql", "/api/v1/b.txt"),
+        ("^/api/v1/admin/", f"{ANY_VERSION}, {ADD}", "/admin/a", "/a"),
+        ("^/(en|fr)/admin/", LANGUAGE, "/de/admin/a", "/de/a"),
+        ("^/(tmp|logs)/", LANGUAGE, "/de/tmp/a", "/de/a"),
+        ("^/[.]", LANGUAGE, "/de/.env", "/de/a"),
+    ],
+)
+def test_an_expression_in_deny_follows_a_rewrite_that_drops_text(
+    workdir: ConfigDir, deny: str, rewrites: str, refused: str, served: str
+) -> None:
+    site = GuardedSite(workdir, f"{SHOP}deny = '~{deny}'\nplugins = [{rewrites}]")
+
+    assert site.request(refused).refusal is not None
+    assert site.request(served).refusal is None
+
+
+@pytest.mark.parametrize("backends", ["", 'backends = "127.0.0.1:8000", '])
+@pytest.mark.parametrize(
+    ("target", "spelling"),
+    [
+        ("/app/admin", "/app/index.php/admin"),
+        ("/admin", "/index.phpadmin"),
+        ("/admin", "/INDEX.PHP/admin"),
+        ("/index.php/admin", "/admin"),
+        ("/tool.cgi", "/tool.cgi/a"),
+        ("/report/", "/report/Index.htm"),
+    ],
+)
+def test_a_route_protects_each_spelling_of_its_rewritten_target(
+    workdir: ConfigDir, backends: str, target: str, spelling: str
+) -> None:
+    route = f'route.a = {{ path = "=/a", {backends}plugins = [{OFFICE}, {regex("^/a$", target)}] }}'
+    site = GuardedSite(workdir, SHOP + route)
+
+    assert site.request(spelling).refusal is not None
+    assert site.request("/index.php/other").refusal is None

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
 from harness.worker_config import build_worker_config
 from lb import model
@@ -111,7 +112,7 @@ ADMIN = f'route.admin = {{ path = "/admin/", plugins = {OFFICE} }}\n'
 
 
 @pytest.mark.parametrize(
-    ("text", "is_open"),
+    ("text", "is_refused"),
     [
         (REPEATED + ADMIN, True),
         (REPEATED + 'deny = "/admin/"', True),
@@ -119,13 +120,16 @@ ADMIN = f'route.admin = {{ path = "/admin/", plugins = {OFFICE} }}\n'
         (REPEATED + f"plugins = {OFFICE}", False),
         (REPEATED.replace("8000", "8001") + ADMIN, False),
         (REPEATED.replace("path", 'host_header = "wiki.test", path') + ADMIN, False),
-        (f'route.v1 = {{ path = "/v1/", {STRIP} }}\n{ADMIN}', False),
+        (f'route.v1 = {{ path = "/v1/", {STRIP} }}\n{ADMIN}', True),
     ],
 )
-def test_a_rewrite_to_repeated_backends_gets_a_warning(workdir: ConfigDir, text: str, is_open: bool) -> None:
-    warnings = workdir.load(SHOP + text).warnings
+def test_a_rule_covers_a_rewrite_to_repeated_backends(
+    workdir: ConfigDir, text: str, is_refused: bool
+) -> None:
+    site = GuardedSite(workdir, SHOP + text)
 
-    assert ["has in another upstream" in each for each in warnings] == [True] * is_open
+    assert site.request("/v1/a").refusal is None
+    assert (site.request("/v1/admin/a").refusal is not None) == is_refused
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,6 @@ from lb.config.checks.lint_auth_bypass import (
     find_method_overrides,
     find_spoofable_header_matches,
 )
-from lb.config.checks.lint_rewritten_paths import (
-    find_rewrites_to_repeated_backends,
-)
 from lb.config.checks.lint_shadowed_routes import find_shadowed_routes
 from lb.config.checks.lint_unprotected_routes import find_flat_route_errors, find_unprotected_routes
 from lb.config.checks.tcp_checks import find_tcp_errors, tcp_warnings
@@ -450,7 +447,6 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     }
     yield from _first_warnings(find_shadowed_routes(http_routes))
     yield from _first_warnings(find_unprotected_routes(http_routes))
-    yield from _first_warnings(find_rewrites_to_repeated_backends(config.route, config.upstream))
     yield from _first_warnings(find_auth_bypasses(config))
     yield from _first_warnings(find_method_overrides(config))
     yield from _first_warnings(find_spoofable_header_matches(config))

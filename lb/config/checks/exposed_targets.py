@@ -52,9 +52,11 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
         or config.uses_fastcgi(route)
         or any(each.use == "rewrite" for each in route.plugins)
     }
+    within_site, across_sites = config.upstream_aliases(), config.upstream_aliases(across_sites=True)
     for name, route in config.route.items():
         if route.site in sites:
-            sites[route.site] += _as_models(config, name, route)
+            aliases = across_sites if config.uses_fastcgi(route) else within_site
+            sites[route.site] += _as_models(config, name, route, aliases.get(name, ()))
     errors = [*find_shared_script_errors(sites, listeners), *_check_default_upstreams(config, listeners)]
     warnings: dict[str, None] = {}
     for routes in sites.values():
@@ -199,7 +201,7 @@ def _uses(entries: Iterable[PluginEntry]) -> tuple[model.PluginUse, ...]:
     return tuple(model.PluginUse(each.use, each.owner, "", json.dumps(each.values or {})) for each in entries)
 
 
-def _as_models(config: Config, name: str, route: Route) -> list[model.Route]:
+def _as_models(config: Config, name: str, route: Route, aliases: tuple[str, ...]) -> list[model.Route]:
     """Return a route in the router's model, once for each path, with all that the guards read."""
     files = None if route.files is None else model.Files(route.files, resolved=os.path.realpath(route.files))
     status = 404 if route.internal else route.respond and route.respond.status
@@ -224,6 +226,7 @@ def _as_models(config: Config, name: str, route: Route) -> list[model.Route]:
             requires_client_cert=route.client_auth == "require",
             fastcgi=fastcgi,
             exposes=tuple(route.exposes),
+            upstream_aliases=aliases,
         )
         for path in route.paths()
     ]

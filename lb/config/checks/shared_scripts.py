@@ -12,16 +12,16 @@ from collections.abc import Iterator, Mapping
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import is_below, paths_overlap
-from lb.http.access.exposes import is_exposed, refuses
-from lb.http.access.file_guards import protects_fallback
+from lb.http.access.exposes import is_exposed, refuses, refuses_or_checks
 from lb.http.access.rewrite_analysis import shape_start, target_shapes
 from lb.http.access.rewrite_guards import target_roots
+from lb.http.access.script_pages import covers_application, front_controller
 from lb.http.files.static_paths import mount_prefix
 from lb.http.rewriting import path_rewrite_rules
 from lb.http.routes.match import missing_checks
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
-from lb.model import DENIED, Listener, Route, route_key_path
+from lb.model import DENIED, PHP_INDEX, Listener, Route, route_key_path
 
 
 def find_shared_script_errors(
@@ -31,13 +31,12 @@ def find_shared_script_errors(
     running = [each for routes in sites.values() for each in routes if each.fastcgi is not None]
     protected: dict[str, dict[object, Route]] = {}  # By script. Many sites may have the same rule.
     for owner in running:
-        assert owner.fastcgi is not None
         rules = [owner] if missing_checks(owner, None) else []
-        rules += [each for each in sites[owner.site] if each.refusal == DENIED] if owner.path is None else []
-        for root in target_roots(owner, on_disk=True) if owner.fastcgi.fallback else ():
+        rules += [each for each in sites[owner.site] if _forbids(each)] if owner.path is None else []
+        for root in target_roots(owner, on_disk=True):
             for rule in rules:
-                key = (rule.path, protects_fallback(rule), *missing_checks(rule, None))
-                protected.setdefault(f"{root}/{owner.fastcgi.fallback}", {}).setdefault(key, rule)
+                key = (rule.path, _conditions(rule), covers_application(rule), *missing_checks(rule, None))
+                protected.setdefault(f"{root}/{front_controller(owner)}", {}).setdefault(key, rule)
     files = sorted(protected)
     for route in running:
         for root in target_roots(route, on_disk=True):
@@ -46,48 +45,78 @@ def find_shared_script_errors(
                 rules = [each for each in protected[file].values() if _avoids(route, each, siblings, script)]
                 names = (script, mount_prefix(route.mount_path) + script)
                 is_named = any(is_exposed(route, each, None) for each in names)
-                if rules and not is_named and _runs(route, script, siblings, listeners):
+                if rules and not is_named and _runs(route, script, rules, siblings, listeners):
                     yield _error(route, rules[0], script)
+
+
+def _forbids(route: Route) -> bool:
+    """Whether a route closes a path as `deny` does."""
+    return route.refusal == DENIED or bool(
+        route.path and route.respond and route.respond.status in (401, 403)
+    )
+
+
+def _conditions(route: Route) -> tuple[object, ...]:
+    return (*route.methods, *route.value_patterns())
+
+
+def _is_same_site(other: Route, route: Route) -> bool:
+    return other.site == route.site and (bool(other.site) or other.hosts == route.hosts)
 
 
 def _avoids(route: Route, rule: Route, siblings: list[Route], script: str) -> bool:
     """Whether a route that runs `script` lacks protection that `rule` gives to that script's pages."""
     if not (missing_checks(rule, route) or (refuses(rule) and not missing_checks(route, None))):
         return False
-    if protects_fallback(rule):
+    if covers_application(rule):
         return True
-    if rule.site == route.site and (rule.site or rule.hosts == route.hosts):
+    if _is_same_site(rule, route):
         # A rule for some pages of a public application protects only their paths.
         is_public = any(
-            protects_fallback(each) and each.fastcgi and "/" + each.fastcgi.fallback == script
-            for each in siblings
+            covers_application(each) and "/" + front_controller(each) == script for each in siblings
         )
-        return not is_public and not refuses(rule)
+        return not is_public and rule.fastcgi is not None and bool(rule.fastcgi.fallback)
     is_repeated = any(
         each.hosts == route.hosts
+        and _conditions(each) in ((), _conditions(rule))
         and is_below(rule.path or "/", each.path or "/")
         and (refuses(each) or (missing_checks(each, None) and not missing_checks(rule, each)))
         for each in siblings
     )
-    return not is_repeated and (protects_fallback(route) or paths_overlap(route.path, rule.path))
+    return not is_repeated and (covers_application(route) or paths_overlap(route.path, rule.path))
 
 
-def _runs(route: Route, script: str, siblings: list[Route], listeners: list[Listener]) -> bool:
-    """Whether a route's requests can run a script, by its name or as the fallback."""
+def _runs(
+    route: Route, script: str, rules: list[Route], siblings: list[Route], listeners: list[Listener]
+) -> bool:
+    """Whether a route's requests can run a script that `rules` protect, by a name or as the fallback."""
     assert route.fastcgi is not None
     url = mount_prefix(route.mount_path) + script
-    if "/" + route.fastcgi.fallback != script:
-        is_named = path_matches(route.path, url) and not _is_overridden(route, "=" + url, siblings)
-        return (is_named or is_below(route.path or "/", url)) and _is_listed(route, script)
     if _is_overridden(route, route.path or "/", siblings):
         return False
-    for listener in (each for each in listeners if applies_to_listener(route, each.name)):
-        for shape in target_shapes(path_rewrite_rules([*listener.plugins, *route.plugins]), route.path):
-            # If such a script turns out to be missing, `file_guards` refuses to run the fallback instead.
-            start = shape + "/" if shape_start(shape) == shape else shape_start(shape)
-            name, found, _ = start.removeprefix(mount_prefix(route.mount_path)).partition(".php/")
-            if not found or name + ".php" == script or not _is_listed(route, name + ".php"):
-                return True
+    chains = [
+        path_rewrite_rules([*each.plugins, *route.plugins])
+        for each in listeners
+        if applies_to_listener(route, each.name)
+    ]
+    # The workers refuse the ways to the script that are hard to predict, but only for the site's own rules.
+    own = [each for each in siblings if _is_same_site(each, route) and covers_application(each)]
+    is_guarded = all(
+        _is_same_site(rule, route) or any(not refuses_or_checks(rule, each) for each in own) for rule in rules
+    )
+    if "/" + route.fastcgi.fallback != script:
+        is_named = is_below(route.path or "/", url) or any(
+            path_matches(route.path, each) and not _is_overridden(route, "=" + each, siblings)
+            for each in (url, url.removesuffix(PHP_INDEX))
+        )
+        is_unpredictable = any(chains) or (route.path or "")[:1] == "~"
+        return (is_named or (is_unpredictable and not is_guarded)) and _is_listed(route, script)
+    for shape in (each for chain in chains for each in target_shapes(chain, route.path)):
+        # The path of another script leads to the fallback only if that script is missing.
+        start = shape + "/" if shape_start(shape) == shape else shape_start(shape)
+        name, found, _ = start.removeprefix(mount_prefix(route.mount_path)).partition(".php/")
+        if not (found and is_guarded and name + ".php" != script and _is_listed(route, name + ".php")):
+            return True
     return False
 
 
@@ -111,7 +140,10 @@ def _error(route: Route, rule: Route, script: str) -> ConfigErrorAtKey:
     checks = ", ".join(dict.fromkeys(name for name, _ in missing_checks(rule, route))) or "protection"
     directory = (route.files.directory if route.files else "LOCAL_COPY") + mount_prefix(route.path)
     if route.path is None or not route.inherits_destination:
-        safe = "add the same protection here, or use a directory that does not contain this script"
+        safe = (
+            "add the same protection here, use a directory that does not contain this script, or leave it out"
+            " of both fallback and fastcgi.scripts"
+        )
     elif route.path.endswith(".php") and not route.path.endswith(script):
         safe = "to run another script, make sure that fastcgi.scripts lists it"
     else:

@@ -29,7 +29,8 @@ _ORDINARY_NAME: Final = "any-file"  # A rule that covers this name covers the wh
 # The directives that restrict access, rewrite or redirect URLs, or stop scripts from running.
 _RULE: Final = re.compile(
     rb"^(?:\xef\xbb\xbf)?[ \t]*(?:require|deny|allow|order|satisfy|auth|sslrequire|sslverifyclient"
-    rb"|rewriterule|redirect|sethandler|removehandler|removetype|php_flag[ \t]+engine)",
+    rb"|rewriterule|redirect|sethandler|removehandler|removetype|addhandler|forcetype"
+    rb"|php_(?:admin_)?(?:flag|value)[ \t]+engine|addtype.*[ .]php|options.*execcgi)",
     re.IGNORECASE | re.MULTILINE,
 )
 

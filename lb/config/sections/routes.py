@@ -396,7 +396,9 @@ class RouteHandling(Section):
         """With FastCGI, return the path of the script for all other paths, or "" if none runs for them."""
         if self.fallback is None:
             return f"/{PHP_INDEX}"
-        if self.fallback is False or self.fallback.lower().endswith((".html", ".htm")):
+        if self.fallback is False or self.fallback.lower().endswith(
+            (".html", ".htm", ".xhtml", ".txt", ".json", ".xml")
+        ):
             return ""
         return self.fallback
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Collection
+from functools import cache
 from typing import Annotated, Any, Literal
 
 from pydantic import (
@@ -297,6 +298,36 @@ class Config(Section):
     def uses_fastcgi(self, route: Route) -> bool:
         """Whether a route forwards its requests to FastCGI backends."""
         return any(self.upstream[name].protocol == FASTCGI for name in route.upstream_names())
+
+    def upstream_aliases(self, *, across_sites: bool = False) -> dict[str, tuple[str, ...]]:
+        """
+        Map a route's name to the other upstreams in which its site first lists one of the route's servers.
+
+        Each `backends` key makes an upstream, but a rule must protect its target through all of them. Only
+        a rewrite or a FastCGI script gives a target a second URL, so without those the result is empty.
+        """
+        chains = [each.plugins for each in self.route.values()]
+        chains += [self.plugins.use, *(each.plugins for each in self.listener.values())]
+        has_rewrite = any(entry.use == "rewrite" for chain in chains for entry in chain)
+        if not has_rewrite and all(each.protocol != FASTCGI for each in self.upstream.values()):
+            return {}
+        first: dict[tuple[str, str, str], str] = {}
+
+        @cache
+        def first_names(site: str, name: str) -> set[str]:
+            upstream = self.upstream[name]
+            servers = [(site, each.address, upstream.host_header) for each in upstream.backends or ()]
+            return {first.setdefault(each, name) for each in servers}
+
+        for listener in self.listener.values():
+            if listener.upstream:  # A default upstream has no route that could carry an alias.
+                first_names("", listener.upstream)
+        aliases = {}
+        for name, route in self.route.items():
+            own, site = sorted(route.upstream_names()), "" if across_sites else route.site
+            if others := {alias for each in own for alias in first_names(site, each)}.difference(own):
+                aliases[name] = tuple(sorted(others))
+        return aliases
 
     def file_routes_beside_backends(self, *, fastcgi: bool = False) -> set[str]:
         """

@@ -85,6 +85,12 @@ def extra_rate_limits(other: Route, route: Route) -> list[PluginUse]:
     ]
 
 
+def upstream_names(route: Route) -> list[str]:
+    """Return names for a route's backends, of which two routes with a common server have one in common."""
+    own = [route.upstream] if route.upstream else [name for name, _ in route.split]
+    return [*own, *route.upstream_aliases]
+
+
 def refuses(rule: Route) -> bool:
     """Whether a route returns an error on purpose, and not for lack of a destination."""
     if rule.respond is None or rule.respond.status < 400 or rule.refusal == NO_ROUTE:

@@ -25,10 +25,8 @@ The rate limits of a script or a page are applied, and are no reason to refuse a
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from lb.http.access.exposes import (
@@ -43,10 +41,19 @@ from lb.http.access.exposes import (
 from lb.http.access.file_readings import find_avoided_file_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
 from lb.http.access.rewrite_analysis import Source
+from lb.http.access.script_pages import (
+    covers_application,
+    front_controller,
+    has_same_disk,
+    has_same_pages,
+    names_page_below,
+    page_urls,
+    script_urls,
+)
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix, target_path
-from lb.http.paths import normalise_aggressively, normalise_path, percent_encode, scan_work
+from lb.http.paths import normalise_path, percent_encode, scan_work
 from lb.http.regex import compile_regex
 from lb.http.rewriting import ANY_NAME
 from lb.http.routes.maintenance import SitesInMaintenance
@@ -56,10 +63,7 @@ from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.http.target import split_absolute_target
 from lb.http.work_budget import charge
-from lb.model import DENIED, MAINTENANCE, PHP_INDEX, Files, Listener, PluginUse, Route, WorkerConfig
-
-_REPEATED_SLASHES: Final = re.compile("//+")
-
+from lb.model import DENIED, MAINTENANCE, Files, Listener, PluginUse, Route, WorkerConfig
 
 # A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
 _DirectoryUrl = tuple[Route, str, str]
@@ -211,8 +215,15 @@ class FileAccessChecker:
             (each, prefix)
             for each, prefix, root in self._mounts
             if root in roots
-            and _has_same_pages(each, route)
+            and has_same_pages(each, route)
             and self._prefix != prefix == _canonical_path(mount_prefix(each.mount_path))
+        ]
+        self._applications = [  # These protect a whole application with a check that this route lacks.
+            (each, prefix, root)
+            for each, prefix, root in self._mounts
+            if has_same_disk(each, route)
+            and any(check != MAINTENANCE for check, _ in missing_checks(each, route))
+            and covers_application(each)
         ]
         self._optional_directory = ""  # See `optional_fallback_directory`.
         self._long_prefixes: list[tuple[Route, str, str]] = []  # See `note_page_rules`.
@@ -235,7 +246,7 @@ class FileAccessChecker:
             (mount, prefix, f"{prefix}/{name}")
             for mount, prefix in [(self._route, self._prefix), *self._other_mounts]
             for name in names
-            if any(_names_page_below(each, f"{prefix}/{name}") for each in routes)
+            if any(names_page_below(each, f"{prefix}/{name}") for each in routes)
         ]
 
     def check_file(self, request: RoutingInputs, name: str, real: str, suffix: str) -> Refusal | None:
@@ -291,14 +302,14 @@ class FileAccessChecker:
     def _check_call(self, request: RoutingInputs, script: ScriptCall, rewritten: bytes) -> Refusal | None:
         """Check the routes that protect the script, or the page that it would show."""
         settings, info = self._route.fastcgi, percent_encode(script.path_info)
+        refusal = self._check_front_controller(request, script)
+        if refusal is not None:
+            return refusal
         if settings is None or script.name != settings.fallback:
             refusal = self._check_script_urls(request, script, info, is_fallback=False)
             if refusal is not None or request.is_query_rewritten:
                 return refusal
             return self._check_script_owners(request, script, is_rewritten=bool(rewritten))
-        refusal = self._check_shared_fallback(request, script)
-        if refusal is not None:
-            return refusal
         if not info:
             path = _canonical_path(target_path(rewritten)) if rewritten else request.path
             own = "/" + _percent_encode(script.name)
@@ -323,12 +334,12 @@ class FileAccessChecker:
     ) -> Refusal | None:
         """Check the routes that protect one of a script's URLs, or the page that the path `info` names."""
         for url, base_url in self._file_urls(request.host, script.name, script.real).items():
-            for each in _script_urls(url, info, is_fallback=is_fallback):
+            for each in script_urls(url, info, is_fallback=is_fallback):
                 # A rate limit for `/index.php` is not meant for all pages.
                 refusal = self._check_url(request, each, base_url, script.real, is_limited=not is_fallback)
                 if refusal is not None:
                     return refusal
-            for each in _page_urls([base_url, url.rpartition("/")[0]], info) if is_fallback and info else []:
+            for each in page_urls([base_url, url.rpartition("/")[0]], info) if is_fallback and info else []:
                 is_limited = not self._has_path_below(url)
                 refusal = self._check_url(request, each, base_url, "", is_limited=is_limited)
                 if refusal is not None:
@@ -342,7 +353,7 @@ class FileAccessChecker:
             if prefix not in prefixes and _serves_host(mount, request.host):
                 prefixes.append(prefix)
         for prefix in prefixes:
-            for url in _page_urls([prefix], page or "/"):
+            for url in page_urls([prefix], page or "/"):
                 refusal = self._check_url(request, url, prefix, "", is_limited=True)
                 if refusal is not None:
                     return refusal
@@ -353,9 +364,9 @@ class FileAccessChecker:
         directory = script_path.rpartition("/")[0]
         page = rest[len(directory) :] if rest.startswith(directory + "/") else rest
         for mount, prefix, start in self._long_prefixes:
-            for url in _page_urls([start], page) if _serves_host(mount, request.host) else []:
+            for url in page_urls([start], page) if _serves_host(mount, request.host) else []:
                 for other in self._routes_of_readings(request, url, prefix):
-                    if _names_page_below(other, start) and self._is_bound_by(other, url):
+                    if names_page_below(other, start) and self._is_bound_by(other, url):
                         return Refusal(self._route, other, url, url)
         return None
 
@@ -366,17 +377,18 @@ class FileAccessChecker:
         refusal = self._check_owners(request, script.name) if is_rewritten or self._prefix else None
         return refusal or (self._check_owners(request, script.real) if script.real != script.name else None)
 
-    def _check_shared_fallback(self, request: RoutingInputs, script: ScriptCall) -> Refusal | None:
-        """Check the routes that protect the whole application. A missing script also leads there."""
-        name = "/" + _percent_encode(script.name)
-        if is_exposed(self._route, self._prefix + name, None) or is_exposed(self._route, name, None):
-            return None
-        for owner, prefix, root in self._mounts:
-            is_protected = any(check != MAINTENANCE for check, _ in missing_checks(owner, self._route))
-            if is_protected and root in self._roots and _has_same_pages(owner, self._route):
-                found = self._find_route(request, prefix + name, request.method)
-                if found is not None and found.name == owner.name and protects_fallback(owner):
-                    return Refusal(self._route, owner, name, prefix + name)
+    def _check_front_controller(self, request: RoutingInputs, script: ScriptCall) -> Refusal | None:
+        """Check the routes that protect a whole application whose pages this script shows."""
+        for owner, prefix, root in self._applications:
+            front = front_controller(owner)
+            if root + front not in [*self._full_paths(script.name), *self._full_paths(script.real)]:
+                continue
+            name, url = "/" + _percent_encode(script.name), f"{prefix}/{_percent_encode(front)}"
+            if is_exposed(self._route, self._prefix + name, None) or is_exposed(self._route, name, None):
+                return None
+            found = self._find_route(request, url, request.method)
+            if found is not None and found.name == owner.name:
+                return Refusal(self._route, owner, name, url)
         return None
 
     def _misplaces_script(self, path: str, script_path: str) -> bool:
@@ -577,23 +589,6 @@ def _serves_host(route: Route, host: str) -> bool:
     return not route.hosts or any(host_matches(each, host) for each in route.hosts)
 
 
-def _has_same_pages(other: Route, route: Route) -> bool:
-    """Whether two routes for one directory run the same application."""
-    first, second = other.fastcgi, route.fastcgi
-    if first is None or second is None or (first.fallback, first.env) != (second.fallback, second.env):
-        return False
-    # Containers often have different applications in directories with the same name.
-    return not (first.root and second.root) or other.upstream == route.upstream
-
-
-def protects_fallback(route: Route) -> bool:
-    """Whether a FastCGI route is for its whole application: it covers the fallback's directory."""
-    if route.fastcgi is None or not route.fastcgi.fallback or route.methods or route.value_patterns():
-        return False
-    script = f"{mount_prefix(route.mount_path)}/{_percent_encode(route.fastcgi.fallback)}"
-    return path_matches(route.path, script.rpartition("/")[0] + ANY_NAME)
-
-
 def optional_fallback_directory(route: Route, routes: Sequence[Route]) -> str:
     """
     Return the subdirectory of a route's PHP fallback if URLs may include or omit it, or else "".
@@ -609,38 +604,15 @@ def optional_fallback_directory(route: Route, routes: Sequence[Route]) -> str:
     serves_top = any(
         path_matches(with_canonical_path(each).path, prefix + ANY_NAME)
         for each in (route, *routes)
-        if each.hosts == route.hosts and _has_same_pages(each, route)
+        if each.hosts == route.hosts and has_same_pages(each, route)
     )
     return directory if serves_top else ""
-
-
-def _names_page_below(route: Route, start: str) -> bool:
-    """Whether a route is for certain paths below `start`, unlike one that closes all path info."""
-    path = (route.path or "").replace("\\", "")
-    return start + "/" in path and not path_matches(route.path, start + ANY_NAME)
 
 
 def _with_backend_directory(route: Route) -> Route:
     """Return a FastCGI route as if it served the directory that its backends see."""
     assert route.fastcgi is not None, "internal error: the route does not use FastCGI"
     return replace(route, files=Files(route.fastcgi.root))
-
-
-def _script_urls(url: str, info: str, *, is_fallback: bool) -> list[str]:
-    """Return the URLs that mean the same as a script's own `url` followed by the path info `info`."""
-    found = [url, _REPEATED_SLASHES.sub("/", url + info)] if info else [url]
-    if not is_fallback and url.endswith("/" + PHP_INDEX):
-        found.append(url.removesuffix(PHP_INDEX))
-    return found
-
-
-def _page_urls(prefixes: list[str], info: str) -> list[str]:
-    """Return the URLs, below each of the prefixes, of the page that the fallback shows for `info`."""
-    # Frameworks treat `/index.php/admin` as `/admin`, and trim the slashes that decoding has added.
-    # They may also take a decoded question mark for the start of the query.
-    ends = dict.fromkeys((info, info.partition("%3F")[0]))
-    pages = [_REPEATED_SLASHES.sub("/", start + end) for start in prefixes for end in ends]
-    return list(dict.fromkeys([*pages, *map(normalise_aggressively, pages)]))
 
 
 def _is_redirected(route: Route, path: str) -> bool:

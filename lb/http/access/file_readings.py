@@ -30,8 +30,8 @@ from lb.model import PHP_INDEX
 # beyond this limit, because the segments before it must be the directories that contain it.
 FILE_NAMES_MAX: Final = 8
 _SEARCH_WORK: Final = 12  # Per byte of a path that is searched for file names.
-_INDEX_NAMES: Final = ("index.html", "index.htm", "index.php", "index.jsp")
-_SCRIPT_EXTENSIONS: Final = (".php", ".phtml", ".cgi", ".fcgi", ".pl", ".py", ".shtml", ".aspx", ".ashx")
+INDEX_NAMES: Final = ("index.html", "index.htm", "index.php", "index.jsp")
+SCRIPT_EXTENSIONS: Final = (".php", ".phtml", ".cgi", ".fcgi", ".pl", ".py", ".shtml", ".aspx", ".ashx")
 # A segment that has an extension, unlike `v1.2`, and that is not the last.
 _INNER_FILE_NAME: Final = re.compile(r"/(?=[^/]*?\.[0-9]*+[A-Za-z%])[^/]*+(?=/.)")
 
@@ -110,7 +110,7 @@ class _Search:
     def for_path_info(self, file: str, rest: str) -> list[Match]:
         """Read the path `file + rest` as `file`."""
         directory, name = _split(file)
-        if name.endswith(_SCRIPT_EXTENSIONS) and self._is_own_route(directory + UNNAMED_PATH + rest):
+        if name.endswith(SCRIPT_EXTENSIONS) and self._is_own_route(directory + UNNAMED_PATH + rest):
             # No route is meant for the paths below this script, so `/tool.php/a.css` is not a style sheet.
             return self._avoided_by(file)
         # The name may be a directory's, as in `/users/j.doe/posts`, so the rule must depend on how it ends.
@@ -144,7 +144,7 @@ class _Search:
     def for_index_file(self, file: str) -> list[Match]:
         """Read the path of an index file as its directory. Ignore the rules for all directories."""
         directory, name = _split(file)
-        if name not in _INDEX_NAMES:
+        if name not in INDEX_NAMES:
             return []
         return self._avoided_by(directory + "/", unless=[directory + UNNAMED_PATH + "/"])
 
@@ -155,7 +155,7 @@ class _Search:
         if not any(table.may_have_route_below(decoded) for table in self._tables):
             return []
         avoided: list[Match] = []
-        for name in _INDEX_NAMES:
+        for name in INDEX_NAMES:
             others = [f"{directory}{UNNAMED_PATH}/{name}", directory + UNNAMED_PATH + name[name.find(".") :]]
             avoided += self._avoided_by(f"{directory}/{name}", unless=others)
         # Sites refuse `/index.php` to turn scanners away, and not to close their home page.

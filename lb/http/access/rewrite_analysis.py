@@ -140,7 +140,7 @@ def new_shapes(rule: PathRewriteRule, shape: str) -> list[str]:
         return []
     captured = [WILDCARD] * (rule.pattern.groups + 1)
     example = rule.pattern.search(start + WILDCARD)
-    if example is not None and start[-1] == "/" and _keeps_rest(rule.pattern.source):
+    if example is not None and start[-1] == "/" and _keeps_rest(rule.pattern.source, start):
         captured[-1] = example[-1]
     return ["/" + rule.new_path.expand(captured).lstrip("/").replace("//", "/")]
 
@@ -166,9 +166,12 @@ def _always_applies(rule: PathRewriteRule, shape: str) -> bool:
     return rule.rewrite_target(shape) is not None
 
 
-def _keeps_rest(expression: str) -> bool:
-    """Whether the last group takes the rest of the path, and no other part can take several segments."""
+def _keeps_rest(expression: str, start: str) -> bool:
+    """Whether the last group takes the rest of the path, and no other part can reach beyond `start`."""
     head = _ENDS_WITH_REST.sub("", expression)
+    slashes = head.replace("[^/", "").replace("/|", "|").count("/")
+    if slashes > start.count("/"):
+        return False  # An optional part may take further segments.
     return head != expression and head[:1] == "^" and re.search(r"(?<!\\)\.|\[\^(?!/)|\)[*+]", head) is None
 
 

@@ -24,8 +24,9 @@ from lb.http.access.exposes import (
     matches_behind_deny,
     refuses,
     refuses_or_checks,
+    upstream_names,
 )
-from lb.http.access.file_readings import find_avoided_file_routes
+from lb.http.access.file_readings import INDEX_NAMES, SCRIPT_EXTENSIONS, find_avoided_file_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
 from lb.http.access.rewrite_analysis import (
     Reversal,
@@ -35,15 +36,19 @@ from lb.http.access.rewrite_analysis import (
     sources_of,
     target_shapes,
 )
+from lb.http.access.target_expressions import target_expressions
 from lb.http.files.static_mounts import unread_prefix
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.paths import (
+    decode_path,
     decode_punctuation,
     is_ambiguous_path,
     normalise_aggressively,
     normalise_path,
+    split_at_script,
     unmerged_readings,
 )
+from lb.http.regex import Regex, compile_regex
 from lb.http.rewriting import ANY_NAME, PathRewriteRule, is_below, path_rewrite_rules, rewritten_path
 from lb.http.routes.match import Check, Match, MatchKind, missing_checks
 from lb.http.routes.pattern_prefixes import common_start
@@ -51,10 +56,60 @@ from lb.http.routes.route_patterns import applies_to_listener, host_matches, nor
 from lb.http.routes.route_tables import RouteConditions
 from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
+from lb.http.work_budget import charge
 from lb.model import PHP_INDEX, Listener, PluginUse, Route
 
 # How many of a URL's leading directories are searched for the route that would serve it.
 DIRECTORIES_MAX: Final = 16
+
+
+class Claim:
+    """
+    The targets that a rule may protect through an irreversible rewrite.
+
+    Attributes:
+        conditions: The rule.
+        start: The text with which all of the targets start.
+        spares_own_routes: The rule has seen the URLs of its entrance, and only other routes can avoid it.
+    """
+
+    __slots__ = ("_regex", "_targets", "conditions", "spares_own_routes", "start")
+
+    def __init__(self, rule: Route, targets: str, *, spares_own_routes: bool = False) -> None:
+        """`targets` is a shape, or an anchored regular expression."""
+        self._targets = targets
+        self._regex: Regex | None = compile_regex("(?i)" + targets) if targets[0] == "^" else None
+        self.conditions = RouteConditions(rule)
+        self.start = shape_start(targets) if self._regex is None else common_start("~" + targets)
+        self.spares_own_routes = spares_own_routes
+
+    def covers(self, path: str) -> bool:
+        """Whether a path may be one of the targets, ignoring letter case and a final slash."""
+        regex = self._regex
+        if regex is None:
+            return has_shape(path, self._targets)
+        spellings = [path, decode_path(path)] if "%" in path else [path]
+        return any(regex.matches(each.rstrip("/") + end) for each in spellings for end in ("", "/"))
+
+
+def _find_claims(rule: Route, rules: list[PathRewriteRule], *, is_within: bool) -> list[Claim]:
+    """Return the claims of a rule. `is_within` says that it names URLs of the routes with these rewrites."""
+    pattern, spares = rule.path or "/", False
+    if refuses(rule) and pattern[0] == "~":
+        written = pattern[1:].removeprefix("(?i)")
+        anchored = "^" + written.removeprefix("^")
+        start = common_start("~" + anchored)
+        # An expression for a name anywhere, such as `/[.]git/`, is matched with the target itself instead.
+        if any(each.start != "/" and start.startswith(each.start) for each in rules):
+            pattern, is_within = "~" + anchored, True
+        else:
+            spares = True
+        if (written == anchored or not spares) and not all(target_shapes(rules, pattern).values()):
+            expressions = target_expressions(rules, anchored)
+            if expressions is not None:
+                return [Claim(rule, each) for each in expressions]
+    shapes = target_shapes(rules, pattern) if is_within else {}
+    return [Claim(rule, each, spares_own_routes=spares) for each in shapes if not shapes[each]]
 
 
 class Entrance:
@@ -67,10 +122,11 @@ class Entrance:
         rules: The rewrites of the routes.
         routes: The routes, one for each of their paths.
         protecting: Those routes, and the routes that refuse some of their URLs.
-        claims: The shapes of the targets that these may protect through an irreversible rewrite.
+        claims: The targets that these may protect through an irreversible rewrite.
+        scripts: The front controllers that the rewrites put before the path of a page.
     """
 
-    __slots__ = ("claims", "names", "prefix", "protecting", "reversals", "root", "routes", "rules")
+    __slots__ = ("claims", "names", "prefix", "protecting", "reversals", "root", "routes", "rules", "scripts")
 
     def __init__(
         self, root: str, prefix: str, rules: list[PathRewriteRule], routes: list[Route], refusing: list[Route]
@@ -82,7 +138,9 @@ class Entrance:
         self.reversals = [Reversal(each) for each in rules]
         self.names = {each.name for each in routes}
         self.protecting: list[Route] = []
-        self.claims: list[tuple[RouteConditions, str]] = []
+        self.claims: list[Claim] = []
+        starts = [split_at_script((each.add or each.new_path.texts[0]) + "/", PHP_INDEX) for each in rules]
+        self.scripts = [script for script, _ in starts if script]
         for rule in [*routes, *refusing] if rules else []:
             start = _start_of(rule)
             is_within = rule.respond is None or (
@@ -92,8 +150,7 @@ class Entrance:
                 refuses(rule) or missing_checks(rule, None)
             ):
                 self.protecting.append(rule)
-                shapes = target_shapes(rules, rule.path) if is_within else {}
-                self.claims += [(RouteConditions(rule), each) for each in shapes if not shapes[each]]
+                self.claims += _find_claims(rule, rules, is_within=is_within)
 
 
 class RewriteGuardFactory:
@@ -290,7 +347,7 @@ class _Search:
         """Apply the rules for the URLs that an entrance rewrites to `name`, the target within its root."""
         for prefix in dict.fromkeys([entrance.prefix, ""]):
             path = Source(prefix + name or "/", len(prefix + name) - len(target))
-            for alias in _aliases(path, on_disk=self._guard.on_disk):
+            for alias in _aliases(path, entrance.scripts, on_disk=self._guard.on_disk):
                 for rule, source in self._rules_behind(entrance, alias, prefix) + self._claims(
                     entrance, alias
                 ):
@@ -315,16 +372,15 @@ class _Search:
     def _claims(self, entrance: Entrance, path: Source) -> list[tuple[Route, Source]]:
         """Return the rules whose URLs an irreversible rewrite of an entrance may turn into `path`."""
         found = []
-        for conditions, shape in entrance.claims:
-            rule = conditions.match.route
-            if rule is None or not refuses_or_checks(rule, self._route) or not has_shape(path.url, shape):
+        for claim in entrance.claims:
+            rule = claim.conditions.match.route
+            if rule is None or not refuses_or_checks(rule, self._route) or not claim.covers(path.url):
                 continue
-            # An expression can allow for the text that the rewrite drops, and it has seen this request's URL.
-            if refuses(rule) and (rule.path or "")[:1] == "~" and self._route.name in entrance.names:
+            if claim.spares_own_routes and self._route.name in entrance.names:
                 continue
             has_host = not rule.hosts or any(host_matches(each, self._host) for each in rule.hosts)
-            if has_host and conditions.matches(self._method, self.values):
-                found.append((rule, Source("", 0, len(shape_start(shape)) - path.shift)))
+            if has_host and claim.conditions.matches(self._method, self.values):
+                found.append((rule, Source("", 0, len(claim.start) - path.shift)))
         return found
 
     def _rules_for(self, url: str, match: Match) -> list[Route]:
@@ -398,7 +454,7 @@ def target_roots(route: Route, *, on_disk: bool) -> list[str]:
 
     A directory on the backends includes their upstream, because containers often use the same path.
     """
-    upstreams = [route.upstream] if route.upstream else [name for name, _ in route.split]
+    upstreams = upstream_names(route)
     if not on_disk:
         return upstreams if route.fastcgi is None else []
     found = [] if route.files is None else [route.files.resolved or route.files.directory]
@@ -432,17 +488,27 @@ def _readings(path: str) -> list[str]:
     return [*found, *map(decode_punctuation, found)] if "%" in path else found
 
 
-def _aliases(path: Source, *, on_disk: bool) -> list[Source]:
+def _aliases(path: Source, scripts: list[str], *, on_disk: bool) -> list[Source]:
     """Return a target's path, and the other paths by which a rewrite could name the same file or page."""
     url, bare = path.url, path.url.rstrip("/")
-    urls = [url, url.removesuffix(INDEX), url.removesuffix(PHP_INDEX)]
+    directory, _, name = url.rpartition("/")
+    urls = [url, directory + "/"] if name.lower() in INDEX_NAMES else [url]
     if on_disk:
         urls += [url.removesuffix(extension) for _, extension in CODINGS]
         urls += [url.removesuffix(HTML_SUFFIX), url + HTML_SUFFIX]
     if on_disk or url != bare:
         urls += [f"{bare}/{INDEX}", f"{bare}/{PHP_INDEX}"]
-    script, extension, info = url.partition(".php/")
-    found = [Source(each, path.shift) for each in dict.fromkeys([*urls, script + extension[:-1]])]
-    if url.startswith(f"/{PHP_INDEX}/"):
-        found.append(Source("/" + info, path.shift - len(f"/{PHP_INDEX}")))
-    return found
+    lower = url.lower()
+    if "." in directory:
+        charge(len(SCRIPT_EXTENSIONS) * len(url))
+        urls += [
+            url[: lower.find(each + "/") + len(each)] for each in SCRIPT_EXTENSIONS if each + "/" in lower
+        ]
+    page = split_at_script(url, PHP_INDEX)[1] or url
+    pages = [page]
+    for script in [] if on_disk else scripts:  # `file_guards` knows the pages of Accord's own scripts.
+        start = script.rpartition("/")[0]
+        if is_below(page.lower(), start.lower()):
+            pages.append(script + page[len(start) :])
+    found = [Source(each, path.shift) for each in dict.fromkeys(urls)]
+    return found + [Source(each, path.shift + len(each) - len(url)) for each in pages if each != url]

@@ -62,6 +62,21 @@ def may_match_from(expression: str, start: str) -> bool:
     return True
 
 
+def split_segments(expression: str) -> tuple[list[str], str]:
+    """
+    Split an anchored expression into the leading parts that each match one whole segment, and the rest.
+
+    `^/api/v[12]/a.*` gives `api` and `v[12]`, and `/a.*`. Any other expression gives no parts and "".
+    """
+    if expression[:1] != "^" or _has_alternatives(expression):
+        return [], ""
+    segments, position = [], len("^")
+    while (segment := _SEGMENT.match(expression, position)) is not None:
+        segments.append(segment[1])
+        position = segment.end()
+    return segments, expression[position:]
+
+
 def _has_alternatives(pattern: str) -> bool:
     outside, before = pattern, ""
     while outside != before:
