@@ -333,6 +333,7 @@ def test_an_expression_in_deny_follows_a_rewrite_that_drops_text(
         ("/admin", "/index.phpadmin"),
         ("/admin", "/INDEX.PHP/admin"),
         ("/index.php/admin", "/admin"),
+        ("/caf%C3%A9", "/CAF%C3%89"),
         ("/tool.cgi", "/tool.cgi/a"),
         ("/report/", "/report/Index.htm"),
     ],
@@ -345,3 +346,16 @@ def test_a_route_protects_each_spelling_of_its_rewritten_target(
 
     assert site.request(spelling).refusal is not None
     assert site.request("/index.php/other").refusal is None
+
+
+def test_unrelated_rewrites_use_little_of_the_budget(workdir: ConfigDir) -> None:
+    def work(count: int) -> int:
+        rules = ", ".join(regex(f"^/old{each}/(.*)", rf"/new{each}/\1") for each in range(count))
+        site = GuardedSite(workdir, f"{SHOP}deny = '~[.]sql$'\nplugins = [{rules}]")
+        guard = site.rewrite_guards.for_route(site.listener, site.request("/").route, on_disk=False)
+        assert guard is not None
+        with WorkBudget() as budget:
+            guard.check("shop.test", "GET", "/old0/a;b", "/new0/a;b", HeaderCookieQueryLookup(b"\r\n", b"/"))
+        return budget.spent
+
+    assert work(14) < 1.2 * work(1)

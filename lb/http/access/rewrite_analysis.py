@@ -71,10 +71,14 @@ class Reversal:
 
     def may_undo(self, path: str) -> bool:
         """Whether `sources` may find anything but the path itself."""
-        return bool(self._starts) and (path + "/").lower().startswith(self._new_start)
+        return bool(self._starts) and (path + "/")[: len(self._new_start)].lower() == self._new_start
 
     def sources(self, target: Source) -> list[Source]:
         """Return the paths that the rule turns into `target`, ignoring letter case and a final slash."""
+        rule = self._rule
+        if not (rule.add or target.url.startswith(rule.start.rstrip("/")) or self.may_undo(target.url)):
+            charge(STEP_WORK // 8)
+            return [target]  # A site's many unrelated rules must not use up the budget.
         found = {target.url: target}
         bare, length = target.url.rstrip("/"), len(self._new_start)
         for path in [target.url, bare if bare != target.url else bare + "/"]:

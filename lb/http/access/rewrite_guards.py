@@ -42,6 +42,7 @@ from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.paths import (
     decode_path,
     decode_punctuation,
+    fold_case,
     is_ambiguous_path,
     normalise_aggressively,
     normalise_path,
@@ -123,10 +124,22 @@ class Entrance:
         routes: The routes, one for each of their paths.
         protecting: Those routes, and the routes that refuse some of their URLs.
         claims: The targets that these may protect through an irreversible rewrite.
+        escaped: The segments with escapes that the rewrites produce, by their decoded and folded text.
         scripts: The front controllers that the rewrites put before the path of a page.
     """
 
-    __slots__ = ("claims", "names", "prefix", "protecting", "reversals", "root", "routes", "rules", "scripts")
+    __slots__ = (
+        "claims",
+        "escaped",
+        "names",
+        "prefix",
+        "protecting",
+        "reversals",
+        "root",
+        "routes",
+        "rules",
+        "scripts",
+    )
 
     def __init__(
         self, root: str, prefix: str, rules: list[PathRewriteRule], routes: list[Route], refusing: list[Route]
@@ -140,6 +153,10 @@ class Entrance:
         self.protecting: list[Route] = []
         self.claims: list[Claim] = []
         starts = [split_at_script((each.add or each.new_path.texts[0]) + "/", PHP_INDEX) for each in rules]
+        written = "/".join([text for each in rules for text in [each.add, *each.new_path.texts]]).split("/")
+        self.escaped = {
+            fold_case(decode_path(each)): decode_punctuation(each) for each in written if "%" in each
+        }
         self.scripts = [script for script, _ in starts if script]
         for rule in [*routes, *refusing] if rules else []:
             start = _start_of(rule)
@@ -345,6 +362,10 @@ class _Search:
 
     def _check_entrance(self, entrance: Entrance, target: str, name: str) -> Refusal | None:
         """Apply the rules for the URLs that an entrance rewrites to `name`, the target within its root."""
+        if entrance.escaped and "%" in name:  # Lower case alone would not make %C3%89 equal to %C3%A9.
+            name = "/".join(
+                [entrance.escaped.get(fold_case(decode_path(each)), each) for each in name.split("/")]
+            )
         for prefix in dict.fromkeys([entrance.prefix, ""]):
             path = Source(prefix + name or "/", len(prefix + name) - len(target))
             for alias in _aliases(path, entrance.scripts, on_disk=self._guard.on_disk):
