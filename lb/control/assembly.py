@@ -135,14 +135,7 @@ async def build_components(
         deps.supervisor.running_slots,
     )
     acme = AcmeOnDemand(lambda: _build_acme(deps, member, tls, publisher))
-
-    def on_unusable_host_certificate(name: str) -> None:
-        if acme.built is not None:
-            acme.built.host_orders.copies.on_unusable_file(name)
-
-    links = WorkerConnections(
-        publisher, backends.ejections, propagator.replace_unlinked_worker, on_unusable_host_certificate
-    )
+    links = _build_worker_links(propagator, backends, publisher, acme)
     rules = ConnectionRules(
         relay_rules,
         member,
@@ -155,15 +148,7 @@ async def build_components(
     for close in (backends.prober.close, backends.resolver.close, backends.dns.close, rules.close):
         deps.resources.push_async_callback(close)
     watcher, reloader = _build_watcher_and_reloader(deps, storage, tls, proxy_lists, backends, publisher)
-
-    def on_rollout_applied(rollout: Rollout, changed: Sequence[str]) -> None:
-        if deps.state.reload_error:  # A rollout also loads the local file, so it counts as a reload.
-            deps.state.reload_error = None
-            deps.supervisor.notify_reloaded("")
-        storage.changes.record_rollout(rollout, changed)
-
-    rollouts = RolloutManager(member, reloader, deps.parser, wall_time, on_rollout_applied)
-    member.subscribe(rollouts.on_registry_change)
+    rollouts = _build_rollouts(deps, storage, reloader)
     return Components(
         current=deps.current,
         supervisor=deps.supervisor,
@@ -277,6 +262,21 @@ def _build_backends(deps: AssemblyDeps, storage: StorageComponents, tls: TlsComp
     return backends
 
 
+def _build_worker_links(
+    propagator: ChangePropagator,
+    backends: BackendComponents,
+    publisher: SnapshotPublisher,
+    acme: AcmeOnDemand,
+) -> WorkerConnections:
+    def on_unusable_host_certificate(name: str) -> None:
+        if acme.built is not None:
+            acme.built.host_orders.copies.on_unusable_file(name)
+
+    return WorkerConnections(
+        publisher, backends.ejections, propagator.replace_unlinked_worker, on_unusable_host_certificate
+    )
+
+
 def _build_load_sharing(
     deps: AssemblyDeps, member: ClusterMember, publisher: SnapshotPublisher
 ) -> LoadSharing | None:
@@ -342,3 +342,15 @@ def _build_watcher_and_reloader(
     reloader = Reloader(reloader_deps, deps.current.active)
     deps.resources.push_async_callback(reloader.close)
     return watcher, reloader
+
+
+def _build_rollouts(deps: AssemblyDeps, storage: StorageComponents, reloader: Reloader) -> RolloutManager:
+    def on_rollout_applied(rollout: Rollout, changed: Sequence[str]) -> None:
+        if deps.state.reload_error:  # A rollout also loads the local file, so it counts as a reload.
+            deps.state.reload_error = None
+            deps.supervisor.notify_reloaded("")
+        storage.changes.record_rollout(rollout, changed)
+
+    rollouts = RolloutManager(storage.member, reloader, deps.parser, wall_time, on_rollout_applied)
+    storage.member.subscribe(rollouts.on_registry_change)
+    return rollouts

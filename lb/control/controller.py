@@ -174,23 +174,13 @@ class Controller:
         admin = await self._start_admin_servers(socks[: len(own)], local)
         await self._start_serving_peers(socks[-1] if listen else None, admin, serving=serving)
         if self._propagator.workers_wait:
-            await self._release_workers_after_joining()
+            await _release_workers_after_joining(components, self._propagator)
         # These objects are long-lived and include almost no garbage. Scanning them would block the
         # event loop on every collection, for milliseconds with thousands of upstreams.
         gc.freeze()
         malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
         self._start_periodic_tasks()
         self._supervisor.notify_ready(log_halted=components.storage.member.halted is not None)
-
-    async def _release_workers_after_joining(self) -> None:
-        """Leave clients in the accept queue briefly, because the file may list backends that are retired."""
-        components = self._components
-        await components.storage.member.wait_for_first_registry(FIRST_REGISTRY_S)
-        self._propagator.on_backends_change()
-        await components.backends.resolver.wait_first_lookups(FIRST_LOOKUPS_S)
-        snapshot = components.publisher.publish()
-        self._propagator.workers_wait = False
-        components.supervisor.save_snapshot(snapshot)
 
     async def _initial_config(self, saved: ConfigSnapshot | None) -> ActiveConfig:
         """Return the previously active config. The file is read only when the instance starts."""
@@ -393,3 +383,13 @@ class Controller:
         await self._instance.reload(
             by, dry_run=False, force=False, after=self._components.watcher.wait_until_stable
         )
+
+
+async def _release_workers_after_joining(components: Components, propagator: ChangePropagator) -> None:
+    """Leave clients in the accept queue briefly, because the file may list backends that are retired."""
+    await components.storage.member.wait_for_first_registry(FIRST_REGISTRY_S)
+    propagator.on_backends_change()
+    await components.backends.resolver.wait_first_lookups(FIRST_LOOKUPS_S)
+    snapshot = components.publisher.publish()
+    propagator.workers_wait = False
+    components.supervisor.save_snapshot(snapshot)
