@@ -13,7 +13,8 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from lb.cluster.membership.calls import StopRecord
+from lb.cluster.log.registry_store import DISK_FULL, DISK_HUNG
+from lb.cluster.membership.calls import StatusReport, StopRecord
 from lb.errors import error_reason
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT
@@ -22,6 +23,7 @@ from lb.support.fast_dataclass import dataclass
 log = logging.getLogger(__name__)
 
 STOPS_FILE: Final = "stopped-members.json"
+OUT_OF_CONTACT_S: Final = 2.0  # A member that has been silent for this long has missed four pings.
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,26 @@ def find_unconfirmed(
         behind=tuple(sorted(name for name, has_applied in answers.items() if not has_applied)),
         unreachable=tuple(sorted({*members}.difference(answers, stopped))),
     )
+
+
+def expected_answers(
+    contacts: Iterable[tuple[str, float]], reports: Mapping[str, StatusReport], now: float
+) -> dict[str, bool]:
+    """
+    Return whether it can apply changes, for each member that is in contact.
+
+    Args:
+        contacts: The name of each connected member, and the time of the last contact with it.
+        reports: The latest status report of each member, by name.
+        now: The event loop's time, in seconds.
+    """
+    stuck = {
+        name
+        for name, report in reports.items()
+        if report.identity.halted or report.disk_problem in (DISK_FULL, DISK_HUNG)
+    }
+    since = now - OUT_OF_CONTACT_S
+    return {name: name not in stuck for name, last_contact in contacts if last_contact >= since}
 
 
 class StopRecords:
