@@ -13,7 +13,7 @@ from math import exp, inf, log, sqrt
 from typing import Final
 
 from lb.balance import load_figures as figures
-from lb.balance.record_table import COUNTS, Record, RecordTable
+from lb.balance.record_table import COUNTS, RecordLease, RecordTable
 
 NOT_ACTIVE: Final = -1.0  # Replaces the start time of an attempt after `EndpointLoad.set_aside`.
 
@@ -45,7 +45,7 @@ RANDOM_MIN_S: Final = 0.25
 RANDOM_S: Final = 10.0
 
 
-class UpstreamLoad(Record):
+class UpstreamLoad(RecordLease):
     """
     One worker's view of an upstream's record.
 
@@ -120,7 +120,7 @@ class UpstreamLoad(Record):
         words[figures.TYPICAL] = typical + _clamp(log_duration - typical) / min(samples, TYPICAL_SAMPLES)
 
 
-class EndpointLoad(Record):
+class EndpointLoad(RecordLease):
     """
     One worker's view of an endpoint's record. Pair each `start` with one `end`.
 

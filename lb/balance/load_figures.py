@@ -94,17 +94,3 @@ def slowness(endpoint: Words, now: float) -> float:
     value: float = endpoint[SLOWNESS]
     age: float = now - endpoint[SAMPLED_AT]
     return value * exp(-max(0.0, age) / FORGET_S)
-
-
-def avoidance_reason(endpoint: Words, upstream: Words, now: float) -> str:
-    """
-    Return why `auto` gives an endpoint's turns to others.
-
-    The result is "failing", "silent" (it holds requests, but has not responded for long), "slow", or "" if
-    it loses turns only while it is busier than the others.
-    """
-    if is_failing(endpoint, upstream, now):
-        return "failing"
-    if endpoint[SKIPPED] and is_silent(endpoint, upstream, now):
-        return "silent"
-    return "slow" if slowness(endpoint, now) > TOLERANCE else ""

@@ -6,7 +6,7 @@ only that worker writes. `lb.balance.load` gives them their meaning.
 
 A record is leased. Each worker renews the records that it uses, so a record becomes free once its
 endpoint is gone, however the workers ended. If two workers claim one place for different names, or two
-places for one name, `Record.renew` notices it, and moves one of them.
+places for one name, `RecordLease.renew` notices it, and moves one of them.
 
 Every `now` argument is monotonic time in seconds, which is the same in all processes.
 """
@@ -138,7 +138,7 @@ class RecordTable:
         return free
 
 
-class Record:
+class RecordLease:
     """
     A worker's lease on one record. While the table is full, the record is private to the worker.
 

@@ -11,7 +11,8 @@ from balancing.scenarios import FOREVER, Outcome
 
 from balance.simulation import Attempt, Instance
 from lb.balance.auto import STREAM_KEY
-from lb.balance.load_figures import avoidance_reason
+from lb.balance.load_figures import SKIPPED, TOLERANCE, is_failing, is_silent, slowness
+from lb.balance.record_table import Words
 
 GOOD = Outcome(0.05)
 FAILING = Outcome(0.001, 500)
@@ -37,9 +38,17 @@ def in_sequence(instance: Instance, count: int, outcome: Outcome = GOOD) -> list
     return served
 
 
+def diagnose(endpoint: Words, upstream: Words, now: float) -> str:
+    if is_failing(endpoint, upstream, now):
+        return "failing"
+    if endpoint[SKIPPED] and is_silent(endpoint, upstream, now):
+        return "silent"
+    return "slow" if slowness(endpoint, now) > TOLERANCE else ""
+
+
 def reasons(instance: Instance) -> list[str]:
     load = instance.workers[0].load
-    return [avoidance_reason(each.words, load.words, instance.clock.now) for each in load.peers]
+    return [diagnose(each.words, load.words, instance.clock.now) for each in load.peers]
 
 
 def open_stream(instance: Instance) -> Attempt:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from balance.simulation import Attempt, Instance, Worker
 from lb.balance.load import RECOUNT_EVERY, UNPUBLISHED_MAX, EndpointLoad, UpstreamLoad
 from lb.balance.load_figures import ACTIVE, LASTING, endpoint_record_name
-from lb.balance.record_table import ABSENT_S, LEASE_S, RENEW_S, Record, RecordTable, table_bytes
+from lb.balance.record_table import ABSENT_S, LEASE_S, RENEW_S, RecordLease, RecordTable, table_bytes
 from lb.ipc.load_memory import create_load_memory, map_load_memory
 
 
@@ -114,7 +114,7 @@ def test_a_rapidly_changing_count_lags_only_a_little_and_until_the_next_tick() -
 
 def test_a_full_table_gives_private_records_until_a_lease_ends(caplog: pytest.LogCaptureFixture) -> None:
     table = table_of(2)
-    kept, removed, late = (Record(table, name, 1.0) for name in ("kept", "removed", "late"))
+    kept, removed, late = (RecordLease(table, name, 1.0) for name in ("kept", "removed", "late"))
     kept.words[0] = removed.words[0] = 7
     assert (late.is_shared, late.words[0]) == (False, 0)
 
@@ -137,14 +137,14 @@ def test_a_worker_balances_by_its_own_requests_if_the_table_is_full() -> None:
 
 def test_the_loser_of_a_race_for_a_place_moves() -> None:
     table = table_of(4)
-    loser = Record(table, "loser", 1.0)
+    loser = RecordLease(table, "loser", 1.0)
     contested = loser.words
-    contested[:] = Record(table_of(1), "winner", 1.0).words
+    contested[:] = RecordLease(table_of(1), "winner", 1.0).words
 
     loser.renew(1.25)
     loser.words[0] = 7
 
-    assert (contested[0], Record(table, "loser", 1.25).words[0]) == (0, 7)
+    assert (contested[0], RecordLease(table, "loser", 1.25).words[0]) == (0, 7)
 
 
 def test_ten_thousand_endpoints_have_separate_records_that_the_controller_finds() -> None:
