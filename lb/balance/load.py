@@ -52,16 +52,17 @@ class UpstreamLoad(RecordLease):
     Attributes:
         peers: The endpoints that receive traffic, with which each endpoint is compared.
         is_watched: Whether a balancer reads the counts. Otherwise they are published only on ticks.
+        counts_errors: Whether errors count as load.
         has_lasting: Whether any worker had a stream or another lasting attempt at the last tick.
     """
 
-    __slots__ = ("_aged_at", "_next_peer", "has_lasting", "is_watched", "name", "peers")
+    __slots__ = ("_aged_at", "_next_peer", "counts_errors", "has_lasting", "is_watched", "name", "peers")
 
     def __init__(self, table: RecordTable, name: str, now: float) -> None:
         super().__init__(table, figures.upstream_record_name(name), now)
         self.name = name
         self.peers: list[EndpointLoad] = []
-        self.is_watched = True
+        self.is_watched = self.counts_errors = True
         self.has_lasting = False
         self._aged_at = now
         self._next_peer = 0
@@ -234,6 +235,8 @@ class EndpointLoad(RecordLease):
 
     def record_failure(self, now: float) -> None:
         """Count an error as load. It fades like one request, unless the other endpoints fail less."""
+        if not self.upstream.counts_errors:
+            return
         words = self.words
         rate = self._error_rate() * (1 - GAIN) + GAIN
         others = self.upstream.figures_of_peers(self, figures.ERROR_RATE) or [1.0]

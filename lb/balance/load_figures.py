@@ -32,7 +32,7 @@ SKIPPED: Final = 14  # The turns that it has lost since then.
 LOSSES: Final = 15  # A fading count of the turns that it lost while they were in order.
 TURN: Final = 16  # The turn of the balancer whose first candidate this is.
 REMOTE: Final = 17  # The load from other instances. Only the controller writes it.
-EVIDENCE: Final = 18  # The first of the nine words of `outlier_evidence`.
+EVIDENCE: Final = 18  # The first of the ten words of `outlier_evidence`.
 
 # The words of an upstream's record.
 TYPICAL: Final = 0  # The moving average of the log duration of all endpoints.

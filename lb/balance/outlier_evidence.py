@@ -10,6 +10,9 @@ fault, so a run of them makes an endpoint an outlier only if all of this holds:
 - The endpoint has failed spot checks, which are requests that the balancer had given to a witness. A
   client that alternates a broken and a working page otherwise sends all failures to one of two endpoints.
 
+A client that knows these rules can still meet them, so an outlier is ejected only after a confirmation that
+no client can influence: a probe or, if that shows nothing, `RandomChecks`.
+
 The workers use no lock, so a race can lose one count. Times are monotonic, in seconds.
 """
 
@@ -31,8 +34,9 @@ SINCE: Final = EVIDENCE + 3  # When the first request of `FAILURES` started.
 CHECKED_AT: Final = EVIDENCE + 4  # When the latest spot check started.
 FAILED_CHECK_AT: Final = EVIDENCE + 5  # When the latest failed one started.
 FAILED_CHECKS: Final = EVIDENCE + 6
-SUCCEEDED_AT: Final = EVIDENCE + 7  # When the latest successful request started.
-FAILURE_RATE: Final = EVIDENCE + 8  # An estimate that rises faster than it falls, to cover sudden bursts.
+SCORE: Final = EVIDENCE + 7  # That of the `RandomChecks`, or 0 before they start.
+SUCCEEDED_AT: Final = EVIDENCE + 8  # When the latest successful request started.
+FAILURE_RATE: Final = EVIDENCE + 9  # An estimate that rises faster than it falls, to cover sudden bursts.
 
 RATE_RISE: Final = 1 / 4
 RATE_FALL: Final = 1 / 16
@@ -43,6 +47,11 @@ CHECKS_MIN: Final = 2
 EARLY_CHECKS: Final = 3  # Spot checks start this many failures early, as a balancer may avoid the suspect.
 CHECK_OVERDUE_S: Final = 2.0  # If other requests time out, a spot check has failed after this time.
 CHECK_LOST_S: Final = 30.0  # A spot check without a result is repeated after this time.
+RANDOM_CHECK_SHARE: Final = 1 / 4
+SCORE_CLEARED: Final = 1.0
+SCORE_START: Final = 11.0
+SCORE_CONFIRMED: Final = 21.0
+DRAWS_MAX: Final = 256  # The draws that a worker remembers for an upstream.
 
 
 def record_success(endpoint: Words, started: float) -> None:
@@ -110,7 +119,7 @@ def is_spot_check_due(suspect: Words, witness: Words, errors: int, now: float, r
 
 def is_outlier(suspect: Words, peers: Sequence[Words], errors: int, now: float, *, timed_out: bool) -> bool:
     """
-    Whether an endpoint's run of failures shows that it is broken.
+    Whether an endpoint's run of failures suggests that it is broken.
 
     Args:
         peers: Other endpoints that get the same kind of requests.
@@ -125,3 +134,45 @@ def is_outlier(suspect: Words, peers: Sequence[Words], errors: int, now: float, 
     return int(suspect[FAILURES]) >= needed and (
         is_check_overdue or _has_enough_checks(suspect, needed, errors)
     )
+
+
+class RandomChecks:
+    """
+    Confirms an outlier with real requests, for faults that a probe cannot reproduce.
+
+    Each request in the draw either goes to the suspect, or stays with its witness. A failure adds a point to
+    the suspect's score in the first case, and removes one in the second, which is three times as likely.
+    However a client orders requests that fail everywhere, the score therefore rises by ten points with a
+    probability of at most 3 ** -10 (the gambler's ruin; Feller, "An Introduction to Probability Theory",
+    volume 1, XIV.2).
+    """
+
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._suspects: dict[float, Words] = {}  # By the start time of the request that was drawn.
+
+    def is_draw_due(self, suspect: Words, witness: Words, now: float) -> bool:
+        """Whether a request that the balancer has given to `witness` should take part."""
+        checked_at = suspect[CHECKED_AT]
+        is_pending = checked_at > suspect[FAILED_CHECK_AT] and now < checked_at + CHECK_OVERDUE_S
+        if is_pending or witness[FAILURES] or witness[SUCCEEDED_AT] <= checked_at:
+            return False
+        return _is_undecided(suspect) and now not in self._suspects
+
+    def draw(self, suspect: Words, started: float) -> bool:
+        """Return whether the request that starts at exactly `started` goes to the suspect."""
+        if len(self._suspects) >= DRAWS_MAX:
+            del self._suspects[next(iter(self._suspects))]
+        self._suspects[started] = suspect
+        return self._rng.random() < RANDOM_CHECK_SHARE
+
+    def record_failure(self, endpoint: Words, started: float) -> None:
+        """Score a request that has failed on `endpoint`, if it took part."""
+        suspect = self._suspects.pop(started, None)
+        if suspect is not None and _is_undecided(suspect):
+            suspect[SCORE] += 1.0 if endpoint is suspect else -1.0
+
+
+def _is_undecided(suspect: Words) -> bool:
+    score: float = suspect[SCORE]
+    return SCORE_CLEARED < score < SCORE_CONFIRMED

@@ -80,7 +80,7 @@ from lb.proxy.backends.connection import DEFAULT_KEY, EXCLUSIVE_KEY, BackendStre
 from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.local_origin import LocalOrigin
-from lb.proxy.backends.outlier_probe import INCONCLUSIVE, PASSED
+from lb.proxy.backends.outlier_probe import INCONCLUSIVE, PASSED, REJECTED, Suspicion, probe_client
 from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.backends.pool import ConnectionWaiter
 from lb.proxy.backends.upstream import LiveUpstream
@@ -489,6 +489,7 @@ class Exchange(FilterExchange):
             and (preferred is None or preferred.backup)
         ):
             safe = self.request_complete and self.is_retryable
+            safe = safe and not upstream.outliers.is_failing_client(self.client_address, now)
             endpoint = upstream.pick_ejected_for_trial(now, safe=safe, key=self._key)
         if endpoint is None:
             endpoint = upstream.pick(self.excluded, self._key, now, preferred)
@@ -794,18 +795,21 @@ class Exchange(FilterExchange):
         if fault is _SUCCESS:
             upstream.outliers.record_success(upstream, endpoint, started, now)
         elif fault is Fault.BACKEND:
+            if upstream.ejections and endpoint.ejection is None and self._request_sent:
+                upstream.outliers.note_failing_client(self.client_address, now)
             timeout_s = self.response_timeout or upstream.policy.timeouts.response_header
-            if upstream.outliers.record_failure(
+            suspicion = upstream.outliers.record_failure(
                 upstream, endpoint, cause, started, now, is_pinned=self._is_pinned(), timeout_s=timeout_s
-            ):
-                self._start_probe(endpoint)
+            )
+            if suspicion is not None:
+                self._start_probe(suspicion)
 
-    def _start_probe(self, suspect: LiveEndpoint) -> None:
-        upstream, info = self._upstream, self.client_info
+    def _start_probe(self, suspicion: Suspicion) -> None:
+        upstream, info = self._upstream, probe_client(self.client_info)
         client = _background_client(self._client, upstream, info.forwarded_address)
         create = partial(ProbeExchange, self.worker, self._route, upstream, client, info)
-        send = partial(_send_probe, create, self.script)
-        upstream.outliers.probe(upstream, suspect, self.outgoing_head, self.excluded, send)
+        send = partial(_send_probe, create, self.script, suspicion.timeout_s)
+        upstream.outliers.probe(upstream, suspicion, self.outgoing_head, self.excluded, send)
 
     def _is_excused_by_client_deadline(
         self, endpoint: LiveEndpoint, outcome: Failure | int, now: float
@@ -1561,15 +1565,13 @@ class ProbeExchange(BackgroundExchange):
 
     def _start_first_attempt(self, now: float) -> None:
         upstream, endpoint = self._upstream, self._preferred
-        if (
-            endpoint is None
-            or not upstream.is_in_service(endpoint)
-            or not upstream.dispatcher.places.claim(endpoint)
-        ):
+        if endpoint is None or not upstream.is_in_service(endpoint):
             self.respond(NO_BACKEND)
-        else:
+        elif upstream.dispatcher.places.claim(endpoint):
             upstream.count_attempt_start(endpoint)
             self._start_attempt(endpoint, now)
+        else:  # The working endpoints are often full, precisely because another one is broken.
+            self._enqueue(upstream, now)
 
     def _decide_retry(self, failure: Failure, outcomes: list[str], now: float) -> RetryDecision:
         return RetryDecision.NO
@@ -1581,7 +1583,12 @@ class ProbeExchange(BackgroundExchange):
         self.worker.loop.call_soon(self.on_client_disconnect)  # The body may be endless.
 
     def _record_outcome(self, endpoint: LiveEndpoint, fault: Fault, cause: str, now: float) -> None:
-        self._result = PASSED if fault is _SUCCESS else cause if fault is Fault.BACKEND else INCONCLUSIVE
+        if endpoint is not self._preferred:  # That one left the service while the probe was queued.
+            return
+        if fault is _SUCCESS:
+            self._result = PASSED if self.effective_status < LOWEST_STATUS else REJECTED
+        elif fault is Fault.BACKEND:
+            self._result = cause
 
     def _count_and_log(self, outcome: str, now: float) -> None:
         self._on_result(self._result)
@@ -1590,12 +1597,16 @@ class ProbeExchange(BackgroundExchange):
 def _send_probe(
     create: Callable[[RequestHead, float], ProbeExchange],
     script: ScriptCall | None,
+    timeout_s: float,
     head: RequestHead,
     endpoint: LiveEndpoint,
     on_result: Callable[[str], None],
 ) -> None:
     exchange = create(head, monotonic())
-    exchange.script = script
+    if script is not None and head.target == b"/":  # Many scripts choose their action by PATH_INFO.
+        root = script.root.decode(errors="surrogateescape")
+        script = ScriptCall(script.name, script.real, root, script.url, b"", script.env)
+    exchange.script, exchange.response_timeout = script, timeout_s
     exchange.send_to(endpoint, on_result)
 
 

@@ -87,3 +87,20 @@ def test_timeouts_do_not_wait_for_that_of_the_spot_check() -> None:
     assert not evidence.is_outlier(suspect, [witness], ERRORS, 62.0, timed_out=True)
     assert not evidence.is_outlier(suspect, [witness], ERRORS, 64.0, timed_out=False)
     assert evidence.is_outlier(suspect, [witness], ERRORS, 64.0, timed_out=True)
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_random_checks_confirm_only_a_fault_of_the_endpoint(is_broken: bool) -> None:
+    """The client knows which requests take part. Unless the endpoint is broken, it makes those fail."""
+    checks, now, scores = evidence.RandomChecks(random.Random(4)), 100.0, set()
+    for _ in range(300):
+        suspect, witness = [0.0] * RECORD_WORDS, [0.0] * RECORD_WORDS
+        suspect[evidence.SCORE] = evidence.SCORE_START
+        evidence.record_success(witness, now)
+        while checks.is_draw_due(suspect, witness, now := now + 1):
+            endpoint = suspect if checks.draw(suspect, now) else witness
+            if endpoint is suspect or not is_broken:
+                checks.record_failure(endpoint, now)
+        scores.add(suspect[evidence.SCORE])
+
+    assert scores == {evidence.SCORE_CONFIRMED if is_broken else evidence.SCORE_CLEARED}

@@ -16,9 +16,10 @@ from lb.balance import outlier_evidence as evidence
 from lb.balance.outlier import ABANDONED, CONNECT_CAUSES, TIMEOUT
 from lb.http.message import RequestHead
 from lb.model import Outlier
+from lb.net.ip import subscriber_network
 from lb.proxy.backends.ejections import EjectingUpstream, EjectionReporter
 from lb.proxy.backends.endpoint import LiveEndpoint
-from lb.proxy.backends.outlier_probe import OutlierProbe, SendProbe, probe_request
+from lb.proxy.backends.outlier_probe import ROUNDS, OutlierProbe, SendProbe, Suspicion, probe_request
 
 REPORT_EVERY_S: Final = 0.5  # The minimum interval between reports about an endpoint.
 # Shared memory is slow, so a worker records an endpoint's successes only this often, unless it has seen a
@@ -27,9 +28,10 @@ SAMPLE_S: Final = 0.002
 WATCH_S: Final = 10.0
 PEERS_MAX: Final = 16  # The endpoints with which a suspect is compared.
 SUSPECTS_MAX: Final = 8
+FAILING_CLIENTS_MAX: Final = 256
 PROBES_MAX: Final = 4  # The probes that run at a time.
 PROBE_PAUSE_S: Final = 1.0  # The minimum time between two probes of an endpoint.
-# If a run of failures is this many times `outlier.errors` and has had no spot check, a probe decides.
+# If a run of failures is this many times `outlier.errors`, a probe decides without spot checks.
 UNCHECKED_FACTOR: Final = 3
 
 
@@ -47,10 +49,12 @@ class OutlierDetector:
         self.watching_until = 0.0
         self._reporter = reporter
         self._rng = rng
+        self._random_checks = evidence.RandomChecks(rng)
         self._rule = Outlier()
         self._usable: Sequence[LiveEndpoint] = ()
         self._exempt: frozenset[str] = frozenset()
         self._tiers: dict[tuple[int, bool], list[LiveEndpoint]] = {}  # The results of `_sample_of_tier`.
+        self._failing_clients: dict[str, float] = {}  # When each last failed, with the earliest first.
         self._probed: set[LiveEndpoint] = set()
 
     def configure(self, rule: Outlier, usable: Sequence[LiveEndpoint], exempt: frozenset[str]) -> None:
@@ -89,9 +93,9 @@ class OutlierDetector:
         *,
         is_pinned: bool,
         timeout_s: float,
-    ) -> bool:
+    ) -> Suspicion | None:
         """
-        Record a failed attempt, and return whether the caller should call `probe`.
+        Record a failed attempt. If the result is not None, the caller should pass it to `probe`.
 
         Args:
             is_pinned: The request chose its endpoint.
@@ -100,22 +104,31 @@ class OutlierDetector:
         """
         if cause in CONNECT_CAUSES:
             self.record_connect_failure(upstream, live, cause, now)
-            return False
+            return None
         if not self._begin_failure(upstream, live, cause, now):
-            return False
+            return None
         words, errors = live.load.words, self._rule.errors
+        may_probe = now >= live.next_probe_at
         if not is_pinned:
             failures = evidence.record_failure(words, started)
+            self._random_checks.record_failure(words, started)
             peers = [each.load.words for each in self._peers(live, backup=live.backup)]
             if peers and failures >= min(2, errors) and live not in self.suspects:
                 self.suspects = [*self.suspects, live][-SUSPECTS_MAX:]
             is_early = cause == ABANDONED and now < words[evidence.SINCE] + timeout_s
-            if not is_early and evidence.is_outlier(words, peers, errors, now, timed_out=cause == TIMEOUT):
+            if not is_early and words[evidence.SCORE] >= evidence.SCORE_CONFIRMED:
                 self._report(upstream, live, cause, now)
-            is_unchecked = failures >= UNCHECKED_FACTOR * errors and not words[evidence.CHECKED_AT]
+                return None
+            if not is_early and evidence.is_outlier(words, peers, errors, now, timed_out=cause == TIMEOUT):
+                if cause in (TIMEOUT, ABANDONED):  # The endpoint has already had the full time.
+                    usual_s = max(evidence.CHECK_OVERDUE_S, live.load.upstream.age_period_s())
+                    timeout_s = min(timeout_s, usual_s)
+                return Suspicion(live, timeout_s, is_outlier=True) if may_probe else None
+            is_unchecked = failures >= UNCHECKED_FACTOR * errors  # Queued requests make no spot checks.
             if peers and not (is_unchecked and any(not each[evidence.FAILURES] for each in peers)):
-                return False
-        return evidence.count(words, evidence.UNEXPLAINED) >= errors and now >= live.next_probe_at
+                return None
+        is_due = evidence.count(words, evidence.UNEXPLAINED) >= errors
+        return Suspicion(live, timeout_s, is_outlier=False) if is_due and may_probe else None
 
     def _begin_failure(self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, now: float) -> bool:
         """Report a failed trial. Return whether the failure is evidence against an endpoint in service."""
@@ -127,38 +140,54 @@ class OutlierDetector:
             self._report(upstream, live, cause, now)
         return ejection is None
 
+    def note_failing_client(self, address: str, now: float) -> None:
+        """Record that a client's request has failed on an endpoint in service, while another is ejected."""
+        clients, network = self._failing_clients, subscriber_network(address)
+        if clients.pop(network, None) is None and len(clients) >= FAILING_CLIENTS_MAX:
+            del clients[next(iter(clients))]
+        clients[network] = now
+
+    def is_failing_client(self, address: str, now: float) -> bool:
+        """Whether a client may be asking for a broken page, and so would fail any endpoint's trial."""
+        failed_at = self._failing_clients.get(subscriber_network(address))
+        return failed_at is not None and now < failed_at + WATCH_S
+
     def due_for_spot_check(self, picked: LiveEndpoint, now: float) -> LiveEndpoint | None:
         """Return a suspect that should get the request which the balancer has given to `picked`."""
         self.suspects = [each for each in self.suspects if each.load.words[evidence.FAILURES]]
         witness, errors = picked.load.words, self._rule.errors
         for live in self.suspects:
-            if (
-                live is not picked
-                and (live.version, live.backup) == (picked.version, picked.backup)
-                and evidence.is_spot_check_due(live.load.words, witness, errors, now, self._rng)
-                and live in self._usable
-            ):
+            if live is picked or (live.version, live.backup) != (picked.version, picked.backup):
+                continue
+            words = live.load.words
+            if words[evidence.SCORE]:
+                if self._random_checks.is_draw_due(words, witness, now) and live in self._usable:
+                    return live if self._random_checks.draw(words, now) else None
+            elif evidence.is_spot_check_due(words, witness, errors, now, self._rng) and live in self._usable:
                 return live
         return None
 
     def start_spot_check(self, live: LiveEndpoint, started: float) -> None:
         """Mark the attempt that starts at exactly `started` as the spot check."""
         live.load.words[evidence.CHECKED_AT] = started
-        self.suspects.remove(live)
+        if not live.load.words[evidence.SCORE]:
+            self.suspects.remove(live)
 
     def probe(
         self,
         upstream: EjectingUpstream,
-        live: LiveEndpoint,
+        suspicion: Suspicion,
         failed: RequestHead,
         excluded: Sequence[LiveEndpoint],
         send: SendProbe,
     ) -> None:
-        """Compare `live` with an endpoint that is not `excluded`, because it failed the request `failed`."""
+        """Compare the endpoint that failed the request `failed` with one that is not `excluded`."""
+        live = suspicion.endpoint
         peers = self._peers(live, backup=live.backup) or self._peers(live, backup=True)
         peers = [each for each in peers if each not in excluded]
         if not peers or live in self._probed or len(self._probed) >= PROBES_MAX:
             return
+        peers = [each for each in peers if not each.load.words[evidence.FAILURES]] or peers
         live.probes += 1
         witness = peers[live.probes % len(peers)]  # The previous witness may be broken too.
         # A backup may answer every path with an apology, so it cannot show that one page should work.
@@ -166,14 +195,22 @@ class OutlierDetector:
         head = probe_request(failed.fields.host, failed.target.partition(b"?")[0] if is_comparable else b"/")
         live.load.words[evidence.UNEXPLAINED] = 0.0
         self._probed.add(live)
-        OutlierProbe(live, witness, head, send, partial(self._end_probe, upstream, monotonic())).start_round()
+        on_end = partial(self._end_probe, upstream, suspicion, monotonic())
+        OutlierProbe(live, witness, head, 1 if suspicion.is_outlier else ROUNDS, send, on_end).start_round()
 
-    def _end_probe(self, upstream: EjectingUpstream, started: float, live: LiveEndpoint, cause: str) -> None:
-        now = monotonic()
+    def _end_probe(
+        self, upstream: EjectingUpstream, suspicion: Suspicion, started: float, cause: str
+    ) -> None:
+        live, now = suspicion.endpoint, monotonic()
+        words = live.load.words
         self._probed.discard(live)
         live.next_probe_at = now + PROBE_PAUSE_S
-        if cause and live.ejection is None and live.load.words[evidence.SUCCEEDED_AT] < started:
+        if live.ejection is not None or words[evidence.SUCCEEDED_AT] >= started:
+            return
+        if cause:
             self._report(upstream, live, cause, now)
+        elif suspicion.is_outlier and words[evidence.FAILURES] and not words[evidence.SCORE]:
+            words[evidence.SCORE] = evidence.SCORE_START
 
     def _peers(self, live: LiveEndpoint, *, backup: bool) -> list[LiveEndpoint]:
         return [each for each in self._sample_of_tier(live.version, backup=backup) if each is not live]

@@ -299,8 +299,9 @@ class LiveUpstream(EndpointSelector):
         """
         Return an ejected endpoint for a trial request, which decides whether it is restored.
 
-        `trials` must not be empty. `safe` means that the request can be retried. Other requests get
-        None until `UNSAFE_AFTER_S` after the ejection has expired. A client tries only its own version.
+        `trials` must not be empty. `safe` means that the request can be retried, and is likely to work.
+        Other requests get None until `UNSAFE_AFTER_S` after the ejection has expired.
+        A client tries only its own version.
         """
         live = self.versions.first_assigned(self._trials_for(key), key)
         if live is None or live.ejection is None:
@@ -572,6 +573,7 @@ class LiveUpstream(EndpointSelector):
         serving = [live for live in usable if live.weight and not live.backup] or usable
         self.load.peers = [live.load for live in serving]
         balance = self.policy.balance
+        self.load.counts_errors = balance != "hash"  # One key's errors would make other keys overflow.
         reads_load = balance not in LOAD_BLIND_POLICIES
         if balance == "hash" and self.policy.hash_load_factor:
             set_hash_load_factor(self.balancer, self.policy.hash_load_factor)

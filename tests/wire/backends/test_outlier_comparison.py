@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from itertools import count
@@ -14,6 +14,7 @@ from harness.wire.plugin import proxy_with_hooks
 from harness.wire.proxy import Connection, Origin, Proxy, response, until
 from lb.balance import POLICIES
 from lb.balance.canary_analysis import GROUPS
+from lb.balance.outlier import Ejection
 from lb.ipc.deploy_plans import DeployPlan
 from lb.model import Endpoint, Outlier, Retries, Upstream, UpstreamLimits, UpstreamTimeouts
 
@@ -29,9 +30,13 @@ NUMBERS = count()
 
 
 def backend(status: int, *, has_broken_page: bool = True) -> Origin:
+    return backend_with(lambda request: 503 if has_broken_page and b" /broken" in request else status)
+
+
+def backend_with(status_of: Callable[[bytes], int]) -> Origin:
     def script(connection: Connection, number: int) -> None:
         while (request := connection.request()) is not None:
-            code = 503 if has_broken_page and b" /broken" in request else status
+            code = status_of(request)
             if code != HANGS:
                 connection.send(response(status=b"%d X" % code))
 
@@ -78,6 +83,7 @@ def test_operator_chooses_the_statuses(status: int, expected: list[str]) -> None
     ) as proxy:
         for _ in range(20):
             proxy.talk(request())
+        wait_for_probes(proxy)
 
         assert ejected(proxy) == expected
 
@@ -147,3 +153,74 @@ def test_backend_of_a_new_release_is_ejected_only_after_the_deploy() -> None:
         assert sum(b" 503 " in proxy.talk(request()) for _ in range(40)) == 20
         proxy.call(lambda: proxy.server.set_deploys({}, {"app": 7}))
         assert until(lambda: proxy.talk(request()) and ejected(proxy), "the ejection") == ["a"]
+
+
+@pytest.mark.parametrize("trigger", [b" /bad", b"POST"])
+def test_client_cannot_eject_a_backend_by_timing_its_requests(trigger: bytes) -> None:
+    """The pinned requests make a look flawless, while b sees nothing but the bad ones."""
+    origins = [backend_with(lambda request: 500 if trigger in request else 200) for _ in "ab"]
+    with pool(*origins, policy=replace(POLICY, outlier=Outlier(errors=2, eject=600.0))) as proxy:
+        for _ in range(10):
+            proxy.talk(request("/bad", "POST" if trigger == b"POST" else "GET"))
+            for _ in range(40):
+                proxy.talk(request(pinned=True))
+        wait_for_probes(proxy)
+
+        assert not ejected(proxy)
+
+
+@pytest.mark.parametrize("balance", ["auto", "round_robin"])
+def test_fault_that_no_probe_reproduces_is_confirmed_by_real_requests(balance: str) -> None:
+    broken = backend_with(lambda request: 200 if PROBE in request else 500)
+    with pool(broken, backend(200), policy=replace(POLICY, balance=balance)) as proxy:
+        assert until(lambda: proxy.talk(request()) and ejected(proxy), "the ejection") == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("trigger", "elsewhere", "expected"),
+    [(b"127.0.0.1", 200, []), (b" /page", 404, []), (b"GET", 404, ["a"])],
+    ids=["rate limit", "local document", "broken backend"],
+)
+def test_probe_ignores_what_fails_for_one_client(trigger: bytes, elsewhere: int, expected: list[str]) -> None:
+    with pool(backend_with(lambda request: 503 if trigger in request else 200), backend(elsewhere)) as proxy:
+        for _ in range(6):
+            proxy.talk(request(pinned=True))
+        wait_for_probes(proxy)
+
+        assert ejected(proxy) == expected
+
+
+def test_probe_waits_for_a_full_witness() -> None:
+    policy = replace(POLICY, limits=UpstreamLimits(1))
+    with pool(backend(500), backend(200), policy=policy) as proxy:
+        upstream, witness = proxy.server.config.upstreams["app"], proxy.backends[1]
+        proxy.call(lambda: upstream.count_attempt_start(witness))
+        for _ in range(5):
+            proxy.talk(request(pinned=True))
+        until(lambda: len(upstream.dispatcher.queue), "the queued probe")
+        proxy.call(lambda: upstream.end_attempt(witness, monotonic()))
+
+        assert until(lambda: ejected(proxy), "the ejection") == ["a"]
+
+
+def test_errors_do_not_count_towards_the_load_bound_of_hash() -> None:
+    origins = [backend(404), backend(404)]
+    policy = replace(POLICY, balance="hash", hash_by="path", hash_load_factor=1.0)
+    with pool(*origins, policy=policy) as proxy:
+        for same in [request()] * 20:
+            proxy.talk(same)
+
+        assert sorted(len(each.requests) for each in origins) == [0, 20]
+
+
+def test_trial_passes_over_a_client_that_asks_for_a_broken_page() -> None:
+    recovered = backend(200)
+    with pool(recovered, backend(200)) as proxy:
+        upstream, live = proxy.server.config.upstreams["app"], proxy.backends[0]
+        proxy.call(lambda: upstream.set_ejections({live.id: Ejection(0.0, monotonic() + 600, 1, "tls", 0)}))
+        proxy.talk(request("/broken"))
+        proxy.call(lambda: upstream.set_ejections({live.id: Ejection(0.0, monotonic(), 1, "tls", 0)}))
+        until(lambda: upstream.trials, "the trial")
+        proxy.talk(request("/broken"))
+
+        assert not recovered.requests
