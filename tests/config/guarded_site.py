@@ -9,7 +9,7 @@ from config.harness import ConfigDir
 from harness.worker_config import build_worker_config
 from lb.fastcgi.scripts import ScriptFinder
 from lb.http.access.ambiguity import route_request
-from lb.http.access.exposes import Refusal, Verdict
+from lb.http.access.exposes import TargetRefusal, Verdict
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.access.rewrite_guards import RewriteGuardFactory
 from lb.http.files.static_mounts import Mount
@@ -28,7 +28,7 @@ class Outcome:
 
     route: Route
     target: str
-    refusal: Refusal | None = None
+    refusal: TargetRefusal | None = None
     rate_limits: list[str] = field(default_factory=list)  # The config paths of other routes' limits.
 
     def add(self, verdict: Verdict) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, Final
 
 from lb.fastcgi.scripts import ScriptAction, ScriptChoice, ScriptFinder
-from lb.http.access.exposes import Refusal
+from lb.http.access.exposes import TargetRefusal
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.files.static_mounts import Mount
 from lb.http.rewriting import rewritten_path
@@ -61,7 +61,7 @@ async def explain_script(
     return result | {"reason": reason}, may_be_file
 
 
-def with_refusal(result: dict[str, Any], refusal: Refusal, status: int) -> dict[str, Any]:
+def with_refusal(result: dict[str, Any], refusal: TargetRefusal, status: int) -> dict[str, Any]:
     """Return an explanation that names the rule which refuses the request, and how to allow it."""
     reason = f"{result['reason']}, but {refusal.problem()}; {refusal.remedy()}"
     return result | NO_UPSTREAM | {"action": "refuse", "status": status, "reason": reason}

@@ -20,7 +20,7 @@ from lb.config.checks.shared_scripts import find_shared_script_errors
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.errors import ClientError
-from lb.http.access.exposes import Refusal, display_shape, exposes_entry, refuses_or_checks
+from lb.http.access.exposes import TargetRefusal, display_shape, exposes_entry, refuses_or_checks
 from lb.http.access.rewrite_analysis import WILDCARD, new_shapes, pattern_shapes, shape_start, target_shapes
 from lb.http.access.rewrite_guards import RewriteGuard, RewriteGuardFactory, split_at_forward_auth
 from lb.http.rewriting import PathRewriteRule, path_rewrite_rules, rewritten_path
@@ -133,7 +133,7 @@ class _Site:
         has_target = route.files is not None or bool(self._guards_of(listener, route))
         return has_target and any(refuses_or_checks(each, route) for each in self._routes)
 
-    def find_refusals(self) -> Iterator[tuple[str, Refusal]]:
+    def find_refusals(self) -> Iterator[tuple[str, TargetRefusal]]:
         """Yield the first example URL that each rule refuses on each route."""
         seen: set[tuple[str, str]] = set()
         for listener, origin, url in islice(self._examples(), EXAMPLES_MAX):
@@ -156,7 +156,7 @@ class _Site:
                         urls += target_shapes(entrance.rules, other.path)
                 yield from ((listener, route, url) for url in dict.fromkeys(urls))
 
-    def _check(self, listener: model.Listener, origin: model.Route, url: str) -> Refusal | None:
+    def _check(self, listener: model.Listener, origin: model.Route, url: str) -> TargetRefusal | None:
         """Route an example URL with the host and the conditions of `origin`, and check its targets."""
         host, method = (*origin.hosts, "")[0].replace("*", "any"), (*origin.methods, "GET")[0]
         given = {key: [pattern.removeprefix("=")] for key, pattern in origin.value_patterns()}
@@ -183,7 +183,7 @@ class _Site:
         return self._guards[key]
 
 
-def _describe(url: str, refusal: Refusal) -> str:
+def _describe(url: str, refusal: TargetRefusal) -> str:
     start = f'requests for "{display_shape(url)}" are refused'
     if url != refusal.target:
         return f"{start} after their rewrite, because {refusal.problem()}"

@@ -17,7 +17,7 @@ from lb.http.routes.value_patterns import ValueLookup
 from lb.model import DENIED, NO_ROUTE, PluginUse, Route, route_key_path
 
 
-class Refusal:
+class TargetRefusal:
     """
     The reason why a request may not reach a target.
 
@@ -65,7 +65,7 @@ class Verdict:
     __slots__ = ("rate_limits", "refusal")
 
     def __init__(self) -> None:
-        self.refusal: Refusal | None = None
+        self.refusal: TargetRefusal | None = None
         self.rate_limits: list[PluginUse] = []
 
     def add_rate_limits(self, other: Route, route: Route) -> None:

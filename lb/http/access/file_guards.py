@@ -30,7 +30,7 @@ from dataclasses import replace
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from lb.http.access.exposes import (
-    Refusal,
+    TargetRefusal,
     Verdict,
     extra_rate_limits,
     has_extra_condition,
@@ -249,7 +249,7 @@ class FileAccessChecker:
             if any(names_page_below(each, f"{prefix}/{name}") for each in routes)
         ]
 
-    def check_file(self, request: RoutingInputs, name: str, real: str, suffix: str) -> Refusal | None:
+    def check_file(self, request: RoutingInputs, name: str, real: str, suffix: str) -> TargetRefusal | None:
         """
         Return why a file must not be sent in response to `request`, or None if it may be.
 
@@ -299,7 +299,9 @@ class FileAccessChecker:
         request.verdict.refusal = refusal
         return request.verdict
 
-    def _check_call(self, request: RoutingInputs, script: ScriptCall, rewritten: bytes) -> Refusal | None:
+    def _check_call(
+        self, request: RoutingInputs, script: ScriptCall, rewritten: bytes
+    ) -> TargetRefusal | None:
         """Check the routes that protect the script, or the page that it would show."""
         settings, info = self._route.fastcgi, percent_encode(script.path_info)
         refusal = self._check_front_controller(request, script)
@@ -314,7 +316,7 @@ class FileAccessChecker:
             path = _canonical_path(target_path(rewritten)) if rewritten else request.path
             own = "/" + _percent_encode(script.name)
             if self._misplaces_script(path, own):
-                return Refusal(self._route, self._route, "", "")
+                return TargetRefusal(self._route, self._route, "", "")
             rest = path[len(self._prefix) :] if (path + "/").startswith(self._prefix + "/") else path
             rest = rest.replace("%2F", "/")
             if not rest.startswith(own):
@@ -331,7 +333,7 @@ class FileAccessChecker:
 
     def _check_script_urls(
         self, request: RoutingInputs, script: ScriptCall, info: str, *, is_fallback: bool
-    ) -> Refusal | None:
+    ) -> TargetRefusal | None:
         """Check the routes that protect one of a script's URLs, or the page that the path `info` names."""
         for url, base_url in self._file_urls(request.host, script.name, script.real).items():
             for each in script_urls(url, info, is_fallback=is_fallback):
@@ -346,7 +348,7 @@ class FileAccessChecker:
                     return refusal
         return None
 
-    def _check_page(self, request: RoutingInputs, page: str, *, is_rewritten: bool) -> Refusal | None:
+    def _check_page(self, request: RoutingInputs, page: str, *, is_rewritten: bool) -> TargetRefusal | None:
         """Check the routes that protect one of the fallback's pages under a URL that has not been routed."""
         prefixes = [self._prefix] if is_rewritten else []
         for mount, prefix in self._other_mounts:
@@ -359,7 +361,7 @@ class FileAccessChecker:
                     return refusal
         return None
 
-    def _check_long_url(self, request: RoutingInputs, rest: str, script_path: str) -> Refusal | None:
+    def _check_long_url(self, request: RoutingInputs, rest: str, script_path: str) -> TargetRefusal | None:
         """Check the routes that protect the page at `rest` by a URL with the fallback or its directory."""
         directory = script_path.rpartition("/")[0]
         page = rest[len(directory) :] if rest.startswith(directory + "/") else rest
@@ -367,17 +369,17 @@ class FileAccessChecker:
             for url in page_urls([start], page) if _serves_host(mount, request.host) else []:
                 for other in self._routes_of_readings(request, url, prefix):
                     if names_page_below(other, start) and self._is_bound_by(other, url):
-                        return Refusal(self._route, other, url, url)
+                        return TargetRefusal(self._route, other, url, url)
         return None
 
     def _check_script_owners(
         self, request: RoutingInputs, script: ScriptCall, *, is_rewritten: bool
-    ) -> Refusal | None:
+    ) -> TargetRefusal | None:
         """Check the routes that protect a script which the request does not reach by the script's own URL."""
         refusal = self._check_owners(request, script.name) if is_rewritten or self._prefix else None
         return refusal or (self._check_owners(request, script.real) if script.real != script.name else None)
 
-    def _check_front_controller(self, request: RoutingInputs, script: ScriptCall) -> Refusal | None:
+    def _check_front_controller(self, request: RoutingInputs, script: ScriptCall) -> TargetRefusal | None:
         """Check the routes that protect a whole application whose pages this script shows."""
         for owner, prefix, root in self._applications:
             front = front_controller(owner)
@@ -388,7 +390,7 @@ class FileAccessChecker:
                 return None
             found = self._find_route(request, url, request.method)
             if found is not None and found.name == owner.name:
-                return Refusal(self._route, owner, name, url)
+                return TargetRefusal(self._route, owner, name, url)
         return None
 
     def _misplaces_script(self, path: str, script_path: str) -> bool:
@@ -403,7 +405,7 @@ class FileAccessChecker:
 
     def _check_url(
         self, request: RoutingInputs, url: str, base_url: str, script: str, *, is_limited: bool
-    ) -> Refusal | None:
+    ) -> TargetRefusal | None:
         """
         Check the routes of `url`, which names the file `script`, or a page if that is empty.
 
@@ -418,7 +420,7 @@ class FileAccessChecker:
             if self._is_bound_by(other, url) and not (
                 script and path_matches(other.path, file) and self._exposes_file(other, file, script)
             ):
-                return Refusal(self._route, other, url, url)
+                return TargetRefusal(self._route, other, url, url)
             if is_limited and (not script or other.path in (url, "=" + url)):
                 request.verdict.add_rate_limits(other, self._route)
         return None
@@ -469,7 +471,7 @@ class FileAccessChecker:
             and not self._overrides_guard(each.route, request, method, base_url)
         ]
 
-    def _check_owners(self, request: RoutingInputs, file: str) -> Refusal | None:
+    def _check_owners(self, request: RoutingInputs, file: str) -> TargetRefusal | None:
         """Check the routes that serve `file` with more access control, unless an exception covers it."""
         places = [
             _Place(route, prefix + _percent_encode(path[len(root) - 1 :]), root)
@@ -485,7 +487,7 @@ class FileAccessChecker:
                 is_owner = found is not None and found.name == owner.route.name
                 is_public = any(each.is_exception_to(owner, urls) for each in public)
                 if is_owner and not is_public and not self._exposes_file(owner.route, owner.url, file):
-                    return Refusal(self._route, owner.route, owner.url, owner.url)
+                    return TargetRefusal(self._route, owner.route, owner.url, owner.url)
         return None
 
     def _is_public(self, request: RoutingInputs, place: _Place) -> bool:
@@ -521,7 +523,9 @@ class FileAccessChecker:
                         urls.setdefault(url, base_url)
         return urls
 
-    def _check_file_url(self, request: RoutingInputs, url: str, base_url: str, real: str) -> Refusal | None:
+    def _check_file_url(
+        self, request: RoutingInputs, url: str, base_url: str, real: str
+    ) -> TargetRefusal | None:
         """Check the guards of the file `real`, whose own URL is `url`, under that or a shorter URL."""
         aliases = _url_aliases(url)
         for alias in aliases:
@@ -534,7 +538,7 @@ class FileAccessChecker:
                             and not self._overrides_guard(other, request, method, base_url)
                             and not self._exposes_file(other, url, real)
                         ):
-                            return Refusal(self._route, other, url, url)
+                            return TargetRefusal(self._route, other, url, url)
         return None
 
     def _other_routes(self, request: RoutingInputs, path: str, method: str) -> list[Route]:

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.http.access.exposes import (
-    Refusal,
+    TargetRefusal,
     Verdict,
     has_extra_condition,
     is_exposed,
@@ -299,7 +299,7 @@ class RewriteGuard:
         if self._unchecked_rules and path != normalise_path(rewritten_path(self._checked_rules, url)):
             for reading in _readings(path):
                 if not is_exposed(route, reading, None):
-                    verdict.refusal = Refusal(route, route, reading, reading)
+                    verdict.refusal = TargetRefusal(route, route, reading, reading)
                     return verdict
         search = _Search(self, routed_host(route.hosts, host), method, url, values.get, verdict)
         refusal = search.run(readings, is_rewritten=received != target)
@@ -329,7 +329,7 @@ class _Search:
         self._verdict = verdict
         self._tables = guard.router.tables_for_host(guard.listener, host)
 
-    def run(self, readings: list[str], *, is_rewritten: bool) -> Refusal | None:
+    def run(self, readings: list[str], *, is_rewritten: bool) -> TargetRefusal | None:
         """Check each reading of the target's path, and add its rate limits to the verdict."""
         guard = self._guard
         self._unprotected.clear()  # The values may have changed.
@@ -345,13 +345,13 @@ class _Search:
                 return refusal
         return None
 
-    def _check_own_path(self, target: str) -> Refusal | None:
+    def _check_own_path(self, target: str) -> TargetRefusal | None:
         """Apply the rules for the target's own path, unless they are about another upstream or directory."""
         router, peers, match = self._guard.router, self._guard.peers, self._find(target)
         for rule in self._rules_for(target, match):
             is_relevant = _has_route(peers, rule) or self._lies_within(peers, target)
             if is_relevant and not self._is_waived(rule, target, Source(target)):
-                return Refusal(self._route, rule, target, target)
+                return TargetRefusal(self._route, rule, target, target)
         if router.has_limited_paths and self._route.fastcgi is None:  # `file_guards` limits the scripts.
             limited = apply_rate_limits(
                 self._tables, target, self._method, self.values, match, router.maintenance
@@ -360,7 +360,7 @@ class _Search:
                 self._verdict.add_rate_limits(limited.route, self._route)
         return None
 
-    def _check_entrance(self, entrance: Entrance, target: str, name: str) -> Refusal | None:
+    def _check_entrance(self, entrance: Entrance, target: str, name: str) -> TargetRefusal | None:
         """Apply the rules for the URLs that an entrance rewrites to `name`, the target within its root."""
         if entrance.escaped and "%" in name:  # Lower case alone would not make %C3%89 equal to %C3%A9.
             name = "/".join(
@@ -373,7 +373,7 @@ class _Search:
                     entrance, alias
                 ):
                     if not self._is_waived(rule, target, source) and not self._is_skipped(rule, target):
-                        return Refusal(self._route, rule, target, source.url)
+                        return TargetRefusal(self._route, rule, target, source.url)
         return None
 
     def _rules_behind(self, entrance: Entrance, path: Source, prefix: str) -> list[tuple[Route, Source]]:

@@ -8,7 +8,7 @@ from time import monotonic
 from typing import Final
 
 from lb.errors import ClientError
-from lb.http.access.exposes import Refusal, Verdict
+from lb.http.access.exposes import TargetRefusal, Verdict
 from lb.http.access.rewrite_guards import RewriteGuard
 from lb.http.reply import Reply
 from lb.http.routes.routing import normalise_host
@@ -71,7 +71,7 @@ class RewriteCheck:
         return verdict
 
 
-def log_refusal(refusal: Refusal) -> None:
+def log_refusal(refusal: TargetRefusal) -> None:
     """Log the rule behind a refusal and how to allow the request, once a minute for each route and rule."""
     if _log_throttle.allow(monotonic(), (refusal.route.name, refusal.rule.name)):
         log.warning("refused a request, because %s; %s", refusal.problem(), refusal.remedy())
