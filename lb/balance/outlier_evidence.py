@@ -18,13 +18,15 @@ The workers use no lock, so a race can lose one count. Times are monotonic, in s
 
 from __future__ import annotations
 
-import random
 from collections.abc import Sequence
 from math import ceil, log
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from lb.balance.load_figures import EVIDENCE
 from lb.balance.record_table import Words
+
+if TYPE_CHECKING:
+    import random
 
 # The words of an endpoint's record. A success resets those before `SUCCEEDED_AT`.
 FAILURES: Final = EVIDENCE  # The consecutive failures of distributed requests.
