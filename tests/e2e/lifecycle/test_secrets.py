@@ -48,7 +48,7 @@ LINES = [  # Each line has at least one secret, and one has a plugin with two.
     f'{{ use = "headers", request = {{ set = {{ Authorization = "{secret()}" }} }} }},',
     "]",
     "[route.password]",
-    'path = "/password/"\nupstream = "app"',
+    'path = "/password/"\nupstream = "app"\nskip = "jwt"',
     f'plugins = {{ use = "basic_auth", users = {{ a = "{HASH}" }} }}',
     "[route.token]",
     'upstream = "app"',
