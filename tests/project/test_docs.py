@@ -99,11 +99,12 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (directory / "rabbitmq.headers").write_text("Authorization: Basic YTpi")
     (directory / "cdn-networks.txt").write_text("192.0.2.0/24")
     (directory / "staging.htpasswd").touch()
-    for name in ("cluster", "cookie", "oidc"):
+    for name in ("cluster", "cookie", "oidc", "sticky"):
         (directory / f"{name}.secret").write_text(name * 8)
     (directory / "cluster.secret").write_text("s" * 32)
     (directory / "shop.htpasswd").touch()
     (directory / "git.htpasswd").touch()
+    (directory / "intranet.htpasswd").touch()
     (directory / "wp.htpasswd").touch()
     (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
     return directory
