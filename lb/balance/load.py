@@ -259,6 +259,7 @@ class EndpointLoad(RecordLease):
         upstream = self.upstream.words
         if upstream[figures.TYPICAL] and now - started > OVERDUE_FACTOR * figures.typical_s(upstream):
             self._add_sample(log(now - started + figures.FLOOR_S), now)
+            self.record_failure(now)  # Impatient clients would make a hung endpoint look only a little slow.
 
     def _error_rate(self) -> float:
         """Return the error rate, including the successes that were not sampled."""

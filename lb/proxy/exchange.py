@@ -1307,6 +1307,8 @@ class Exchange(FilterExchange):
             self._upstream.record_success(endpoint, started, seconds or 0.0, now)
         elif fault is not _NEUTRAL:
             self._upstream.record_failure(endpoint, started, now)
+        elif (seconds is None or self.effective_status >= 400) and _is_call_with_deadline(self.head):
+            endpoint.load.record_cancellation(started, now)  # Either side may have enforced the deadline.
         self._upstream.end_attempt(endpoint, started)
 
     def _finish(self, outcome: str, now: float, *, abort: bool = False) -> None:
@@ -1608,6 +1610,11 @@ def _send_probe(
         script = ScriptCall(script.name, script.real, root, script.url, b"", script.env)
     exchange.script, exchange.response_timeout = script, timeout_s
     exchange.send_to(endpoint, on_result)
+
+
+def _is_call_with_deadline(head: RequestHead) -> bool:
+    """Whether a request could be a long poll, as any gRPC call can, but expects a response in time."""
+    return client_timeout(head.fields.forwarded) != NEVER and is_long_poll(head)
 
 
 def _asks_for_events(head: RequestHead) -> bool:

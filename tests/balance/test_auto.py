@@ -140,7 +140,7 @@ def test_a_hung_backend_is_avoided_although_clients_give_up_early() -> None:
 
     instance.share_of_first(first_is(Outcome(0.5, 499)), 80, 10)
 
-    assert reasons(instance) == ["slow", "", "", ""]
+    assert reasons(instance) == ["failing", "", "", ""]
 
 
 @pytest.mark.parametrize("policy", ["auto", "least_requests", "two_choices", "peak_ewma"])
@@ -234,6 +234,17 @@ def test_a_broken_backend_attracts_no_streams(odd: Outcome) -> None:
         instance.clock.advance(0.02)
 
     assert lost < 10
+
+
+@pytest.mark.parametrize("patience_s", [0.25, 1.0, 2.5])
+def test_a_hung_backend_is_avoided_although_its_only_client_gives_up_early(patience_s: float) -> None:
+    instance, outcome, lost = warmed_up(3), first_is(Outcome(patience_s, 499)), 0
+    for _ in range(150):
+        index = instance.send(outcome)
+        lost += index == 0
+        instance.clock.advance(outcome(index).seconds + 0.001)
+
+    assert lost <= 9
 
 
 ATTACKS = [FAILING, Outcome(0.3), Outcome(1.0), Outcome(30.0), Outcome(1.0, 499), Outcome(4.0, 0)]

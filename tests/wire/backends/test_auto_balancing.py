@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import socket
+import struct
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from math import log
 
 import pytest
 from h2.connection import H2Connection
+from h2.errors import ErrorCodes
 from h2.events import RequestReceived
 
 from harness.wire.plugin import proxy_with_hooks
 from harness.wire.proxy import GET_CLOSE, LISTENER, Connection, Origin, Proxy, read_all, response, until
 from http2.harness import h2_script
 from lb.balance.canary_analysis import GROUPS
-from lb.balance.load_figures import ACTIVE, DEBT, LASTING
+from lb.balance.load_figures import ACTIVE, DEBT, FLOOR_S, LASTING, TYPICAL
 from lb.ipc.deploy_plans import DeployPlan
 from lb.model import TCP, Endpoint, Upstream, UpstreamLimits
 
@@ -85,6 +89,41 @@ def test_a_grpc_status_in_the_trailers_counts_as_an_error(stack: ExitStack) -> N
         served(proxy, 60)
 
     assert calls.count(b"0") > 45
+
+
+@pytest.mark.parametrize(
+    ("ending", "has_deadline"), [("client", True), ("reset", True), ("status", True), ("client", False)]
+)
+def test_a_grpc_call_that_misses_its_deadline_counts_as_an_error(
+    stack: ExitStack, ending: str, has_deadline: bool
+) -> None:
+    overdue = []
+
+    def respond(h2: H2Connection, event: RequestReceived, _: int) -> None:
+        time.sleep(0.1)  # The deadline passes.
+        stream = event.stream_id or 0
+        if ending == "status":
+            headers = [(b":status", b"200"), (b"content-type", b"application/grpc"), (b"grpc-status", b"4")]
+            h2.send_headers(stream, headers, end_stream=True)
+        elif ending == "reset":
+            h2.reset_stream(stream, ErrorCodes.CANCEL)
+        overdue.append(stream)
+
+    def set_typical_duration() -> None:
+        proxy.backends[0].load.upstream.words[TYPICAL] = log(FLOOR_S)
+
+    origin = stack.enter_context(Origin(h2_script(respond)))
+    proxy = stack.enter_context(Proxy([origin], upstream=replace(AUTO, protocol="h2")))
+    proxy.call(set_typical_duration)
+    call = b"POST /s/m HTTP/1.1\r\nHost: a\r\nContent-Type: application/grpc\r\nContent-Length: 0\r\n"
+    sock = send(stack, proxy, call + b"grpc-timeout: 100m\r\n" * has_deadline + b"\r\n")
+    until(lambda: overdue, "the call to be overdue")
+    if ending == "client":
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.close()
+    until(lambda: proxy.running == 0, "the call to end")
+
+    assert figures(proxy, DEBT) == [1 if has_deadline else 0]
 
 
 def test_the_queue_does_not_drain_into_a_failing_backend(stack: ExitStack) -> None:
