@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.http.paths import decode_punctuation
+from lb.http.regex import compile_regex
 from lb.http.rewriting import ANY_NAME, PathRewriteRule
 from lb.http.routes.pattern_prefixes import (
     LITERAL,
@@ -32,6 +33,15 @@ _ANY_TEXT: Final = r"/?(?:\.|\[\^\?\])[*+]"
 # An expression that spells out the whole path, except for at most one group.
 _WHOLE_PATH: Final = re.compile(rf"\^({LITERAL}*)(?:\({_ANY_TEXT}\)|\((?!\?)[^()]*\)({LITERAL}*)\$|\$)")
 _ENDS_WITH_REST: Final = re.compile(rf"\({_ANY_TEXT}\??\)(?:/\?)?\$?$")
+# The usual ways to remove a prefix with or without its slash, as in `^/app(/|$)(.*)` and `^/app/?(.*)`.
+_OPTIONAL_SLASH: Final = re.compile(r"(?<=\w)(?:\(/\|\$\)|/\?)(?=\(\.\*\)\$?$)")
+# A character or class that cannot match a slash, with its quantifier, and a group that has only such parts.
+_IN_SEGMENT: Final = r"(?:[\w-]|\\[.dw]|\[\^/[\w.]*\]|\[(?:\w-\w|[\w.])+-?\])(?:[*+?]|\{[\d,]+\})?"
+_GROUP_IN_SEGMENT: Final = rf"\((?:\||{_IN_SEGMENT})+\)"
+# An expression with a fixed number of leading segments, and then a group that takes all further directories.
+_KEEPS_DIRECTORIES: Final = re.compile(
+    rf"(\^(?:{LITERAL}|{_GROUP_IN_SEGMENT}(?=/))*)\(\.[*+]\)(?:(?:{_IN_SEGMENT}|{_GROUP_IN_SEGMENT})*\$)?"
+)
 
 
 class Source:
@@ -146,6 +156,8 @@ def new_shapes(rule: PathRewriteRule, shape: str) -> list[str]:
     example = rule.pattern.search(start + WILDCARD)
     if example is not None and start[-1] == "/" and _keeps_rest(rule.pattern.source, start):
         captured[-1] = example[-1]
+    for number, text in enumerate(_captured_directories(rule.pattern.source, start), 1):
+        captured[number] = text
     return ["/" + rule.new_path.expand(captured).lstrip("/").replace("//", "/")]
 
 
@@ -179,11 +191,22 @@ def _keeps_rest(expression: str, start: str) -> bool:
     return head != expression and head[:1] == "^" and re.search(r"(?<!\\)\.|\[\^(?!/)|\)[*+]", head) is None
 
 
+def _captured_directories(expression: str, start: str) -> list[str]:
+    """Return the shapes that the first groups capture from every path below `start`, if they are known."""
+    parts = _KEEPS_DIRECTORIES.fullmatch(expression)
+    if parts is None or start[-1] != "/":
+        return []
+    head = compile_regex(parts[1]).search(start)
+    return [] if head is None else [*head[1:], start[len(head[0]) :] + WILDCARD]
+
+
 def _reversible_parts(rule: PathRewriteRule) -> re.Match[str] | None:
     """Return the literal start and end of a reversible rule's expression as two groups, or else None."""
-    if rule.pattern is None or rule.new_path.groups != [1] * rule.pattern.groups:
+    pattern = rule.pattern
+    if pattern is None or rule.new_path.groups != ([pattern.groups] if pattern.groups else []):
         return None
-    return _WHOLE_PATH.fullmatch(rule.pattern.source)
+    # `Reversal` tries the start both with and without a final slash.
+    return _WHOLE_PATH.fullmatch(_OPTIONAL_SLASH.sub("", pattern.source))
 
 
 def _fold(path: str) -> str:
