@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from base64 import b64encode
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -246,6 +248,14 @@ def test_local_receiver_is_reached_without_the_proxy(
     url = receiver.url.replace("127.0.0.1", host)
 
     assert admin_api.run(webhook.post_message(url, build_message([], "a", "id"))) == ""
+
+
+@pytest.mark.parametrize(("written", "sent"), [("a%40b:c%23", "a@b:c#"), ("a:%C3%A4", "a:ä"), ("a:€", "a:€")])
+def test_password_is_sent_in_utf8(written: str, sent: str, receiver: Receiver) -> None:
+    url = receiver.url.replace("//", f"//{written}@")
+
+    assert asyncio.run(webhook.post_message(url, build_message([], "a", "id"))) == ""
+    assert receiver.authorization == f"Basic {b64encode(sent.encode()).decode()}"
 
 
 def test_url_in_place_of_the_table_is_not_shown(tmp_path: Path) -> None:

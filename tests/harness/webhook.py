@@ -16,6 +16,7 @@ class Receiver:
     def __init__(self) -> None:
         self.status = 200
         self.attempts = 0
+        self.authorization = ""
         self.messages: list[dict[str, Any]] = []
         self.responds = threading.Event()
         self.responds.set()
@@ -25,6 +26,7 @@ class Receiver:
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 receiver.attempts += 1
+                receiver.authorization = self.headers.get("Authorization", "")
                 if not receiver.responds.is_set():
                     receiver.responds.wait()
                     return

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
+from base64 import b64encode
 from ipaddress import ip_address
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 
 import aiohttp
 
@@ -19,14 +20,19 @@ TIMEOUT_S: Final = 10.0
 
 async def post_message(url: str, body: WebhookBody) -> str:
     """Make one attempt. Return why it failed, or "" if the receiver responded with a 2xx status."""
+    parts, headers = urlsplit(reveal(url)), {"User-Agent": f"accord/{__version__}"}
+    if parts.username or parts.password:
+        # aiohttp would send these in Latin-1, but receivers expect UTF-8 (RFC 7617, section 2.1).
+        credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+        if not credentials.isascii():
+            headers["Authorization"] = f"Basic {b64encode(credentials).decode()}"
+            parts = parts._replace(netloc=parts.netloc.rpartition("@")[2])
     # A proxy would learn the secret URL, and could not reach a receiver on this machine.
-    use_proxy = not _is_loopback(urlsplit(reveal(url)).hostname or "")
+    use_proxy = not _is_loopback(parts.hostname or "")
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S), trust_env=use_proxy) as session,
-            session.post(
-                reveal(url), json=body, headers={"User-Agent": f"accord/{__version__}"}, allow_redirects=False
-            ) as response,
+            session.post(parts.geturl(), json=body, headers=headers, allow_redirects=False) as response,
         ):
             return (
                 ""
