@@ -38,7 +38,7 @@ from lb.http2.events import (
 from lb.http2.fast_translate import translate_request
 from lb.http2.fields import Headers, memory_size
 from lb.http2.flow_control import BACKENDS, INITIAL_WINDOW, WORKER_BUDGET
-from lb.http2.graceful_shutdown import GracefulShutdown, ShutdownAction
+from lb.http2.graceful_shutdown import ShutdownAction
 from lb.http2.memory_budget import (
     CREDIT_S,
     PROGRESS_BYTES_MIN,
@@ -62,6 +62,7 @@ from lb.proxy.clients.connection_limits import (
     DescriptorShares,
 )
 from lb.proxy.clients.http1 import ClientConnection, Http1Server
+from lb.proxy.clients.http2_shutdown import ClientShutdown
 from lb.proxy.clients.http2_stream import Http2Stream
 from lb.proxy.clients.http2_turns import (
     Http2Turns,
@@ -72,7 +73,6 @@ from lb.proxy.clients.http2_turns import (
 )
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.shedder import LoadShedder
-from lb.proxy.sockets.age_limit import AgeLimit
 from lb.proxy.sockets.deadlines import NEVER, TICK_S
 from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket
 from lb.proxy.sockets.send_progress import FIRST_CHECK_S, UNKNOWN, unacked_bytes
@@ -159,7 +159,6 @@ class Http2Connection(Http2Socket):
 
     __slots__ = (
         "_account",
-        "_age_limit",
         "_buffered_upload_bytes",
         "_calm_goaway_sent",
         "_control_frames",
@@ -244,8 +243,7 @@ class Http2Connection(Http2Socket):
         self._partial_frame = False  # Only an incomplete frame has arrived since `_last_frame_at`.
         self._ping_pending = False  # A liveness PING is outstanding.
         self._unacked = UNKNOWN
-        self._shutdown = GracefulShutdown()
-        self._age_limit: AgeLimit | None = None
+        self._shutdown = ClientShutdown()
         if http1.draining or http1.rejection:
             self._shutdown.start(now)
         self._control_frames = TokenBucket(h2_settings.CONTROL_RATE_LIMIT, now)
@@ -291,7 +289,7 @@ class Http2Connection(Http2Socket):
         self._settings_sent_at = monotonic()
         self.deadline = self._settings_sent_at + self.listener.timeouts.header
         self.worker.deadlines.watch(self)
-        self._limit_age(self.listener.http2_age_max)
+        self._shutdown.limit_age(self, self.listener.http2_age_max)
         self.write()
 
     def data_received(self, data: bytes) -> None:
@@ -394,7 +392,7 @@ class Http2Connection(Http2Socket):
         self.end_reason = self.end_reason or "client"
         self.deadline = NEVER
         self.worker.deadlines.unwatch(self)
-        self._limit_age(0.0)
+        self._shutdown.cancel_age_limit()
         self._turns.cancel()
         self.server.on_connection_closed(self)
         self._abort_exchanges("client_closed")
@@ -955,7 +953,7 @@ class Http2Connection(Http2Socket):
     def set_listener(self, listener: Listener) -> None:
         """Use this listener config for subsequent requests."""
         if listener.http2_age_max != self.listener.http2_age_max:
-            self._limit_age(listener.http2_age_max)
+            self._shutdown.limit_age(self, listener.http2_age_max)
         self.listener = listener
         if self.server.is_trusted_proxy(listener, self.info.address) != self.engine.is_shared:
             self.close_when_idle()  # Only a new connection gets the other limits.
@@ -975,20 +973,6 @@ class Http2Connection(Http2Socket):
         self._transport.abort()
 
     # Shutdown.
-
-    def _limit_age(self, seconds: float) -> None:
-        """Shut down gracefully in about `seconds`, or never if that is 0."""
-        if self._age_limit is not None:
-            self._age_limit.cancel()
-            self._age_limit = None
-        if seconds and self.version == HTTP2:
-            self._age_limit = AgeLimit(seconds, self._on_too_old, self.worker.deadlines, self.worker.rng)
-
-    def _on_too_old(self, now: float) -> None:
-        oldest = min([now, *(each.started for each in self.exchanges)])
-        if self._shutdown.start_if_harmless(now, now - oldest):
-            self._limit_age(0.0)
-            self.close_when_idle()
 
     def _schedule_shutdown_step(self, now: float) -> None:
         """Advance at the next tick, unless the deadline is the stall timeout, which must not expire early."""
