@@ -30,7 +30,7 @@ from math import ceil
 from time import monotonic
 from typing import Final
 
-from lb.balance.client_deadline_failures import failed_at_client_deadline, may_result_from_deadline
+from lb.balance.client_deadline_failures import failed_at_client_deadline
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
 from lb.balance.load import NOT_ACTIVE
 from lb.balance.outlier import ABANDONED, STATUS
@@ -43,12 +43,10 @@ from lb.balance.retry import (
     REFUSALS_MAX,
     REPLAY_BYTES_MAX,
     RETRY_STEP_S,
-    ROUTINE_FAILURES,
     SAME_BACKEND_DELAY_S,
     Failure,
     RetryDecision,
     decide_retry,
-    ends_affinity,
     without_connect_failures,
 )
 from lb.errors import InternalError
@@ -72,11 +70,19 @@ from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http1.parser import GRPC_OK_TRAILERS, grpc_to_http_status, with_body_length, with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.http2.translate import with_underscore_headers
-from lb.model import Upstream, route_key_path, sni_from_host
+from lb.model import Upstream, route_key_path
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
 from lb.proxy.access_log import FLUSH_LINES
-from lb.proxy.backends.connection import DEFAULT_KEY, EXCLUSIVE_KEY, BackendStream, PoolKey, ResponseSource
+from lb.proxy.attempt_rules import (
+    find_idle_connection,
+    is_excused_by_client_deadline,
+    may_retry_timeout,
+    must_retry_in_place,
+    pool_key_for,
+    record_deadline_met,
+)
+from lb.proxy.backends.connection import DEFAULT_KEY, EXCLUSIVE_KEY, BackendStream, ResponseSource
 from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.local_origin import LocalOrigin
@@ -564,12 +570,17 @@ class Exchange(FilterExchange):
             endpoint.load.set_aside(now, was_selected=False)
         pool, pool_key = endpoint.pool, DEFAULT_KEY
         if pool.is_keyed:
-            pool_key = self._pool_key(endpoint)
+            pool_key = pool_key_for(
+                self._upstream, endpoint, self._client, self.client_info, self.outgoing_head
+            )
         if exclusive:
             pool_key = EXCLUSIVE_KEY
         elif not fresh:
             if pool.is_keyed or now < pool.avoid_race_until or self._client.pinned is not None:
-                connection = self._find_idle_connection(endpoint, pool_key, now)
+                avoid_race = now < pool.avoid_race_until and not self.is_retryable
+                connection = find_idle_connection(
+                    self._upstream, endpoint, self._client.pinned, pool_key, now, avoid_race=avoid_race
+                )
             else:
                 connection = pool.acquire(now)
             if connection is not None:
@@ -581,29 +592,6 @@ class Exchange(FilterExchange):
         if self._connecting is None:
             self._end_attempt(endpoint, "resource_limited", now, _NEUTRAL)
             self.respond(Reply(503, "resource_limited", "too many pending connections to the backend"))
-
-    def _pool_key(self, endpoint: LiveEndpoint) -> PoolKey:
-        """Return the PROXY header and SNI name that this request's connection must use."""
-        pool, header, name = endpoint.pool, b"", ""
-        if pool.send_proxy:
-            header = self._client.proxy_header(pool.send_proxy, self.client_info.forwarded_address)
-        if pool.sni_from_host:
-            original_host = self.outgoing_head.fields.host
-            name = sni_from_host(
-                upstream_host_header(self._upstream.host_header, original_host, endpoint.authority)
-            )
-        return PoolKey(header, name)
-
-    def _find_idle_connection(
-        self, endpoint: LiveEndpoint, pool_key: PoolKey, now: float
-    ) -> BackendStream | None:
-        """Return a suitable idle connection, or None. This is the slow path of `Pool.acquire`."""
-        pool, pinned = endpoint.pool, self._client.pinned
-        if pinned and (connection := pinned.acquire(self._upstream, endpoint, pool_key, now)):
-            return connection
-        return pool.acquire_matching(
-            pool_key, now, avoid_race=now < pool.avoid_race_until and not self.is_retryable
-        )
 
     def on_connected(self, connection: BackendStream, seconds: float) -> None:
         self._connecting = None
@@ -771,7 +759,7 @@ class Exchange(FilterExchange):
             elif now >= endpoint.next_success_at or now < self._upstream.outliers.watching_until:
                 self._record_outcome(endpoint, _SUCCESS, "", now)
             if now < self._upstream.missed_deadlines.watching_until and self.effective_status < 400:
-                _record_deadline_met(self._upstream, endpoint, self.head, self.target, now)
+                record_deadline_met(self._upstream, endpoint, self.head, self.target, now)
             reusable = reusable and self._is_safe_to_reuse(endpoint, now)
         self._release_backend("ok", now, reusable, fault)
         if self.filters:
@@ -782,8 +770,14 @@ class Exchange(FilterExchange):
     def _classify_and_record_response(self, endpoint: LiveEndpoint, now: float) -> Fault:
         """Classify the response status, and report it to outlier detection."""
         fault = classify_outcome(self.effective_status, statuses=self._upstream.policy.outlier.statuses)
-        if self.effective_status >= 500 and self._is_excused_by_client_deadline(
-            endpoint, self.effective_status, now
+        if self.effective_status >= 500 and is_excused_by_client_deadline(
+            self._upstream,
+            endpoint,
+            self.head,
+            self.target,
+            self.effective_status,
+            self._attempt_started,
+            now,
         ):
             fault = _NEUTRAL
         self._record_outcome(endpoint, fault, STATUS, now)
@@ -810,20 +804,6 @@ class Exchange(FilterExchange):
         create = partial(ProbeExchange, self.worker, self._route, upstream, client, info)
         send = partial(_send_probe, create, self.script, suspicion.timeout_s)
         upstream.outliers.probe(upstream, suspicion, self.outgoing_head, self.excluded, send)
-
-    def _is_excused_by_client_deadline(
-        self, endpoint: LiveEndpoint, outcome: Failure | int, now: float
-    ) -> bool:
-        """Whether an attempt failed only because of the deadline that its client had set."""
-        if not may_result_from_deadline(outcome):
-            return False
-        timeout = client_timeout(self.head.fields.forwarded)
-        if not failed_at_client_deadline(outcome, now - self._attempt_started, timeout):
-            return False
-        path = self.target.partition(b"?")[0]
-        return self._upstream.missed_deadlines.record_miss_is_excused(
-            endpoint.id, path, timeout, now, outcome=outcome
-        )
 
     def _is_safe_to_reuse(self, endpoint: LiveEndpoint, now: float) -> bool:
         """Whether the connection can be reused without risk of leftover request body bytes."""
@@ -907,7 +887,9 @@ class Exchange(FilterExchange):
             self._release_backend("client_closed", now, reusable=False, fault=_NEUTRAL)
             self._finish("client_closed", now, abort=True)
             return
-        if self._is_excused_by_client_deadline(endpoint, failure, now):
+        if is_excused_by_client_deadline(
+            self._upstream, endpoint, self.head, self.target, failure, self._attempt_started, now
+        ):
             failure = Failure.DEADLINE
         fault = self._classify_and_record_failure(endpoint, failure, now)
         self._backend = None
@@ -956,7 +938,11 @@ class Exchange(FilterExchange):
             self._retrying = True
             upstream.budget.acquire()
         may_wait = may_wait and decision is RetryDecision.YES
-        if self._must_retry_in_place(failure, endpoint, now):
+        affinity = upstream.affinity_endpoint(self._preferred, self._tried, self._key, now)
+        status = self.effective_status if failure is Failure.STATUS else 0
+        if must_retry_in_place(
+            upstream, endpoint, affinity, self._tried, failure, status, wrote=self._request_sent
+        ):
             self._retry_in_place(failure, endpoint, now)
         elif not self._try_retry_elsewhere(failure, endpoint, now, may_wait=may_wait):
             if decision is RetryDecision.ELSEWHERE or may_wait or failure is Failure.TIMEOUT:
@@ -964,17 +950,6 @@ class Exchange(FilterExchange):
             self._retry_in_place(failure, endpoint, now)
         self.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
         return True
-
-    def _must_retry_in_place(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
-        """Whether a failure is too little reason to leave the client's own endpoint, or to use a backup."""
-        upstream = self._upstream
-        is_range_mismatch = failure is Failure.STATUS and self.effective_status == 206
-        if upstream.affinity_endpoint(self._preferred, self._tried, self._key, now) is endpoint:
-            return is_range_mismatch or not ends_affinity(failure, wrote=self._request_sent)
-        if is_range_mismatch or failure in ROUTINE_FAILURES:
-            has_regular = upstream.dispatcher.has_regular
-            return has_regular(self._tried) and not has_regular([*self._tried, endpoint])
-        return False
 
     def _retry_in_place(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> None:
         """Replace a stale connection at once, and otherwise give the endpoint a moment to recover."""
@@ -1027,7 +1002,11 @@ class Exchange(FilterExchange):
         retries = upstream.policy.retries
         if now < self._wait_ends_at and upstream.policy.limits.wait_for_backend:
             outcomes = without_connect_failures(outcomes)
-        if failure is Failure.TIMEOUT and retries.timed_out and self._may_retry_timeout():
+        if (
+            failure is Failure.TIMEOUT
+            and self._response_head is None
+            and may_retry_timeout(upstream, self.method, is_retrying=self._retrying)
+        ):
             failure = Failure.CLOSED  # The same rules apply: the request was sent, and got no response.
         decision = decide_retry(
             failure,
@@ -1042,12 +1021,6 @@ class Exchange(FilterExchange):
         if decision is RetryDecision.YES and self._request_sent and not self._retrying:
             return decision if upstream.budget.allows_retry(upstream.active, now) else RetryDecision.NO
         return decision
-
-    def _may_retry_timeout(self) -> bool:
-        """The first attempt may still be running, so neither `non_idempotent` nor a burst applies."""
-        upstream = self._upstream
-        within_budget = self._retrying or upstream.budget.is_below_ratio(upstream.active)
-        return within_budget and self.method in IDEMPOTENT and self._response_head is None
 
     def _retry_after_backoff(self) -> None:
         """Retry after the backoff delay. Endpoints that were already tried are eligible again."""
@@ -1629,14 +1602,6 @@ def _apply_header_policy(
     if policy.underscores_in_headers:
         head = with_underscore_headers(head, plugin_headers)
     return head, via if policy.via else b""
-
-
-def _record_deadline_met(
-    upstream: LiveUpstream, endpoint: LiveEndpoint, head: RequestHead, target: bytes, now: float
-) -> None:
-    timeout = client_timeout(head.fields.forwarded)
-    if timeout != NEVER:
-        upstream.missed_deadlines.record_success(endpoint.id, target.partition(b"?")[0], timeout, now)
 
 
 def _background_client(client: Client, upstream: LiveUpstream | None, address: str) -> BackgroundClient:

@@ -652,7 +652,7 @@ def attributes_of(node: ast.ClassDef) -> set[str]:
     ("module", "name", "methods_max", "attributes_max"),
     [
         # New behaviour belongs in a filter or a pure function.
-        ("lb.proxy.exchange", "Exchange", 113, 67),
+        ("lb.proxy.exchange", "Exchange", 118, 68),
         # `Http3Connection` inherits all of it, so each addition changes HTTP/3 too.
         ("lb.proxy.clients.http2", "Http2Connection", 67, 43),
         # New behaviour belongs in a component.

@@ -1,0 +1,125 @@
+"""
+Decisions about one attempt of an `Exchange`: its connection, its retry, and the blame for a missed deadline.
+
+Nothing here changes the exchange. Times are monotonic, in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from lb.balance.client_deadline_failures import failed_at_client_deadline, may_result_from_deadline
+from lb.balance.retry import (
+    ROUTINE_FAILURES,
+    Failure,
+    ends_affinity,
+)
+from lb.http.client_info import ClientInfo
+from lb.http.message import RequestHead
+from lb.http1.client_timeout import client_timeout
+from lb.http1.forwarding import (
+    IDEMPOTENT,
+    upstream_host_header,
+)
+from lb.model import sni_from_host
+from lb.proxy.backends.connection import BackendStream, PoolKey
+from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.backends.pinned_connections import PinnedConnections
+from lb.proxy.backends.upstream import LiveUpstream
+from lb.proxy.clients.client import Client
+from lb.proxy.sockets.deadlines import NEVER
+
+
+def pool_key_for(
+    upstream: LiveUpstream, endpoint: LiveEndpoint, client: Client, info: ClientInfo, head: RequestHead
+) -> PoolKey:
+    """Return the PROXY header and SNI name that the connection for the outgoing `head` must use."""
+    pool, header, name = endpoint.pool, b"", ""
+    if pool.send_proxy:
+        header = client.proxy_header(pool.send_proxy, info.forwarded_address)
+    if pool.sni_from_host:
+        name = sni_from_host(upstream_host_header(upstream.host_header, head.fields.host, endpoint.authority))
+    return PoolKey(header, name)
+
+
+def find_idle_connection(
+    upstream: LiveUpstream,
+    endpoint: LiveEndpoint,
+    pinned: PinnedConnections | None,
+    pool_key: PoolKey,
+    now: float,
+    *,
+    avoid_race: bool,
+) -> BackendStream | None:
+    """Return a suitable idle connection, or None. This is the slow path of `Pool.acquire`."""
+    if pinned and (connection := pinned.acquire(upstream, endpoint, pool_key, now)):
+        return connection
+    return endpoint.pool.acquire_matching(pool_key, now, avoid_race=avoid_race)
+
+
+def must_retry_in_place(
+    upstream: LiveUpstream,
+    endpoint: LiveEndpoint,
+    affinity: LiveEndpoint | None,
+    tried: Sequence[LiveEndpoint],
+    failure: Failure,
+    status: int,
+    *,
+    wrote: bool,
+) -> bool:
+    """
+    Whether a failure on `endpoint` is too little reason to leave the client's own one, or to use a backup.
+
+    Args:
+        affinity: The client's own endpoint, if it has one.
+        tried: The endpoints that the request avoided before this attempt.
+        status: The status of the discarded response, or 0 if there was none.
+        wrote: The request was sent.
+    """
+    is_range_mismatch = status == 206
+    if affinity is endpoint:
+        return is_range_mismatch or not ends_affinity(failure, wrote=wrote)
+    if is_range_mismatch or failure in ROUTINE_FAILURES:
+        dispatcher = upstream.dispatcher
+        return dispatcher.has_regular(tried) and not dispatcher.has_regular([*tried, endpoint])
+    return False
+
+
+def may_retry_timeout(upstream: LiveUpstream, method: bytes, *, is_retrying: bool) -> bool:
+    """
+    Whether a request that got no response in time may be sent again.
+
+    The first attempt may still be running, so neither `non_idempotent` nor a burst applies. A request that
+    `is_retrying` already counts against the retry budget.
+    """
+    if not upstream.policy.retries.timed_out or method not in IDEMPOTENT:
+        return False
+    return is_retrying or upstream.budget.is_below_ratio(upstream.active)
+
+
+def is_excused_by_client_deadline(
+    upstream: LiveUpstream,
+    endpoint: LiveEndpoint,
+    head: RequestHead,
+    target: bytes,
+    outcome: Failure | int,
+    started: float,
+    now: float,
+) -> bool:
+    """Whether an attempt failed only because of the deadline that its client had set. A miss is recorded."""
+    if not may_result_from_deadline(outcome):
+        return False
+    timeout = client_timeout(head.fields.forwarded)
+    if not failed_at_client_deadline(outcome, now - started, timeout):
+        return False
+    path = target.partition(b"?")[0]
+    return upstream.missed_deadlines.record_miss_is_excused(endpoint.id, path, timeout, now, outcome=outcome)
+
+
+def record_deadline_met(
+    upstream: LiveUpstream, endpoint: LiveEndpoint, head: RequestHead, target: bytes, now: float
+) -> None:
+    """Record that an endpoint responded within the client's deadline, if the request has one."""
+    timeout = client_timeout(head.fields.forwarded)
+    if timeout != NEVER:
+        upstream.missed_deadlines.record_success(endpoint.id, target.partition(b"?")[0], timeout, now)
