@@ -68,6 +68,8 @@ MANY_BOOLS: dict[str, str] = {
     "lb/model.py Files": "independent config settings",
     "lb/model.py Route": "independent config settings",
     "lb/model.py Upstream": "independent config settings",
+    "lb/plugin/message_state.py RequestState": "independent facts about the body, a retry and the metrics",
+    "lb/proxy/backends/upstream.py LiveUpstream": "independent facts; two are copied from the balancer",
     "lb/proxy/backends/http1.py BackendConnection": "defined with its Phase enum",
     "lb/http/message.py RequestFields": "facts read off one head, each of them final",
     "lb/http/message.py ResponseFields": "as above",
