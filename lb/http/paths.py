@@ -22,7 +22,7 @@ from typing import Final
 from urllib.parse import quote
 
 from lb.errors import ClientError
-from lb.http.work_budget import STEP_WORK, charge, charge_once, current_budget
+from lb.http.work_budget import STEP_WORK, active_budget, charge, charge_once, current_budget
 
 # An ACME HTTP-01 challenge. The token is base64url with at least 128 bits (RFC 8555 8.1, 8.3).
 ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
@@ -31,6 +31,7 @@ PATHS_CACHED_MAX: Final = 4
 # In the unit of `work_budget`: the work where a search with `re` stops, and where a replacement is made.
 _STOP_WORK: Final = 25
 _REPLACEMENT_WORK: Final = 80
+_PLAIN_PREFIX_CHARS_MAX: Final = 128  # This bounds the search. A shorter prefix only saves less work.
 DECODINGS_MAX: Final = 3  # How often a chain of servers is assumed to decode a path.
 PATH_LITERALS: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).
 _MALFORMED_ESCAPE = re.compile(r"%(?![0-9A-Fa-f][0-9A-Fa-f])")
@@ -279,8 +280,19 @@ def shared_prefix(path: str) -> str:
     charge(scan_work(path))
     if "/../" in path.replace("%2e", ".").replace("%2E", ".") + "/":
         return ""
-    plain = _PLAIN_SEGMENTS.match(path)
+    return plain_prefix(path)
+
+
+def plain_prefix(path: str) -> str:
+    """Return the leading directories that every server reads alike, unless a later `..` removes them."""
+    plain = _PLAIN_SEGMENTS.match(path, 0, _PLAIN_PREFIX_CHARS_MAX)
     return plain[0] if plain else ""
+
+
+def may_start_with(path: str, start: str) -> bool:
+    """Whether some reading of a normalised path could begin with the text `start`."""
+    prefix = plain_prefix(path) + "/"
+    return prefix.startswith(start) or start.startswith(prefix)
 
 
 def path_readings(path: str) -> tuple[str, ...]:
@@ -307,7 +319,14 @@ def unmerged_readings(path: str) -> tuple[str, ...]:
     """
     with current_budget() as budget:
         if path not in budget.readings:
-            budget.readings[path] = _find_readings(path)
+            # A rewrite mostly changes only the leading directories, so its target shares the rest's readings.
+            # The rest keeps one directory, because `//` has a further reading at the start of a path.
+            start = plain_prefix(path).rpartition("/")[0]
+            rest = path[len(start) :]
+            if rest not in budget.readings:
+                budget.readings[rest] = _find_readings(rest)
+            charge(len(budget.readings[rest]) * len(path))
+            budget.readings[path] = tuple([start + each for each in budget.readings[rest]])
         return budget.readings[path]
 
 
@@ -362,8 +381,15 @@ def decode_punctuation(path: str) -> str:
 
 def decode_path(path: str) -> str:
     """Decode all escapes of a normalised path, as most backends do before they route it."""
+    budget = active_budget()
+    known = None if budget is None else budget.recall("decode", path)
+    if isinstance(known, str):
+        return known
     charge(STEP_WORK // 4 + 5 * len(path))
-    return percent_decode(path).decode(errors="replace")
+    decoded = percent_decode(path).decode(errors="replace")
+    if budget is not None:
+        budget.remember("decode", path, decoded)
+    return decoded
 
 
 def fold_case(text: str) -> str:

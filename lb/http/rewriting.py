@@ -15,7 +15,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from lb.http.paths import normalise_aggressively, normalise_path
+from lb.http.paths import may_start_with, normalise_aggressively, normalise_path
 from lb.http.regex import Regex, compile_regex
 from lb.http.routes.pattern_prefixes import common_start
 from lb.model import PluginUse
@@ -82,14 +82,20 @@ class PathRewriteRule:
 
     def rewrite_target(self, path: str, query: str = "") -> str | None:
         """Return the new path and query, or None if the rule does not apply. The result may be invalid."""
-        plain = normalise_aggressively(path)  # This form keeps /api;x from avoiding a rule for /api.
-        for form in [path] if plain == path else [path, plain]:
-            captured = None if self.pattern is None else self.pattern.search(form)
+        target = self._rewrite_form(path, query)
+        if target is None and may_start_with(path, self.start):
+            plain = normalise_aggressively(path)  # This form keeps /api;x from avoiding a rule for /api.
+            target = None if plain == path else self._rewrite_form(plain, query)
+        return _target(self.add + path, query) if target is None and self.add else target
+
+    def _rewrite_form(self, form: str, query: str) -> str | None:
+        if self.pattern is not None and form.startswith(self.start):
+            captured = self.pattern.search(form)
             if captured is not None:
                 return _target(self.new_path.expand(captured), self._new_query(captured, query))
-            if self.strip and is_below(form, self.strip):
-                return _target(self.add + form[len(self.strip) :] or "/", query)
-        return _target(self.add + path, query) if self.add else None
+        if self.strip and is_below(form, self.strip):
+            return _target(self.add + form[len(self.strip) :] or "/", query)
+        return None
 
     def rewrite_path(self, path: str) -> str:
         """Return the new path without a query, or `path` if the rule does not apply."""

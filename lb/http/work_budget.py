@@ -20,6 +20,9 @@ STEP_WORK: Final = 500  # The part of an operation's work that does not depend o
 RULE_WORK: Final = 150  # For comparing a request with one route.
 # The most routes that one lookup pays for, so that a very large config still serves ordinary requests.
 RULES_CHARGED_MAX: Final = 100
+# A request keeps its results until it ends. Beyond about this size, it repeats the work and pays again.
+REMEMBERED_BYTES_MAX: Final = 192 * 1024
+_RESULT_BYTES: Final = 128  # The size of a remembered result without its texts.
 TOO_MUCH_WORK: Final = (
     "the request is too ambiguous to check: backends could read its path, host or headers in too many ways"
 )
@@ -35,13 +38,26 @@ class WorkBudget:
         readings: The readings of each path that the request has already paid for.
     """
 
-    __slots__ = ("_tokens", "paid", "readings", "spent")
+    __slots__ = ("_remembered_bytes", "_results", "_tokens", "paid", "readings", "spent")
 
     def __init__(self) -> None:
         self.spent = 0
         self.paid: dict[tuple[str, str], None] = {}
         self.readings: dict[str, tuple[str, ...]] = {}
         self._tokens: list[Token[WorkBudget | None]] = []
+        self._results: dict[tuple[object, str], object] = {}
+        self._remembered_bytes = 0
+
+    def recall(self, operation: object, text: str) -> object:
+        """Return what `remember` has stored, or None. The guards mostly look at the same readings."""
+        charge(STEP_WORK // 16 + len(text) // 4)
+        return self._results.get((operation, text))
+
+    def remember(self, operation: object, text: str, result: object) -> None:
+        """Store the result of an operation on `text`, if there is room. `operation` is any hashable key."""
+        self._remembered_bytes += _RESULT_BYTES + len(text) + (len(result) if isinstance(result, str) else 0)
+        if self._remembered_bytes <= REMEMBERED_BYTES_MAX:
+            self._results[operation, text] = result
 
     def __enter__(self) -> WorkBudget:
         self._tokens.append(_ACTIVE.set(self))
@@ -52,6 +68,11 @@ class WorkBudget:
 
 
 _ACTIVE: Final[ContextVar[WorkBudget | None]] = ContextVar("work_budget", default=None)
+
+
+def active_budget() -> WorkBudget | None:
+    """Return the budget of the request that is being checked, if there is one."""
+    return _ACTIVE.get()
 
 
 def current_budget() -> WorkBudget:

@@ -152,7 +152,7 @@ class _Search:
         """Read a path as its index file. Ignore the rules for all index files, and for all scripts."""
         directory = path.rstrip("/")
         decoded = decode_path(directory) if "%" in directory else directory
-        if not any(table.may_have_route_below(decoded) for table in self._tables):
+        if not any(table.may_protect_index_of(decoded) for table in self._tables):
             return []
         avoided: list[Match] = []
         for name in INDEX_NAMES:

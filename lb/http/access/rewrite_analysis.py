@@ -102,12 +102,14 @@ class Reversal:
                     )
                     for url in [start + kept + self._end, start + kept.lower() + self._end]:
                         found.setdefault(url, Source(url, shift, fixed))
-        wanted = _page(target.url)
         by_page: dict[str, Source] = {}  # The guards look up the other spellings of each URL themselves.
         for url, source in found.items():
-            page = _page(url)
-            if url[:1] == "/" and page not in by_page and _page(self._rule.rewrite_path(url)) == wanted:
-                by_page[page] = source
+            page = url.lower().replace("//", "/").rstrip("/")
+            if url[:1] == "/" and page not in by_page:
+                charge(STEP_WORK // 2 + len(url))
+                result = self._rule.rewrite_path(url)
+                if result == target.url or _page(result) == _page(target.url):
+                    by_page[page] = source
         return list(by_page.values())
 
 

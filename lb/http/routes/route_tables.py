@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, cast
 
 from lb.http.paths import decode_path, fold_case
 from lb.http.regex import RegexSet, compile_regex_set
 from lb.http.routes.host_readings import HOST_LENGTH_MAX
 from lb.http.routes.match import UNPROTECTED, Match, MatchKind
+from lb.http.routes.pattern_prefixes import common_start
 from lb.http.routes.route_order import ConditionRank, rank_conditions
 from lb.http.routes.route_patterns import (
     front_controller_of,
@@ -20,7 +21,7 @@ from lb.http.routes.route_patterns import (
 )
 from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.routes.value_patterns import ValueLookup
-from lb.http.work_budget import STEP_WORK, charge, charge_rules
+from lb.http.work_budget import STEP_WORK, active_budget, charge, charge_rules
 from lb.model import Route
 
 UNNAMED_PATH: Final = "/%01"  # No route names this segment.
@@ -66,6 +67,7 @@ class PathTable:
         "_denied",
         "_denied_starts",
         "_exact",
+        "_index_starts",
         "_lengths",
         "_loose",
         "_parents",
@@ -89,6 +91,7 @@ class PathTable:
         self._denied_starts: tuple[str, ...] = ()  # Only paths with one of these starts need that lookup.
         self._loose: PathTable | None = None  # The routes that may protect, by their `loose_patterns`.
         self._parents: set[str] = set()  # The paths that have an exact or a prefix route below them.
+        self._index_starts: tuple[str, ...] = ()  # The directories of the expressions that name an index.
         self.has_protected_routes = False
         self.names_index_file = False  # Whether a route that may protect could be one for an index file.
         self.front_controllers: list[str] = []  # The scripts below which such a route names a page.
@@ -108,6 +111,9 @@ class PathTable:
                 self._loose = PathTable()
             self._loose._insert(rule, pattern)
             self.names_index_file |= "index" in pattern.lower()
+            if pattern[0] == "~" and "index" in pattern.lower():
+                start = common_start(rule.path or "/").partition("%")[0]
+                self._index_starts += (start.rpartition("/")[0].lower(),)
             script = front_controller_of(pattern)
             if script and script not in self.front_controllers:
                 self.front_controllers.append(script)
@@ -156,20 +162,34 @@ class PathTable:
             return True
         return self._denied is not None and self._denied.may_have_route_below(prefix)
 
+    def may_protect_index_of(self, directory: str) -> bool:
+        """Whether a route may protect the index file of a decoded directory that has no final slash."""
+        loose, folded = self._loose, fold_case(directory)
+        return loose is not None and (folded in loose._parents or folded.startswith(self._index_starts))
+
     def loose_rules(self, path: str) -> list[RouteConditions]:
         """Return the routes that may protect, and that match a path loosely (see `loose_paths`)."""
         loose = self._loose
         if loose is None:
             return []
-        charge(STEP_WORK + len(path))
+        budget = active_budget()
+        if budget is None:
+            return loose._match_loosely(path)
+        rules = cast("list[RouteConditions] | None", budget.recall(loose, path))
+        if rules is None:
+            charge(STEP_WORK + len(path))
+            rules = loose._match_loosely(path)
+            budget.remember(loose, path, rules)
+        charge_rules(len(rules))
+        return list(rules)
+
+    def _match_loosely(self, path: str) -> list[RouteConditions]:
         decoded = decode_path(path) if "%" in path else path
-        rules = loose._literal_rules(fold_case(decoded))
-        if loose._patterns:
-            rules += loose._loose_pattern_rules(path)
+        rules = self._literal_rules(fold_case(decoded))
+        if self._patterns:
+            rules += self._loose_pattern_rules(path)
             if decoded != path:
-                rules += loose._loose_pattern_rules(decoded)
-        if rules:
-            charge_rules(len(rules))
+                rules += self._loose_pattern_rules(decoded)
         return rules
 
     def _loose_pattern_rules(self, path: str) -> list[RouteConditions]:
