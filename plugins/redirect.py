@@ -6,9 +6,11 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from lb.http.regex import compile_regex
+from lb.http.regex import Regex, compile_regex
+from lb.http.routes.pattern_prefixes import common_start
 from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
 from lb.plugin.external import reject_dollar_variables
+from lb.plugin.message_state import search_path
 
 STATUSES: Final = (301, 302, 303, 307, 308)
 HTTPS_PORT: Final = 443
@@ -69,6 +71,7 @@ class Redirect(Plugin["Redirect.Config"]):
         """Compile the pattern and prepare the target template."""
         config = self.config
         self._pattern = compile_regex(config.match) if config.match else None
+        self._start = common_start(f"~{config.match}") if config.match else ""
         to = "https://{host}:{port}{path}?{query}" if config.to is None else config.to
         self._to = to.encode().decode("latin-1")  # One character per byte, like the request's values.
         self._uses_host = "{host}" in self._to
@@ -78,8 +81,7 @@ class Redirect(Plugin["Redirect.Config"]):
         """Return a redirect if the request matches."""
         if self.config.https and req.scheme == "https":
             return None
-        pattern = self._pattern
-        found = [""] if pattern is None else pattern.search(req.path_with_params) or pattern.search(req.path)
+        found = [""] if self._pattern is None else self._search(req, self._pattern)
         if found is None or not req.target.startswith("/"):
             return None  # `OPTIONS *` has no URL to redirect.
         host, port = _split_port(req.public_host)
@@ -89,6 +91,15 @@ class Redirect(Plugin["Redirect.Config"]):
             return reply(400, body="400 Bad Request: the Host header is missing\n")
         location = self._expand_target(req, host, port, found)
         return reply(self.config.status, {"Location": _UNSAFE_CHAR.sub(_percent_encode, location)})
+
+    def _search(self, req: Request, pattern: Regex) -> list[str] | None:
+        """Return the match and its groups in the path with its parameters, or else in the plain path."""
+        full, plain = req.path_with_params, req.path
+        if not (full.startswith(self._start) or plain.startswith(self._start)):
+            return None
+        return search_path(
+            req, lambda path: pattern.search(path) or (None if plain == path else pattern.search(plain))
+        )
 
     def _expand_target(self, req: Request, host: str, port: str, found: list[str]) -> str:
         path, _, query = req.target.partition("?")

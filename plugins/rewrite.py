@@ -11,6 +11,7 @@ from lb.http.regex import compile_regex
 from lb.http.rewriting import CLIENT_QUERY, PathRewriteRule, is_below
 from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
 from lb.plugin.external import normalise_setting_path, reject_dollar_variables
+from lb.plugin.message_state import search_path
 
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
 _REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next
@@ -162,7 +163,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
             return None  # OPTIONS *
         rule = self._rule
         # Rules match the normalised path, as routing does, so /%61pi or /x/../api cannot bypass them.
-        new = rule.rewrite_target(req.path_with_params, req.query)
+        new = search_path(req, lambda path: rule.rewrite_target(path, req.query))
         if new is None:
             return None
         # A group can turn the client's text into `..`, which would leave the directory that `to` names.

@@ -22,7 +22,7 @@ from typing import Final
 from urllib.parse import quote
 
 from lb.errors import ClientError
-from lb.http.work_budget import STEP_WORK, active_budget, charge, charge_once, current_budget
+from lb.http.work_budget import STEP_WORK, charge, charge_once, current_budget, remembered
 
 # An ACME HTTP-01 challenge. The token is base64url with at least 128 bits (RFC 8555 8.1, 8.3).
 ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
@@ -370,6 +370,10 @@ def _decode_overlong_utf8(path: str) -> str:
 
 def decode_punctuation(path: str) -> str:
     """Decode the punctuation that a normalised path may also contain literally (RFC 3986 3.3)."""
+    return remembered(_decode_punctuation, path)
+
+
+def _decode_punctuation(path: str) -> str:
     charge(STEP_WORK // 4 + len(path) + _STOP_WORK // 2 * path.count("%"))
     if not _ESCAPED_PUNCTUATION.search(path):
         return path
@@ -381,15 +385,12 @@ def decode_punctuation(path: str) -> str:
 
 def decode_path(path: str) -> str:
     """Decode all escapes of a normalised path, as most backends do before they route it."""
-    budget = active_budget()
-    known = None if budget is None else budget.recall("decode", path)
-    if isinstance(known, str):
-        return known
+    return remembered(_decode_path, path)
+
+
+def _decode_path(path: str) -> str:
     charge(STEP_WORK // 4 + 5 * len(path))
-    decoded = percent_decode(path).decode(errors="replace")
-    if budget is not None:
-        budget.remember("decode", path, decoded)
-    return decoded
+    return percent_decode(path).decode(errors="replace")
 
 
 def fold_case(text: str) -> str:

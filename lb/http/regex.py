@@ -11,7 +11,8 @@ from importlib import import_module
 from typing import Any, Final
 
 from lb.http.regex_syntax import TURKISH_I, required_text, translate
-from lb.http.work_budget import STEP_WORK, charge
+from lb.http.regex_work import OverlapWork
+from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge
 from lb.support.reclaim import shrinking_cache
 
 REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
@@ -21,7 +22,7 @@ SETS_CACHED_MAX: Final = 64
 SET_MEMBER_MEMORY_MAX: Final = 32 * 1024  # What each expression adds to the memory of a set.
 # Up to these sizes, ruling out each expression by its literal text is faster than one call into RE2.
 _PREFILTERED_SOURCES_MAX: Final = 12
-_PREFILTERED_CHARS_MAX: Final = 256
+_PREFILTERED_CHARS_MAX: Final = 3072  # The length of the text times the number of expressions.
 _CAPTURE_WORK: Final = 16  # Per byte, because RE2 needs a slower engine to find the groups.
 
 
@@ -35,13 +36,14 @@ class Regex:
         group_names: The number of each named group.
     """
 
-    __slots__ = ("_capturing", "_plain", "group_names", "groups", "source")
+    __slots__ = ("_capturing", "_overlap", "_plain", "group_names", "groups", "source")
 
     def __init__(self, source: str) -> None:
         matched, following = translate(source)
         self.source = source
         self._capturing: Any = compile_re2(f"{matched}({following})" if following else matched, captures=True)
         self._plain: Any = compile_re2(matched + following) if self._capturing.groups else self._capturing
+        self._overlap = overlap_work(matched)
         self.groups: int = self._capturing.groups - bool(following)
         self.group_names: dict[str, int] = {
             name.decode(): number for name, number in self._capturing.groupindex.items()
@@ -50,7 +52,7 @@ class Regex:
     def matches(self, text: str) -> bool:
         """Whether `text` contains a match. Raises ClientError if the request's budget is used up."""
         data = _encode(text)
-        charge(2 * (STEP_WORK + len(data)))
+        charge(2 * (STEP_WORK + len(data)) + self._overlap.for_text(data))
         return self._plain.search(data) is not None or (_has_turkish_i(text) and self.matches(_plain_i(text)))
 
     def search(self, text: str) -> list[str] | None:
@@ -61,7 +63,7 @@ class Regex:
             ClientError: The request's budget is used up.
         """
         data = _encode(text)
-        charge(2 * STEP_WORK + len(data))
+        charge(2 * STEP_WORK + len(data) + self._overlap.for_text(data))
         found = self._capturing.search(data)
         if found is None:
             return None
@@ -87,7 +89,7 @@ def compile_regex(source: str) -> Regex:
 class RegexSet:
     """Finds, in one pass over a text, which of several expressions that `compile_regex` accepts match it."""
 
-    __slots__ = ("_match", "_required", "_sources")
+    __slots__ = ("_match", "_overlaps", "_required", "_sources")
 
     def __init__(self, sources: Sequence[str]) -> None:
         re2, options = import_module("re2"), _options()
@@ -97,9 +99,11 @@ class RegexSet:
         is_small = len(sources) <= _PREFILTERED_SOURCES_MAX
         self._required: list[str] = [required_text(each) for each in sources] if is_small else [""]
         self._match: Any = combined.Match
+        translated = ["".join(translate(each)) for each in sources]
+        self._overlaps = [each for each in map(overlap_work, translated) if each.repetitions]
         try:
-            for source in sources:
-                combined.Add("".join(translate(source)))
+            for source in translated:
+                combined.Add(source)
             # RE2 reports a failure as an empty result, which is now distinct from no match.
             combined.Add("^")
             combined.Compile()
@@ -113,12 +117,16 @@ class RegexSet:
         Raises:
             ClientError: The request's budget is used up.
         """
-        if len(text) <= _PREFILTERED_CHARS_MAX and text.isascii():
+        if len(text) * len(self._required) <= _PREFILTERED_CHARS_MAX and text.isascii():
+            if len(text) > SHORT_PATH_CHARS_MAX:  # The charge for the route lookup covers a short path.
+                charge(len(text) // 2)
             lower = text.lower()
             if not any(each in lower for each in self._required):
-                return []  # The charge for the route lookup covers this.
+                return []
         data = _encode(text)
         charge(STEP_WORK + len(data))
+        if self._overlaps:  # One automaton runs all expressions, so the most expensive one dominates.
+            charge(max([each.for_text(data) for each in self._overlaps]))
         hits: list[int] | None = None if self._match is None else self._match(data)
         if not hits:
             return [number for number, each in enumerate(self._sources) if compile_regex(each).matches(text)]
@@ -158,6 +166,20 @@ def compile_re2(source: str, *, captures: bool = False, within_lines: bool = Fal
     if regex.programsize > REGEX_SIZE_MAX:
         raise ValueError("pattern too large")
     return regex
+
+
+def overlap_work(source: str) -> OverlapWork:
+    """Return the estimate of the extra work for a valid expression in RE2's syntax."""
+    return OverlapWork(source, _bytes_of)
+
+
+@shrinking_cache(REGEXES_CACHED_MAX)
+def _bytes_of(atom: str) -> frozenset[int]:
+    """Return the bytes of the ASCII characters that an atom matches, and of those that it names."""
+    try:
+        return frozenset(b"".join(compile_re2(atom).findall(bytes(range(128)) + atom.encode())))
+    except ValueError:  # The token is only the start of an escape, so nothing is known about it.
+        return frozenset(range(128))
 
 
 def _options() -> Any:

@@ -62,6 +62,11 @@ _WIDER: Final = {r"\w": rf"{_BEYOND_ASCII}\w", r"\d": r"\p{Nd}", r"\s": r"\v\x1c
 _NARROWER: Final = {r"\W": r"\x00-/:-@\[-\^`{-\x7f", r"\D": r"\P{Nd}", r"\S": r"\x00-\x08\x0e-\x1b!-\x7f"}
 
 
+def split_tokens(source: str) -> list[str]:
+    """Split an expression into its escapes, classes, counts, starts of groups and other characters."""
+    return _TOKEN.findall(source)
+
+
 def check_syntax(source: str) -> None:
     """Raise ValueError, with an alternative, for a construct that RE2 lacks or would read as plain text."""
     for token in _TOKEN.findall(source):

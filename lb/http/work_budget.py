@@ -10,6 +10,7 @@ The unit is the work of scanning one byte. No clock is read, so a busy machine r
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar, Token
 from typing import Final
 
@@ -20,6 +21,7 @@ STEP_WORK: Final = 500  # The part of an operation's work that does not depend o
 RULE_WORK: Final = 150  # For comparing a request with one route.
 # The most routes that one lookup pays for, so that a very large config still serves ordinary requests.
 RULES_CHARGED_MAX: Final = 100
+SHORT_PATH_CHARS_MAX: Final = 256  # One search in such a path is too little work to be worth counting.
 # A request keeps its results until it ends. Beyond about this size, it repeats the work and pays again.
 REMEMBERED_BYTES_MAX: Final = 192 * 1024
 _RESULT_BYTES: Final = 128  # The size of a remembered result without its texts.
@@ -104,6 +106,19 @@ def charge_once(operation: str, text: str, work: int) -> None:
     if budget is not None:
         charge(2 * len(text) if (operation, text) in budget.paid else work)
         budget.paid[operation, text] = None
+
+
+def remembered(convert: Callable[[str], str], text: str) -> str:
+    """Return `convert(text)`, and reuse the result while the same request is being checked."""
+    budget = _ACTIVE.get()
+    if budget is None:
+        return convert(text)
+    known = budget.recall(convert, text)
+    if isinstance(known, str):
+        return known
+    result = convert(text)
+    budget.remember(convert, text, result)
+    return result
 
 
 def charge_rules(count: int) -> None:

@@ -10,10 +10,11 @@ attributes on them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from lb.http.headers import REQUEST_READ_ONLY, RESPONSE_READ_ONLY, Headers
 from lb.http.paths import normalise_aggressively, normalise_path
+from lb.http.work_budget import SHORT_PATH_CHARS_MAX
 from lb.support.mypyc import mypyc_attr
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from lb.plugin.identity import AccessRule, Identity
     from lb.plugin.protocols import HeadSource, RequestSource, Transform
 
+_T = TypeVar("_T")
 _NO_NAMES: Final[frozenset[str]] = frozenset()  # Compiled code evaluates a default for each object.
 
 
@@ -192,6 +194,22 @@ class ResponseState:
 
 
 # Compiled code calls these functions, because it reads a property of a subclass through the interpreter.
+
+
+def search_path(req: RequestState, search: Callable[[str], _T]) -> _T:
+    """
+    Return `search(req.path_with_params)`, and charge the request's work budget if that path is long.
+
+    A short path is free, so that a site with a thousand redirects still serves ordinary requests.
+
+    Raises:
+        ClientError: The budget is used up.
+    """
+    path = req.path_with_params
+    if len(path) <= SHORT_PATH_CHARS_MAX:
+        return search(path)
+    with req._head.work_budget():
+        return search(path)
 
 
 def query_of(req: RequestState) -> str:

@@ -9,6 +9,7 @@ import pytest
 
 from lb.admin.explain.explain_static import add_static_file_explanation
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
+from lb.http.work_budget import WorkBudget
 from lb.model import Files, Listener, Respond, Route, WorkerConfig
 
 pytestmark = pytest.mark.core
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.core
         ("GET", "/s/a.css", None, 200, "contains a.css"),
         ("GET", "/s/", None, 404, "index.html: no such file"),
         ("GET", "/s/about", None, 200, "contains about"),
-        ("GET", "/s/report", "app", 404, "report.html is protected by route guard"),
+        ("GET", "/s/report", "app", 404, "report.html is protected by route.guard"),
         ("GET", "/s/docs", None, 404, "docs"),
         ("GET", "/s/b.css", None, 404, "b.css: no such file"),
         ("GET", "/s/b.css", "app", None, "b.css: no such file"),
@@ -51,7 +52,9 @@ def test_explain_reflects_the_contents_of_the_directory(
         "status": None,
     }
 
-    explanation = asyncio.run(add_static_file_explanation(plain, plans, HeaderCookieQueryLookup(b"", b"/")))
+    explanation = asyncio.run(
+        add_static_file_explanation(plain, plans, HeaderCookieQueryLookup(b"", b"/"), WorkBudget())
+    )
 
     assert explanation["status"] == status
     assert expected in explanation["reason"]

@@ -358,4 +358,4 @@ def test_unrelated_rewrites_use_little_of_the_budget(workdir: ConfigDir) -> None
             guard.check("shop.test", "GET", "/old0/a;b", "/new0/a;b", HeaderCookieQueryLookup(b"\r\n", b"/"))
         return budget.spent
 
-    assert work(14) < 1.2 * work(1)
+    assert work(14) - work(1) < WORK_MAX / 400

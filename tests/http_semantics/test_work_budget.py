@@ -18,8 +18,9 @@ from lb.http.access.ambiguity import route_request
 from lb.http.message import RequestFields, RequestHead
 from lb.http.regex import RegexSet, compile_regex
 from lb.http.routes.routing import Router
-from lb.http.routes.value_patterns import HeaderCookieQueryLookup
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValuePattern
 from lb.http.work_budget import (
+    REMEMBERED_BYTES_MAX,
     RULE_WORK,
     RULES_CHARGED_MAX,
     TOO_MUCH_WORK,
@@ -155,3 +156,45 @@ def test_a_lookup_pays_for_a_limited_number_of_routes(count: int, charged: int) 
         charge_rules(count)
 
     assert budget.spent == charged * RULE_WORK
+
+
+def test_a_request_remembers_a_limited_amount() -> None:
+    budget, long = WorkBudget(), "a" * REMEMBERED_BYTES_MAX
+    budget.remember("first", "/a", 1)
+    budget.remember("first", long, 2)
+
+    assert budget.recall("first", "/a") == 1
+    assert budget.recall("second", "/a") is None
+    assert budget.recall("first", long) is None
+
+
+@pytest.mark.parametrize("rest", ["/%2Fa/b", "/;x", "/%20/a.", "/.../%3F", "//a\\b", "/%252Fa"])
+def test_paths_in_different_directories_share_their_readings(rest: str) -> None:
+    with WorkBudget() as budget:
+        paths.unmerged_readings("/app" + rest)
+        first = budget.spent
+        readings = paths.unmerged_readings("/v1/app" + rest)
+
+    assert readings == paths._find_readings("/v1/app" + rest)
+    assert budget.spent - first < first / 4
+
+
+@pytest.mark.parametrize(
+    ("source", "is_expensive"),
+    [
+        *((each, True) for each in ("a.{30}b", "(?i)A[^/]{2,30}b", "^/.*a(.{30})b", "a+.{30}b")),
+        *((each, False) for each in ("a.{8}b", "^/a.{30}b", "/a[^/]{30}b", "[a-f]{32}", "x.{30}b")),
+    ],
+)
+def test_overlapping_partial_matches_are_charged(source: str, *, is_expensive: bool) -> None:
+    text, regex = "/" + "a" * 500 + "b", compile_regex(source)
+    searches: list[Callable[[str], object]] = [
+        regex.matches,
+        regex.search,
+        RegexSet([source]).matching,
+        lambda value: ValuePattern("~" + source).matches([value]),
+    ]
+    for search in searches:
+        with WorkBudget() as budget:
+            search(text)
+        assert (budget.spent > 100 * len(text)) == is_expensive

@@ -143,3 +143,12 @@ def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None
 @pytest.mark.usefixtures("behind_shop_example")
 def test_redirect_uses_the_host_that_a_trusted_proxy_reports() -> None:
     assert where("GET /a\nHost: shop.internal:8080", {"https": True}) == (308, "https://shop.example/a")
+
+
+@pytest.mark.parametrize("name", ["redirect.py", "rewrite.py"])
+def test_the_search_in_a_long_path_is_charged(name: str) -> None:
+    plugin, config = PLUGIN.with_name(name), {"match": "a.{30}b", "to": "/n"}
+
+    assert call(plugin, "GET /" + "c" * 4000, config=config).received.status == 200
+    with pytest.raises(ClientError, match="too ambiguous"):
+        call(plugin, "GET /" + "a" * 4000, config=config)

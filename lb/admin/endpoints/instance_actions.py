@@ -83,7 +83,7 @@ class ActionHandlers:
         # `explain` builds a router from every route, so run it in a thread.
         result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
         result = await run_in_thread(partial(add_rewrite_explanation, result, query, decoded, on_disk=True))
-        result = await add_static_file_explanation(result, decoded.config, query.values())
+        result = await add_static_file_explanation(result, decoded.config, query.values(), query.budget)
         result = await run_in_thread(partial(add_rewrite_explanation, result, query, decoded, on_disk=False))
         result |= describe_inheritance(result["route"], self._instance.config)
         if result.get("candidates"):

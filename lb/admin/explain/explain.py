@@ -32,6 +32,7 @@ from lb.http.routes.routing import Router, normalise_host, pick_split_upstream
 from lb.http.routes.runtime_hosts import HostRules, RuntimeHosts
 from lb.http.routes.sni_routing import SniRouter, build_sni_routers
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
+from lb.http.work_budget import WorkBudget
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.ipc.worker_messages import CacheQuery, SimulatedRequest
@@ -74,6 +75,8 @@ class ExplainRequest:
     headers: Headers = ()
     listener: str = ""
     client: str = ""
+    # As in a worker, all stages of the explanation share this.
+    budget: WorkBudget = field(default_factory=WorkBudget, compare=False, repr=False)
 
     def query(self) -> str:
         """Return the query as a client would send it, with its question mark, or "" if there is none."""
@@ -279,7 +282,8 @@ def _explain_routing(
         route_args = (listener.name, host, result["path"], request.method, values)
         strict = router.find(*route_args)
         result |= _explain_routes_of_site(strict.route, router.explain(*route_args), config)
-        match = route_request(router, listener.name, host, path, request.method, request.values())
+        with request.budget:
+            match = route_request(router, listener.name, host, path, request.method, request.values())
     except ClientError as error:
         return result | {"action": "refuse", "status": error.status, "reason": error.message}
     result |= _explain_match(match, listener)

@@ -10,7 +10,6 @@ from lb.errors import ClientError
 from lb.http.access.rewrite_guards import RewriteGuardFactory
 from lb.http.rewriting import path_rewrite_rules, rewritten_target
 from lb.http.routes.route_patterns import path_matches
-from lb.http.work_budget import WorkBudget
 
 
 def add_rewrite_explanation(
@@ -34,7 +33,7 @@ def add_rewrite_explanation(
     host, method, received = result["host"], request.method.upper(), result["path"] + request.query()
     try:
         target = rewritten_target(path_rewrite_rules(guards.plugins_of(listener, guard.route)), received)
-        with WorkBudget():
+        with request.budget:
             refusal = guard.check(host, method, received, target, request.values(target)).refusal
     except ClientError as error:
         return result | NO_UPSTREAM | {"action": "refuse", "status": error.status, "reason": error.message}

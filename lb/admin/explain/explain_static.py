@@ -26,7 +26,7 @@ _PHP_SOURCE: Final = "PHP scripts are not served on a site with backends"
 
 
 async def add_static_file_explanation(
-    result: dict[str, Any], config: WorkerConfig, values: HeaderCookieQueryLookup
+    result: dict[str, Any], config: WorkerConfig, values: HeaderCookieQueryLookup, budget: WorkBudget
 ) -> dict[str, Any]:
     """Add the result of the file lookup to an explanation, if its route serves static files."""
     routes = [each for each in config.routes if each.name == result["route"]]  # one for each path
@@ -37,7 +37,7 @@ async def add_static_file_explanation(
         return result
     table = await asyncio.to_thread(FileGuardFactory, config.routes, config, config.listeners)
     try:
-        with WorkBudget():
+        with budget:
             return await _explain_file_or_script(result, route, table, config, values)
     except ClientError as error:
         return result | NO_UPSTREAM | {"action": "refuse", "status": error.status, "reason": error.message}

@@ -53,7 +53,7 @@ from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.http.routes.route_tables import UNNAMED_PATH
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
-from lb.http.work_budget import STEP_WORK, charge, current_budget
+from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge, current_budget
 from lb.model import PHP_INDEX, Route
 
 AMBIGUOUS_PATH: Final = (
@@ -124,6 +124,8 @@ def route_request(
 
 def _is_plain(head: RequestHead, path: str) -> bool:
     """Whether a request is small, and its path has one reading and names at most one file."""
+    if len(path) > SHORT_PATH_CHARS_MAX:
+        return False
     is_small = len(head.target) + len(head.fields.block) <= _PLAIN_HEAD_BYTES_MAX
     dot = path.find(".")
     return is_small and head.normalised and (dot < 0 or (dot > path.rfind("/") and path[-1] != "."))

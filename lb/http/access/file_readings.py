@@ -57,9 +57,11 @@ def find_avoided_file_routes(
     charge(STEP_WORK + len(path))
     search = _Search(tables, method, values, match, maintenance)
     avoided = search.for_index_file(path.rstrip("/"))
-    if 0 <= path.find(".") < path.rfind("/"):
-        charge(_SEARCH_WORK * len(path))
-        for name in islice(_INNER_FILE_NAME.finditer(path), FILE_NAMES_MAX):
+    last_dot = path.rfind(".", 0, path.rfind("/") + 1)
+    if last_dot >= 0:
+        end = path.find("/", last_dot) + 2  # The expression looks two characters beyond a name.
+        charge(_SEARCH_WORK * end)
+        for name in islice(_INNER_FILE_NAME.finditer(path, 0, end), FILE_NAMES_MAX):
             file = path[: name.end()]
             if unprotected is None or file not in unprotected:
                 if search.protection_of(file) or search.for_index_file(file):

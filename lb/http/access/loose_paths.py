@@ -10,7 +10,7 @@ other backends, and never takes a plugin away from the request.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from lb.errors import ClientError
@@ -19,7 +19,7 @@ from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import Match, MatchKind
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import loose_patterns, normalise_path_pattern
-from lb.http.routes.route_tables import PathTable
+from lb.http.routes.route_tables import PathTable, RouteConditions
 from lb.http.routes.value_patterns import ValueLookup
 from lb.model import Route
 
@@ -52,13 +52,7 @@ def find_avoided_routes(
     for level, table in enumerate(tables):
         rules = table.loose_rules(path)
         if rules:
-            found = [
-                rule.match
-                for rule in rules
-                if rule.match is not match
-                and maintenance.bypasses(match, rule.match)
-                and rule.matches(method, values)
-            ]
+            found = _select(rules, _adds_protection, method, values, match, maintenance)
             avoided += _prevailing(found, level, tables, path, method, values)
     return avoided
 
@@ -78,20 +72,37 @@ def apply_rate_limits(
     secret, so it is no reason to reject a request. The arguments are those of `find_avoided_routes`.
     """
     for level, table in enumerate(tables):
-        found = [
-            rule.match
-            for rule in table.loose_rules(path)
-            if rule.match is not match
-            and rule.match.has_rate_limit_missing_from(match)
-            and _can_replace(rule.match, match, maintenance)
-            and rule.matches(method, values)
-        ]
+        found = _select(table.loose_rules(path), _adds_rate_limit, method, values, match, maintenance)
         # `path` may be another reading than the one that selected `match`, so its own route counts too.
         own = [each for each in found if each is find_strictly(tables, path, method, values)[1]]
         for other in own + _prevailing(found, level, tables, path, method, values):
             if _has_better_limits(other, match) and _can_replace(other, match, maintenance):
                 match = other
     return match
+
+
+def _select(
+    rules: list[RouteConditions],
+    adds: Callable[[Match, Match, SitesInMaintenance], bool],
+    method: str,
+    values: ValueLookup,
+    match: Match,
+    maintenance: SitesInMaintenance,
+) -> list[Match]:
+    """Return the routes of those rules that add something to `match`, and whose conditions hold."""
+    return [
+        rule.match
+        for rule in rules
+        if rule.match is not match and adds(rule.match, match, maintenance) and rule.matches(method, values)
+    ]
+
+
+def _adds_protection(other: Match, match: Match, maintenance: SitesInMaintenance) -> bool:
+    return maintenance.bypasses(match, other)
+
+
+def _adds_rate_limit(other: Match, match: Match, maintenance: SitesInMaintenance) -> bool:
+    return other.has_rate_limit_missing_from(match) and _can_replace(other, match, maintenance)
 
 
 def _has_better_limits(other: Match, match: Match) -> bool:

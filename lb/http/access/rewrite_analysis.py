@@ -11,7 +11,7 @@ A *shape* is a path in which `WILDCARD` stands for any text. It is also a valid 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 from lb.http.paths import decode_punctuation
@@ -83,8 +83,12 @@ class Reversal:
         """Whether `sources` may find anything but the path itself."""
         return bool(self._starts) and (path + "/")[: len(self._new_start)].lower() == self._new_start
 
-    def sources(self, target: Source) -> list[Source]:
-        """Return the paths that the rule turns into `target`, ignoring letter case and a final slash."""
+    def sources(self, target: Source, assumed: Container[str] = ()) -> list[Source]:
+        """
+        Return the paths that the rule turns into `target`, ignoring letter case and a final slash.
+
+        A candidate in `assumed` is returned without running the rule on it.
+        """
         rule = self._rule
         if not (rule.add or target.url.startswith(rule.start.rstrip("/")) or self.may_undo(target.url)):
             charge(STEP_WORK // 8)
@@ -107,18 +111,20 @@ class Reversal:
             page = url.lower().replace("//", "/").rstrip("/")
             if url[:1] == "/" and page not in by_page:
                 charge(STEP_WORK // 2 + len(url))
-                result = self._rule.rewrite_path(url)
+                result = target.url if url in assumed else self._rule.rewrite_path(url)
                 if result == target.url or _page(result) == _page(target.url):
                     by_page[page] = source
         return list(by_page.values())
 
 
-def sources_of(reversals: Sequence[Reversal], target: Source) -> list[Source]:
-    """Return the URLs that some rules turn into a target. `reversals` has the order of those rules."""
+def sources_of(reversals: Sequence[Reversal], target: Source, ignored: Container[str] = ()) -> list[Source]:
+    """Return the URLs, except `ignored`, that some rules turn into a target. `reversals` has their order."""
     found = [target]
     for reversal in reversed(reversals):
-        found = list({source.url: source for each in found for source in reversal.sources(each)}.values())
-    return found
+        assumed: Container[str] = ignored if reversal is reversals[0] else ()
+        sources = [source for each in found for source in reversal.sources(each, assumed)]
+        found = list({each.url: each for each in sources}.values())
+    return [each for each in found if each.url not in ignored]
 
 
 def pattern_shapes(pattern: str | None) -> list[str]:

@@ -244,6 +244,7 @@ class RewriteGuard:
         status: The status of a refusal. A static file that is withheld looks like a missing one.
         peers: The entrances to the same upstream or directory, including the route's own.
         stricter: The entrances with a rewrite, and with protection that the route lacks.
+        has_routed_readings: Routing applies the rules for every reading of the route's URLs.
     """
 
     def __init__(
@@ -267,6 +268,9 @@ class RewriteGuard:
         self.stricter = [
             each for each in related if any(refuses_or_checks(rule, route) for rule in each.protecting)
         ]
+        own = Match(MatchKind.FORWARD, route, route.upstream)
+        is_exception = own.route_has_ambiguous_chars or own.route_has_encoded_punctuation
+        self.has_routed_readings = own.may_reach_backend and not is_exception
         self._checked_rules, self._unchecked_rules = split_at_forward_auth(plugins)
 
     def is_needed(self) -> bool:
@@ -325,6 +329,8 @@ class _Search:
         self._host = host
         self._method = method
         self._url = url
+        # Routing has already applied the rules for these URLs.
+        self._routed = set(_readings(url)) if guard.stricter and guard.has_routed_readings else {url}
         self._unprotected: set[str] = set()  # See `find_avoided_file_routes`.
         self._verdict = verdict
         self._tables = guard.router.tables_for_host(guard.listener, host)
@@ -382,9 +388,8 @@ class _Search:
             return []
         return [
             (rule, source)
-            for source in sources_of(entrance.reversals, path)
-            if source.url not in (path.url, self._url)
-            and unread_prefix(entrance.prefix, source.url, path.url) == prefix
+            for source in sources_of(entrance.reversals, path, self._routed)
+            if source.url != path.url and unread_prefix(entrance.prefix, source.url, path.url) == prefix
             for rule in self._rules_for(source.url, self._find(source.url))
             if rule.name in entrance.names
             or (refuses(rule) and rule.internal_files is None and self._lies_within([entrance], source.url))

@@ -18,8 +18,9 @@ from lb.http.header_policy import HOP_BY_HOP
 from lb.http.message import header_values
 from lb.http.name_folding import FoldedFields
 from lb.http.paths import percent_decode_lines
-from lb.http.regex import compile_re2
+from lb.http.regex import compile_re2, overlap_work
 from lb.http.regex_syntax import check_syntax
+from lb.http.regex_work import OverlapWork
 from lb.http.routes.match_values import Values
 from lb.http.work_budget import STEP_WORK, charge
 
@@ -65,13 +66,14 @@ class ValuePattern:
     and `~regex`. `text` is the pattern without these marks.
     """
 
-    __slots__ = ("_needle", "_regex", "kind", "text")
+    __slots__ = ("_needle", "_overlap", "_regex", "kind", "text")
 
     def __init__(self, pattern: str) -> None:
         kind, text = _pattern_kind_and_text(pattern)
         self.kind = kind
         self.text = text
         self._regex: Any = None
+        self._overlap: OverlapWork | None = None
         start = "\n" if kind in (PatternKind.EXACT, PatternKind.PREFIX) else ""
         end = "\n" if kind in (PatternKind.EXACT, PatternKind.SUFFIX) else ""
         self._needle: bytes | None = (start + text + end).encode(errors="replace")
@@ -82,6 +84,7 @@ class ValuePattern:
         """Prepare the regular expression, if there is one. Raises ValueError if it is invalid."""
         if self._needle is None and self._regex is None:
             self._regex = _compile_regex(self.text)
+            self._overlap = overlap_work(self.text)
 
     def matches(self, values: Sequence[str]) -> bool:
         """Whether any of the values matches. A value must not contain a line feed."""
@@ -101,6 +104,8 @@ class ValuePattern:
         if self._needle is not None:
             return self._needle in values.newline_wrapped
         self.compile()
+        if self._overlap is not None and self._overlap.repetitions:
+            charge(self._overlap.for_text(values.lines))
         return self._regex.search(values.lines) is not None
 
     def covers(self, other: ValuePattern) -> bool:

@@ -1,0 +1,33 @@
+"""Ordinary URLs pass routing and all later guards within one work budget."""
+
+from __future__ import annotations
+
+import pytest
+
+from config.guarded_site import HOST, GuardedSite
+from config.harness import ConfigDir
+from http_semantics.test_work_budget import ORDINARY_TARGETS
+from lb.http.work_budget import WorkBudget
+
+
+@pytest.mark.parametrize("rewrite", ['strip_prefix = "/app"', r"match = '^/app/(.*)', to = '/\1'"])
+def test_ordinary_urls_pass_a_rewrite_on_a_site_with_deny(workdir: ConfigDir, rewrite: str) -> None:
+    site = GuardedSite(
+        workdir,
+        rf"""
+        [listener.web]
+        address = ":8080"
+        [site.shop]
+        host = "{HOST}"
+        tls = false
+        backends = "10.0.0.1:80"
+        deny = ['~/\.(?!well-known/)', '~\.sql$']
+        [site.shop.route.app]
+        path = "/app/"
+        backends = "10.0.0.2:80"
+        plugins = {{ use = "rewrite", {rewrite} }}
+        """,
+    )
+    for target in ORDINARY_TARGETS:
+        with WorkBudget():
+            assert site.request("/app" + target).refusal is None
