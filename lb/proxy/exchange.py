@@ -1536,6 +1536,7 @@ class ProbeExchange(BackgroundExchange):
         self.claimed, self.user_name = (), ""
         self._key, self._preferred, self.excluded = b"", endpoint, ()
         self._on_result, self._result = on_result, INCONCLUSIVE
+        self.worker.probe_aborts[self] = self._abort_probe
         self.worker.loop.call_soon(self.start_background_request)
 
     def _start_first_attempt(self, now: float) -> None:
@@ -1566,7 +1567,12 @@ class ProbeExchange(BackgroundExchange):
             self._result = cause
 
     def _count_and_log(self, outcome: str, now: float) -> None:
+        self.worker.probe_aborts.pop(self, None)
         self._on_result(self._result)
+
+    def _abort_probe(self) -> None:
+        self._preferred, self._result = None, INCONCLUSIVE  # Any other result would start a further request.
+        self.on_client_disconnect("shutdown")
 
 
 def _send_probe(

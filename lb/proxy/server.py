@@ -122,6 +122,8 @@ class ProxyServer(AdmissionServer):
     def close(self) -> None:
         """Close idle backend connections and flush logs and metrics. Serve nothing afterwards."""
         self.worker.deadlines.stop()
+        for abort in list(self.worker.probe_aborts.values()):
+            abort()
         for limits in self._limits.values():
             limits.publish_metrics()
         self.worker.buffers.close()

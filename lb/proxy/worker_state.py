@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
 from time import CLOCK_REALTIME, clock_gettime, monotonic
 from typing import Final
 from wsgiref.handlers import format_date_time
@@ -59,6 +60,7 @@ class WorkerState:
         self.deadlines = DeadlineTimer(loop)
         self.read_poller = ReadPoller(loop)
         self.connection_poller = ConnectionPoller(loop, self.counts)
+        self.probe_aborts: dict[object, Callable[[], None]] = {}  # By outlier probe request in flight.
         self.own_sockets = OwnSockets()
         self.via = b"lb"
         self.log: AccessLogWriter | None = None

@@ -123,11 +123,15 @@ def test_non_idempotent_setting_retries_any_method() -> None:
 
 def test_all_in_flight_requests_of_a_dead_backend_are_retried() -> None:
     """These are new connections, so their close is a failure and not an idle-close race."""
-    together = threading.Barrier(20)
+    has_died, has_stopped = threading.Event(), threading.Event()
+    together = threading.Barrier(20, has_died.set)
 
     def dying(connection: Connection, number: int) -> None:
         connection.request()
-        together.wait(DEADLINE_S)
+        if has_died.is_set():  # The proxy must abort this outlier probe when it stops.
+            has_stopped.wait(DEADLINE_S)
+        else:
+            together.wait(DEADLINE_S)
 
     with (
         Origin(dying) as one,
@@ -136,6 +140,7 @@ def test_all_in_flight_requests_of_a_dead_backend_are_retried() -> None:
         ThreadPoolExecutor(40) as clients,
     ):
         responses = list(clients.map(proxy.talk, [GET_CLOSE] * 40))
+    has_stopped.set()
 
     assert [reply[-4:] for reply in responses] == [b"good"] * 40
 
