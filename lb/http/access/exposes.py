@@ -14,7 +14,7 @@ from lb.http.routes.pattern_prefixes import common_start, matches_all_from
 from lb.http.routes.route_patterns import normal_path_matches, normalise_path_pattern
 from lb.http.routes.route_tables import PathTable
 from lb.http.routes.value_patterns import ValueLookup
-from lb.model import DENIED, NO_ROUTE, PluginUse, Route, route_key_path
+from lb.model import DENIED, NO_ROUTE, PHP_INDEX, PluginUse, Route, route_key_path
 
 
 class TargetRefusal:
@@ -56,7 +56,11 @@ class TargetRefusal:
         where = route_key_path(self.route.name, self.route.site) if self.route.name else "a route for it"
         if has_extra_condition(self.rule, self.route):
             where = "a route for it that has the same conditions as that rule"
-        return f"to allow this without that protection, set exposes = {exposes_entry(self.target)} in {where}"
+        entry = exposes_entry(self.target)
+        remedy = f"to allow this without that protection, set exposes = {entry} in {where}"
+        if entry == '"/"' or self.target.endswith("/" + PHP_INDEX):
+            return f"{remedy}, but that can make every page of the application public"
+        return remedy
 
 
 class Verdict:
