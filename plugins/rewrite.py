@@ -209,7 +209,7 @@ def _check_match(match: str, to: str) -> None:
         compile_regex(match)
     except ValueError as error:
         raise ValueError(f"`match` is not a valid regular expression: {error}") from None
-    if any(each in ("\\?", "[?]", "[?&]", "[&?]") for each in re.findall(r"\\.|\[[^]]*\]", match)):
+    if any(each in ("\\?", "[?]", "[?&]", "[&?]") for each in re.findall(r"\\.|\[[^][]*\]", match)):
         raise ValueError(
             "`match` sees only the path, so its question mark can never match; remove it, because the query"
             " is kept anyway, or select the requests with the route's `query` condition"
