@@ -101,7 +101,7 @@ def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Back
     view.click("Cancel")
 
     view.click("Add backend")
-    view.tab.get_by_label("Address").fill(third)
+    view.tab.get_by_role("textbox", name="Address").fill(third)
     view.click("Add")
     view.expect_text(view.row(third), "active")
     view.click(f"Edit {third}")

@@ -73,6 +73,7 @@ def test_example_configs_are_valid_as_written(
     monkeypatch.setattr(
         "lb.config.sections.listeners.missing_http3_reason", lambda: ""
     )  # The binding is optional.
+    monkeypatch.setattr("socket.gethostname", lambda: "a")  # A member finds itself by this name.
     for kind, text in FENCED.findall(page.read_text()):
         if kind == "toml":
             example = named_there / "lb.toml"
