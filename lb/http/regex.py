@@ -7,13 +7,13 @@ Runs the regular expressions of the config with RE2, whose time is linear in the
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from importlib import import_module
 from typing import Any, Final
 
 from lb.http.regex_syntax import TURKISH_I, required_text, translate
 from lb.http.regex_work import OverlapWork
 from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge
-from lb.support.reclaim import shrinking_cache
 
 REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
 REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
@@ -75,7 +75,7 @@ class Regex:
         return [each.decode(errors="surrogatepass") for each in parts]
 
 
-@shrinking_cache(REGEXES_CACHED_MAX)
+@lru_cache(maxsize=REGEXES_CACHED_MAX)
 def compile_regex(source: str) -> Regex:
     """
     Compile an operator's regular expression for paths.
@@ -137,7 +137,7 @@ class RegexSet:
         return hits
 
 
-@shrinking_cache(SETS_CACHED_MAX)
+@lru_cache(maxsize=SETS_CACHED_MAX)
 def compile_regex_set(sources: tuple[str, ...]) -> RegexSet:
     """Return a set, which all hosts and listeners with the same expressions share."""
     return RegexSet(sources)
@@ -173,7 +173,7 @@ def overlap_work(source: str) -> OverlapWork:
     return OverlapWork(source, _bytes_of)
 
 
-@shrinking_cache(REGEXES_CACHED_MAX)
+@lru_cache(maxsize=REGEXES_CACHED_MAX)
 def _bytes_of(atom: str) -> frozenset[int]:
     """Return the bytes of the ASCII characters that an atom matches, and of those that it names."""
     try:

@@ -383,7 +383,7 @@ class FileAccessChecker:
         """Check the routes that protect a whole application whose pages this script shows."""
         for owner, prefix, root in self._applications:
             front = front_controller(owner)
-            if root + front not in [*self._full_paths(script.name), *self._full_paths(script.real)]:
+            if root + front not in self._full_paths(script.name) + self._full_paths(script.real):
                 continue
             name, url = "/" + _percent_encode(script.name), f"{prefix}/{_percent_encode(front)}"
             if is_exposed(self._route, self._prefix + name, None) or is_exposed(self._route, name, None):
