@@ -578,7 +578,7 @@ def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: S
     """The page must not blame the instance, which is responding."""
     view.open()
     view.expect_text("#state", "ready")
-    fake.respond("GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "workers": None})
+    fake.respond("GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "alarms": None})
 
     view.expect_text("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
 
