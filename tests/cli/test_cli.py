@@ -82,7 +82,7 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
         (["drain", "app", "x"], 'use "lb backend drain"'),
         (["rollout", "start", "x.toml"], 'use "lb rollout apply"'),
         (["backend", "undrain", "app", "x"], 'use "lb backend enable"'),
-        (["backend", "add", "app"], "Missing argument 'ADDRESS'"),
+        (["backend", "add", "app"], "Missing argument 'ADDRESS...'"),
         (["status", "--wait", "happy"], '"happy" is not a duration'),
         (["status", "--wait", "ready", "10s"], "as in `--wait 60s`"),
         (["backend", "drain", "app", "x:1", "--wait", "all"], "as in `--wait 60s`"),

@@ -34,6 +34,7 @@ TYPED = {
     **dict.fromkeys(("rollout status", "rollout confirm"), ""),
     **dict.fromkeys(("rollout rollback", "rollout detach", "plugin list", "slow", "tail"), ""),
     "dashboard": "",
+    "notify test": "",
     **{f"backend {name}": BACKEND for name in ("add", "drain", "enable", "remove")},
     "backend set": f"{BACKEND} --weight 2",
     "backend override": f"{BACKEND} up",
@@ -68,7 +69,7 @@ OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
     *("plugin new", "plugin test", "top", "stop", "upgrade", "cluster migrate", "cluster cert"),
     *("cluster bootstrap", "cluster recover", "cluster bump-revision", "cluster replace-cookie-secret"),
-    *("docker", "hash-password"),
+    *("cluster keepalived", "docker", "hash-password"),
 }
 
 

@@ -84,6 +84,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "cluster.secret_file": {"cluster": CLUSTER | {"secret": None}},
     "cluster.tls": {"cluster": CLUSTER | {"tls": PAIR | {"ca": "a.pem"}}},
     "cluster.store_tls": {"cluster": CLUSTER | {"store": "redis://a", "store_tls": PAIR}},
+    **{f"notify.{key}": {"notify": {"url": "http://127.0.0.1:1/"}} for key in ("include", "exclude")},
     "acme.eab_id": {"acme": {"eab_key": "a"}},
     "acme.eab_key": {"acme": {"eab_id": "a"}},
     "acme_dns": {"acme_dns": RFC2136 | {"token": "c2VjcmV0"}},
@@ -208,7 +209,7 @@ def candidates(field: FieldInfo) -> list[Any]:
     names_file = any(isinstance(kind, FileName) for kind in kinds)
     values: list[Any]
     values = (
-        ["", ".", "a", "a.pem", "a.key", "a.headers", "a.env", "é\n", LONG]
+        ["", ".", "a", "a.pem", "a.key", "a.headers", "a.env", "a.url", "é\n", LONG]
         if names_file
         else [*STRINGS, *URL_PATHS]
     )
@@ -330,6 +331,7 @@ def config_runner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConfigRu
     (directory / "a").write_text(SECRET)
     (directory / "a.headers").write_text(f"X-Key: {SECRET}")
     (directory / "a.env").write_text(f"KEY={SECRET}")
+    (directory / "a.url").write_text("http://127.0.0.1:1/")
     with ThreadingHTTPServer(("127.0.0.1", 0), Origin) as origin:
         thread = threading.Thread(target=origin.serve_forever, args=(0.01,))
         thread.start()

@@ -134,7 +134,7 @@ def test_the_sample_is_short_and_its_commented_keys_are_valid(workdir: ConfigDir
     assert len(text.splitlines()) <= 24
     assert loaded.warnings == ()
     assert loaded.config.upstream.keys() == {"app", "app.api"}
-    assert loaded.config.upstream["app"].balance == "least_requests"
+    assert loaded.config.upstream["app"].balance == "auto"
 
 
 def test_the_sample_is_found_in_a_wheel(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -366,7 +366,7 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
 def _has_alarms(data: api.Status) -> bool:
     """Return whether any member has an alarm that needs attention."""
     elsewhere = data["member_problems"] or data["traffic"]["problem_backends"]
-    return bool(elsewhere) or any(each.get("severity") != INFO for each in data["alarms"])
+    return bool(elsewhere) or any(each["severity"] != INFO for each in data["alarms"])
 
 
 def _print_alarms(alarms: list[api.Alarm]) -> None:

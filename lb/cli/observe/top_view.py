@@ -146,7 +146,7 @@ class TopViewState:
             yield Line(failures, "warn")
         for alarm in {each["alarm"]: each for each in overview["alarms"]}.values():  # The screen is small.
             if not alarm["alarm"].startswith(ALARMS_SHOWN_ELSEWHERE):
-                yield Line(alarm["text"], "warn" if alarm.get("severity") == "info" else "bad")
+                yield Line(alarm["text"], "warn" if alarm["severity"] == "info" else "bad")
         for text in overview["member_problems"]:
             yield Line(text, "warn")
 

@@ -49,7 +49,8 @@ RETRY_DELAYS_S = (0.2, 0.5, 1.0, 2.0, 4.0)  # The pause before each retry of a w
 RETRY_TIME_MAX_S = 20.0  # No retry starts later than this after the first attempt has failed.
 # The statuses with which a proxy in front of the admin API reports its own errors, in any format.
 PROXY_STATUSES = (401, 403, 408, 429, 502, 503, 504)
-HARMLESS_POSTS = ("/v1/explain", "/v1/login-links")  # If the response is lost, nothing needs checking.
+# If the response to one of these is lost, nothing needs checking.
+HARMLESS_POSTS = ("/v1/explain", "/v1/login-links", "/v1/notify/test")
 RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 TOKEN_BYTES_MAX = 4096
 
