@@ -102,7 +102,6 @@ def test_one_run_reports_all_errors(workdir: ConfigDir) -> None:
         "15:28 a backend requires address",
         '15:30 unknown key "adress" in a backend',
         f'16:11 "hsah" is not one of {", ".join(POLICIES)}',
-        '16:11 unknown balancer "hsah"',
         '17:15 unknown key "v2" in an upstream',
         '19:13 unknown listener "webb"',
         "20:12 the percentages add up to 90%",

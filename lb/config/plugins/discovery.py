@@ -220,16 +220,16 @@ def validate_plugins_of_invalid_config(tree: Mapping[str, Any], directory: str) 
     except (TypeError, ValidationError):
         return PluginValidationResult(Config())  # It is not known which plugins exist.
     lists: list[tuple[KeyPath, object]] = [(("plugins", "use"), table.get("use", []))]
-    tables = list(_named_tables(tree, (), "listener", "route", "upstream", "site"))
+    tables = list(_named_tables(tree, (), "listener", "route", "site"))
     lists += [
         ((*path, "plugins"), each.get("plugins", []))
         for path, each in tables
         if path[0] in ("listener", "route")
     ]
-    balancers = {
+    balancers = {  # Only a malformed site is still in the tree, and no other check reaches its balancer.
         (*path, "balance"): name
         for path, each in tables
-        if isinstance(name := each.get("balance"), str) and name not in POLICIES
+        if path[0] == "site" and isinstance(name := each.get("balance"), str) and name not in POLICIES
     }
     uses = []
     for key_path, written in lists:
