@@ -38,7 +38,7 @@ PANELS = (
     Panel("slow", "p99", "One of four backends becomes ten times slower"),
     Panel("500", "failed", "One of four backends starts to return 500"),
     Panel("404", "failed", "One of four backends starts to return 404"),
-    # The tuned proxies are ahead in these rows, because they are told the backends' sizes.
+    # Tuned HAProxy is ahead in these rows, because it is told the backends' sizes.
     Panel("stall", "p99", "One of four backends freezes now and then"),
     Panel("sizes", "p99", "The backends have different sizes"),
 )
