@@ -57,7 +57,7 @@ def test_one_log_line_is_written_for_each_attempt_to_reload(daemon: Make, backen
     assert on_disk == f'invalid: {one.path}:14:1: unknown key "wieght" in an upstream' + (
         " (and 1 more: see lb check)"
     )
-    bad, good = [line for line in one.log().splitlines() if "reload" in line]
+    bad, good = [line for line in one.log().splitlines() if ": reload" in line]
     found = on_disk.removeprefix("invalid: ")
     assert bad.endswith(f": reload failed, config unchanged (requested by api): {found}")
     assert ": reloaded (requested by api): generation 2, config snapshot " in good
