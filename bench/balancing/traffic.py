@@ -55,6 +55,8 @@ class BackendConnection(Connection):
         path = self.received.split(b" ", 2)[1]
         if path == b"/health":
             self._respond(200)
+        elif path == b"/":  # Accord's outlier probe, which costs as much as any other request.
+            self._backend.submit(next(each for each in self._requests if each.kind == "work"), self._respond)
         elif (request := self._requests[int(path[1:])]).kind == "stream":
             self.write(HEAD % (200, b"event-stream", len(BODY), MARK))
             self._backend.submit(request, lambda _: self._finish(BODY))
