@@ -143,7 +143,7 @@ def test_a_rollout_shows_no_secret(daemon: Daemon) -> None:
     """Covers rejected and active rollouts. Runs last, since a rollout overrides the files."""
     daemon.write(config(LINES))
     offered = daemon.directory / "new.toml"
-    (number,) = (at for at, line in enumerate(LINES) if "jwt" in line)
+    (number,) = (at for at, line in enumerate(LINES) if 'use = "jwt"' in line)
     mistakes: list[Callable[[str], str]] = [*WRONG.values(), str]
     for mistake in mistakes:
         text = "[admin]\n" + config([*LINES[:number], mistake(LINES[number]), *LINES[number + 1 :]])
