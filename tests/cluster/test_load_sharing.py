@@ -234,6 +234,24 @@ def test_long_request_is_reported_although_no_other_follows() -> None:
     assert a.costs()[0] > 0.8
 
 
+@pytest.mark.parametrize("has_served", [True, False], ids=["after a lull", "after the start"])
+def test_first_request_is_reported_before_it_ends(has_served: bool) -> None:
+    network = Network(2)
+    a, b = network.members
+    for each in (a, b):
+        each.serve()
+    upstream = b.traffic.pop()
+    if not has_served:
+        upstream.words[figures.TYPICAL] = 0.0
+    network.run(WARM_UP_S)
+    assert all(sender == a.number for sender, _, _ in network.sent)
+
+    b.loads[0].start()
+    network.run(3)
+
+    assert a.costs()[0] > 0.6
+
+
 def test_short_requests_are_not_reported() -> None:
     network, _, _ = busy_pair(duration_s=0.005)
 
@@ -288,6 +306,25 @@ def test_large_upstream_does_not_displace_a_small_one() -> None:
     network.run(WARM_UP_S)
 
     assert a.costs()[0] > 0.8
+
+
+@pytest.mark.parametrize(("hosts", "host_size", "size"), [(70, 2, 3), (70, 2, 200), (50, 10, 12)])
+def test_host_names_of_one_upstream_do_not_displace_another(hosts: int, host_size: int, size: int) -> None:
+    network = Network(2)
+    a, b = network.members
+    for each in (a, b):
+        each.serve(size=size, duration_s=3)
+    endpoints = []
+    for number in range(hosts):
+        b.serve("tenant", host_size, host=f"{number}.example")
+        endpoints += b.endpoints["tenant"]
+    b.endpoints["tenant"] = endpoints
+    b.loads[0].start()
+
+    network.run(2 * WARM_UP_S)
+
+    assert a.costs()[0] > 0.8
+    assert len(b.sharer.upstreams) > 40, "the host names get the remaining room"
 
 
 COUNTS = st.dictionaries(st.integers(0, 5), st.integers(0, reports.COUNT_MAX))

@@ -132,7 +132,7 @@ def report_interval_s(shared: Sequence[BusyUpstream], receivers: int) -> float:
     """Return the interval at which this many members get the counts of these upstreams."""
     if not shared:
         return ANNOUNCE_S
-    useful_s = min(INTERVAL_S_MAX, min(each.duration_s for each in shared) / REPORTS_PER_DURATION)
+    useful_s = min(INTERVAL_S_MAX, min(each.duration_s or inf for each in shared) / REPORTS_PER_DURATION)
     counts = sum(len(each.endpoints) for each in shared)
     minimum_s = INTERVAL_MIN_S + len(shared) * UPSTREAM_S + counts * ENDPOINT_S
     return max(minimum_s, useful_s, receivers / REPORTS_PER_S_MAX, receivers * counts / COUNTS_PER_S_MAX)

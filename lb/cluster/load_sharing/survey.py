@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -22,7 +22,7 @@ class BusyUpstream(NamedTuple):
     """An upstream with traffic. Its records stay valid for `record_table.RENEW_S`."""
 
     id: int
-    duration_s: float  # The typical duration of its requests.
+    duration_s: float  # The typical duration of its requests, or 0 until one has succeeded.
     words: Words
     endpoints: Mapping[int, Words]  # By ID.
 
@@ -66,16 +66,8 @@ class Survey:
         self._earlier_activity: dict[str, _Activity] = {}
 
     def busy_upstreams(self, upstreams: Mapping[str, Sequence[Endpoint]], now: float) -> list[BusyUpstream]:
-        """
-        Return as many of the busy upstreams as fit into a report.
-
-        The smallest come first, so that a large one cannot displace the others, and all members choose alike.
-        """
-        pools = [pool for pool in self._visit(upstreams, now) if self._is_busy(pool, now)]
-        pools.sort(key=lambda pool: (len(pool.endpoints), pool.name))
-        del pools[UPSTREAMS_MAX:]
-        while sum(len(pool.endpoints) for pool in pools) > ENDPOINTS_MAX:
-            pools.pop()
+        """Return as many of the busy upstreams as fit into a report."""
+        pools = _fit_into_report([pool for pool in self._visit(upstreams, now) if self._is_busy(pool, now)])
         self._chosen = dict.fromkeys(pool.upstream for pool in pools)
         return [self._describe(pool, now) for pool in pools]
 
@@ -106,21 +98,50 @@ class Survey:
         samples, duration_s = pool.words[figures.SAMPLES], _duration_s(pool.words)
         last = self._activity.get(pool.name) or self._earlier_activity.get(pool.name, _Activity(samples, 0.0))
         busy_until = last.busy_until
-        if samples != last.samples or (now < busy_until and self._describe(pool, now).counts()):
+        is_too_fast = 0 < duration_s < DURATION_MIN_S
+        if samples != last.samples or (not is_too_fast and self._has_requests(pool, now)):
             busy_until = now + IDLE_S + IDLE_DURATIONS * duration_s
         self._activity[pool.name] = _Activity(samples, busy_until)
-        return now < busy_until and duration_s >= DURATION_MIN_S
+        return now < busy_until and not is_too_fast
+
+    def _has_requests(self, pool: _Pool, now: float) -> bool:
+        records = (self._record(pool, each, now) for each in pool.endpoints)
+        return any(words[figures.ACTIVE] >= 1 for words in records if words)
+
+    def _record(self, pool: _Pool, endpoint: Endpoint, now: float) -> Words | None:
+        return self._table.find(figures.endpoint_record_name(pool.name, endpoint.key, endpoint.address), now)
 
     def _describe(self, pool: _Pool, now: float) -> BusyUpstream:
         scopes = [self._machine if _is_local(each.address) else "" for each in pool.endpoints]
         endpoints = {}
         for each, scope in zip(pool.endpoints, scopes, strict=True):
-            if words := self._table.find(
-                figures.endpoint_record_name(pool.name, each.key, each.address), now
-            ):
+            if words := self._record(pool, each, now):
                 endpoints[id_of(f"{scope} {each.key} {each.address}")] = words
         scope = self._machine if all(scopes) else ""
         return BusyUpstream(id_of(f"{scope} {pool.name}"), _duration_s(pool.words), pool.words, endpoints)
+
+
+def _fit_into_report(pools: Sequence[_Pool]) -> list[_Pool]:
+    """
+    Divide the room in a report among the upstreams, in a way that is the same on all members.
+
+    Each limit cuts the upstream that uses the most of it. Neither a large upstream nor one with many host
+    names, which a scoped token can add, can therefore displace the others.
+    """
+    ordered = sorted(pools, key=lambda pool: (len(pool.endpoints), pool.name))
+    places: Counter[str] = Counter()
+    endpoints: Counter[str] = Counter()
+    places_so_far, endpoints_so_far = {}, {}
+    for pool in ordered:
+        places[pool.upstream] += 1
+        endpoints[pool.upstream] += len(pool.endpoints)
+        places_so_far[pool.name] = places[pool.upstream]
+        endpoints_so_far[pool.name] = endpoints[pool.upstream]
+    chosen = sorted(ordered, key=lambda pool: places_so_far[pool.name])[:UPSTREAMS_MAX]
+    chosen.sort(key=lambda pool: endpoints_so_far[pool.name])
+    while sum(len(pool.endpoints) for pool in chosen) > ENDPOINTS_MAX:
+        chosen.pop()
+    return chosen
 
 
 def _duration_s(upstream: Words) -> float:
