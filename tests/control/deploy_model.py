@@ -108,7 +108,8 @@ class Worker:
     def __init__(self, world: World) -> None:
         meters = MetricsWriter(world.stack.enter_context(mmap.mmap(-1, 1 << 20)))
         world.stack.callback(meters.close)
-        self._server = ProxyServer(world.loop, 0, 1, meters, world.rng, world.tables.table)
+        rng = random.Random(world.scenario.seed)  # The draws of a balancer must not change the scenario.
+        self._server = ProxyServer(world.loop, 0, 1, meters, rng, world.tables.table)
         world.stack.callback(self._server.close)
         self._world = world
         self._assembler = SnapshotAssembler()
