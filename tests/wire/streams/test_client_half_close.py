@@ -51,7 +51,7 @@ def test_backend_closing_after_a_half_close_is_not_a_failure() -> None:
                 sock.sendall(GET)
                 until(lambda: proxy.running == 1, "the request")
             until(lambda: proxy.running == 0, "its end")
-        assert proxy.failure_runs() == [0]
+        assert not proxy.reading.refresh().total("lb_backend_errors_total", kind="reset")
         assert len(origin.requests) == 2  # Nothing was retried.
 
 
