@@ -73,11 +73,12 @@ def test_example_configs_are_valid_as_written(
     monkeypatch.setattr(
         "lb.config.sections.listeners.missing_http3_reason", lambda: ""
     )  # The binding is optional.
-    monkeypatch.setattr("socket.gethostname", lambda: "a")  # A member finds itself by this name.
     for kind, text in FENCED.findall(page.read_text()):
         if kind == "toml":
             example = named_there / "lb.toml"
-            example.write_text(text if "[listener." in text or "[site." in text else text + SITE)
+            site = "" if "[listener." in text or "[site." in text else SITE
+            uses_host_name = "[cluster]" in text and "instance" not in tomllib.loads(text)
+            example.write_text(text + site + ('\n[instance]\nname = "a"' if uses_host_name else ""))
             load(str(example), {"DEPLOY_TOKEN": "d" * 32})
             SCHEMA.validate(tomllib.loads(text))
 

@@ -100,7 +100,8 @@ def test_a_grpc_call_that_misses_its_deadline_counts_as_an_error(
     overdue = []
 
     def respond(h2: H2Connection, event: RequestReceived, _: int) -> None:
-        time.sleep(0.1)  # The deadline passes.
+        deadline = time.monotonic() + 0.1
+        until(lambda: time.monotonic() > deadline, "the call's deadline has passed")
         stream = event.stream_id or 0
         if ending == "status":
             headers = [(b":status", b"200"), (b"content-type", b"application/grpc"), (b"grpc-status", b"4")]
