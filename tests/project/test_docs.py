@@ -76,11 +76,21 @@ def test_example_configs_are_valid_as_written(
     for kind, text in FENCED.findall(page.read_text()):
         if kind == "toml":
             example = named_there / "lb.toml"
-            site = "" if "[listener." in text or "[site." in text else SITE
-            uses_host_name = "[cluster]" in text and "instance" not in tomllib.loads(text)
-            example.write_text(text + site + ('\n[instance]\nname = "a"' if uses_host_name else ""))
+            example.write_text(completed(text))
             load(str(example), {"DEPLOY_TOKEN": "d" * 32})
             SCHEMA.validate(tomllib.loads(text))
+
+
+def completed(text: str) -> str:
+    """Add what an example takes from the rest of the reader's config, or from the machine."""
+    tree = tomllib.loads(text)
+    if "[listener." not in text and "[site." not in text:
+        text += SITE
+    elif "site" not in tree and any(each.get("tls") is True for each in tree.get("listener", {}).values()):
+        text += '[site.shop]\nhost = "shop.localhost"\nbackends = "127.0.0.1:8000"\n'
+    if "cluster" in tree and "instance" not in tree:
+        text += '\n[instance]\nname = "a"\n'  # The default is the host name.
+    return text
 
 
 @pytest.fixture(scope="module")
