@@ -94,7 +94,8 @@ class Redirect(Plugin["Redirect.Config"]):
 
     def _search(self, req: Request, pattern: Regex) -> list[str] | None:
         """Return the match and its groups in the path with its parameters, or else in the plain path."""
-        full, plain = req.path_with_params, req.path
+        full = req.path_with_params
+        plain = req.path
         if not (full.startswith(self._start) or plain.startswith(self._start)):
             return None
         return search_path(

@@ -233,7 +233,8 @@ def unlisted_backend_warnings(
     `kept_backend_warnings` reports the backends that came from a file.
     """
     for name, backends in file.upstreams.items():
-        entry, previous = registry.upstreams.get(name), before.upstreams.get(name)
+        entry = registry.upstreams.get(name)
+        previous = before.upstreams.get(name)
         if (
             backends is None
             or entry is None

@@ -92,7 +92,8 @@ class RegexSet:
     __slots__ = ("_match", "_overlaps", "_required", "_sources")
 
     def __init__(self, sources: Sequence[str]) -> None:
-        re2, options = import_module("re2"), _options()
+        re2 = import_module("re2")
+        options = _options()
         options.max_mem += SET_MEMBER_MEMORY_MAX * len(sources)
         combined = re2.Set.SearchSet(options)
         self._sources = sources
@@ -155,7 +156,8 @@ def compile_re2(source: str, *, captures: bool = False, within_lines: bool = Fal
     Raises:
         ValueError: The expression is invalid or too large.
     """
-    re2, options = import_module("re2"), _options()
+    re2 = import_module("re2")
+    options = _options()
     options.never_capture = not captures
     options.never_nl = within_lines
     try:

@@ -108,7 +108,8 @@ def translate(source: str) -> tuple[str, str]:
 
 def required_text(source: str) -> str:
     """Return lower-case text that every ASCII match of a valid expression contains. It may be empty."""
-    runs, depth = [""], 0
+    runs = [""]
+    depth = 0
     for token in _TOKEN.findall(source):
         is_flag = token[0] == "(" and token[-1] == ")"
         if (token == "|" and not depth) or token[:2] in (r"\x", r"\p", r"\P", r"\Q", r"\0"):

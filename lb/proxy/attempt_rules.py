@@ -34,7 +34,9 @@ def pool_key_for(
     upstream: LiveUpstream, endpoint: LiveEndpoint, client: Client, info: ClientInfo, head: RequestHead
 ) -> PoolKey:
     """Return the PROXY header and SNI name that the connection for the outgoing `head` must use."""
-    pool, header, name = endpoint.pool, b"", ""
+    pool = endpoint.pool
+    header = b""
+    name = ""
     if pool.send_proxy:
         header = client.proxy_header(pool.send_proxy, info.forwarded_address)
     if pool.sni_from_host:

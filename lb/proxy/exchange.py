@@ -480,7 +480,9 @@ class Exchange(FilterExchange):
 
     def _start_first_attempt(self, now: float) -> None:
         """Select the endpoint for the first attempt."""
-        upstream, preferred, pinned = self._upstream, self._preferred, self._client.pinned
+        upstream = self._upstream
+        preferred = self._preferred
+        pinned = self._client.pinned
         endpoint = None
         if pinned is not None:
             pinned.switch_to_client(self.client_info.verified_address)
@@ -520,7 +522,8 @@ class Exchange(FilterExchange):
             self.respond(QUEUE_FULL if upstream.dispatcher.is_worth_waiting(entry) else NO_BACKEND)
 
     def _make_queue_entry(self, avoided: Sequence[LiveEndpoint], now: float) -> QueuedRequest:
-        upstream, address = self._upstream, self.client_info.address
+        upstream = self._upstream
+        address = self.client_info.address
         deadline = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
         return QueuedRequest(upstream, self, address, self._key, deadline, self._preferred, avoided)
 
@@ -529,7 +532,9 @@ class Exchange(FilterExchange):
     ) -> bool:
         if not self._upstream.dispatcher.enqueue(entry, now, unreachable):
             return False
-        self._state, self._queue_entry, self._wait_ends_at = _CONNECTING, entry, entry.deadline
+        self._state = _CONNECTING
+        self._queue_entry = entry
+        self._wait_ends_at = entry.deadline
         delays_of(self).queued_at = monotonic()
         return True
 
@@ -785,7 +790,8 @@ class Exchange(FilterExchange):
 
     def _record_outcome(self, endpoint: LiveEndpoint, fault: Fault, cause: str, now: float) -> None:
         """Report the current attempt to outlier detection, and start a probe if that asks for one."""
-        upstream, started = self._upstream, self._attempt_started
+        upstream = self._upstream
+        started = self._attempt_started
         if fault is _SUCCESS:
             upstream.outliers.record_success(upstream, endpoint, started, now)
         elif fault is Fault.BACKEND:
@@ -799,7 +805,8 @@ class Exchange(FilterExchange):
                 self._start_probe(suspicion)
 
     def _start_probe(self, suspicion: Suspicion) -> None:
-        upstream, info = self._upstream, probe_client(self.client_info)
+        upstream = self._upstream
+        info = probe_client(self.client_info)
         client = _background_client(self._client, upstream, info.forwarded_address)
         create = partial(ProbeExchange, self.worker, self._route, upstream, client, info)
         send = partial(_send_probe, create, self.script, suspicion.timeout_s)
@@ -953,7 +960,8 @@ class Exchange(FilterExchange):
 
     def _retry_in_place(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> None:
         """Replace a stale connection at once, and otherwise give the endpoint a moment to recover."""
-        self._state, self._request_sent = _CONNECTING, False
+        self._state = _CONNECTING
+        self._request_sent = False
         if failure is Failure.STALE and self._upstream.dispatcher.places.claim(endpoint):
             self._upstream.count_attempt_start(endpoint)
             self._start_attempt(endpoint, now, fresh=True)
@@ -970,8 +978,11 @@ class Exchange(FilterExchange):
 
         With `may_wait`, the request may also wait for the return of an endpoint that it could not reach.
         """
-        upstream, preferred, tried = self._upstream, self._preferred, [*self._tried, endpoint]
-        is_stale, has_untried = failure is Failure.STALE, upstream.dispatcher.has_usable(tried)
+        upstream = self._upstream
+        preferred = self._preferred
+        tried = [*self._tried, endpoint]
+        is_stale = failure is Failure.STALE
+        has_untried = upstream.dispatcher.has_usable(tried)
         if not is_stale:  # A stale connection is no reason to avoid its backend.
             self._tried = tried
         was_preferred = preferred is not None and preferred.name == endpoint.name
@@ -1275,7 +1286,8 @@ class Exchange(FilterExchange):
             )
         started = self._attempt_started
         if self._is_set_aside:
-            started, self._is_set_aside = NOT_ACTIVE, False
+            started = NOT_ACTIVE
+            self._is_set_aside = False
         elif fault is _SUCCESS and self.effective_status < 400:
             self._upstream.record_success(endpoint, started, seconds or 0.0, now)
         elif fault is not _NEUTRAL:
@@ -1533,14 +1545,19 @@ class ProbeExchange(BackgroundExchange):
 
     def send_to(self, endpoint: LiveEndpoint, on_result: Callable[[str], None]) -> None:
         """Start the request once the attempt that led to it has ended, and so has freed its place."""
-        self.claimed, self.user_name = (), ""
-        self._key, self._preferred, self.excluded = b"", endpoint, ()
-        self._on_result, self._result = on_result, INCONCLUSIVE
+        self.claimed = ()
+        self.user_name = ""
+        self._key = b""
+        self._preferred = endpoint
+        self.excluded = ()
+        self._on_result = on_result
+        self._result = INCONCLUSIVE
         self.worker.probe_aborts[self] = self._abort_probe
         self.worker.loop.call_soon(self.start_background_request)
 
     def _start_first_attempt(self, now: float) -> None:
-        upstream, endpoint = self._upstream, self._preferred
+        upstream = self._upstream
+        endpoint = self._preferred
         if endpoint is None or not upstream.is_in_service(endpoint):
             self.respond(NO_BACKEND)
         elif upstream.dispatcher.places.claim(endpoint):
@@ -1571,7 +1588,8 @@ class ProbeExchange(BackgroundExchange):
         self._on_result(self._result)
 
     def _abort_probe(self) -> None:
-        self._preferred, self._result = None, INCONCLUSIVE  # Any other result would start a further request.
+        self._preferred = None
+        self._result = INCONCLUSIVE  # Any other result would start a further request.
         self.on_client_disconnect("shutdown")
 
 
@@ -1587,7 +1605,8 @@ def _send_probe(
     if script is not None and head.target == b"/":  # Many scripts choose their action by PATH_INFO.
         root = script.root.decode(errors="surrogateescape")
         script = ScriptCall(script.name, script.real, root, script.url, b"", script.env)
-    exchange.script, exchange.response_timeout = script, timeout_s
+    exchange.script = script
+    exchange.response_timeout = timeout_s
     exchange.send_to(endpoint, on_result)
 
 

@@ -276,7 +276,9 @@ def process_usage(pid: int) -> tuple[float, int] | None:
             fields = file.read().rpartition(b")")[2].split()
     except OSError:
         return None
-    user_ticks, system_ticks, pages = int(fields[11]), int(fields[12]), int(fields[21])
+    user_ticks = int(fields[11])
+    system_ticks = int(fields[12])
+    pages = int(fields[21])
     return (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE")
 
 

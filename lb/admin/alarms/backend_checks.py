@@ -21,16 +21,20 @@ def backend_findings(
     instance: ControllerApi, stats: TrafficStats, faults: Mapping[BackendKey, Diagnosis]
 ) -> Iterator[Finding]:
     """Yield the problems of the configured upstreams. This reads the status of every backend."""
-    problems, panics = stats.problem_backends(), stats.figures.totals.sum_by("lb_upstream_panic", "upstream")
+    problems = stats.problem_backends()
+    panics = stats.figures.totals.sum_by("lb_upstream_panic", "upstream")
     for name, upstream in instance.config.upstream.items():
-        reader, backends = StatusReader(instance, name), upstream_entry(instance, name).backends
-        forced, deploy = instance.forced().get(name, {}), instance.store.registry.deploys.get(name)
+        reader = StatusReader(instance, name)
+        backends = upstream_entry(instance, name).backends
+        forced = instance.forced().get(name, {})
+        deploy = instance.store.registry.deploys.get(name)
         starting: set[str] = set()
         if deploy and deploy.stage is DeployStage.WAITING:
             starting = {each.key for each in deploy.settings.select(backends.values())}
         usable = total = 0
         for key, backend in backends.items():
-            subject, status = f"{name}/{key}", reader.status(backend, problems.get((name, key), ""))
+            subject = f"{name}/{key}"
+            status = reader.status(backend, problems.get((name, key), ""))
             usable += status.usable
             total += not status.replaced
             if key in forced:

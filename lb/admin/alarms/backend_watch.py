@@ -132,7 +132,8 @@ class BackendWatch:
         self._previous = sample.as_baseline()
         wanted = {upstream for upstream, _ in (*period.attempts, *self._pools)} | {*self._instance.ejected()}
         self._with_affinity = _upstreams_with_affinity(self._instance.config)
-        pools, faults = {}, {}
+        pools = {}
+        faults = {}
         for upstream in wanted:
             for host, backends in self._active_backends(upstream).items():
                 pool = pools[upstream, host] = self._pools.get((upstream, host)) or _Pool()
@@ -140,7 +141,8 @@ class BackendWatch:
                     {f"{upstream}/{each.key}": (upstream, each.key) for each in backends}, period, elsewhere
                 )
                 faults.update(dict(self._find_faults(upstream, backends, pool, sample.at)))
-        self._pools, self.faults = pools, faults
+        self._pools = pools
+        self.faults = faults
         self.for_peers = {
             each: dict(islice(self._streak_lengths(each), SHARED_STREAKS_MAX)) for each in SYMPTOMS
         }
@@ -160,12 +162,15 @@ class BackendWatch:
         has_ejections = bool(self._instance.ejected().get(upstream))
         if not has_ejections and not any(each.streaks for each in pool.symptoms.values()):
             return
-        reader, failing = StatusReader(self._instance, upstream), pool.symptoms[FAILING]
-        steerable, weights = self._steerable_symptoms(upstream), sum(each.weight for each in backends)
+        reader = StatusReader(self._instance, upstream)
+        failing = pool.symptoms[FAILING]
+        steerable = self._steerable_symptoms(upstream)
+        weights = sum(each.weight for each in backends)
         configured = self._instance.config.upstream.get(upstream)
         balance = configured.balance if configured else ""
         for backend in backends:
-            name, status = f"{upstream}/{backend.key}", reader.status(backend)
+            name = f"{upstream}/{backend.key}"
+            status = reader.status(backend)
             if status.health == Health.UNHEALTHY:  # The health check will also report its recovery.
                 failing.streaks.pop(name, None)
             elif status.ejected:

@@ -66,7 +66,8 @@ def _certificate_findings(certificate: api.Certificate) -> Iterator[Finding]:
     # The path of a managed certificate can differ between members, and the names in a file can change.
     names = [] if certificate["source"] == "file" else certificate["names"]
     subject = names[0] if names else certificate["cert"]
-    text, state = f"certificate {certificate['problem']}", certificate["state"]
+    text = f"certificate {certificate['problem']}"
+    state = certificate["state"]
     if certificate["error"]:
         yield Finding("certificate-error", subject, text)
         text = f"certificate {subject} is {state}"
@@ -153,7 +154,8 @@ def traffic_findings(
 
 def _describe_4xx_spike(history: TrafficHistory, reading: MetricsSnapshot) -> str:
     """Return an alarm text if the 4xx rate is far above normal, as after a route is removed."""
-    before, points = history.previous, tuple(history.points)
+    before = history.previous
+    points = tuple(history.points)
     if before is None:
         return ""
     codes = before.deltas_since(reading, "lb_requests_total", "code")

@@ -61,7 +61,10 @@ class AlarmMonitor:
     def __init__(
         self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory, figures: ClusterFigures
     ) -> None:
-        self._instance, self._recent, self._history, self._figures = instance, recent, history, figures
+        self._instance = instance
+        self._recent = recent
+        self._history = history
+        self._figures = figures
         self._hosts = HostSummarizer(instance)
         self.backends = BackendWatch(instance)
         self.admin_limiters: list[FairLimiter] = []
@@ -123,7 +126,8 @@ class AlarmMonitor:
         if monotonic() - self._compared_at >= COMPARISON_S:
             self._compared_at = monotonic()
             self._of_comparison = await self._compare_instances()
-        cluster, now = self._instance.cluster.status(), monotonic()
+        cluster = self._instance.cluster.status()
+        now = monotonic()
         if with_counters:
             check = partial(self._check_counters, cluster, now)
             self.latest = await compute_from_counters_in_thread(check, self._instance)
@@ -138,7 +142,8 @@ class AlarmMonitor:
 
     def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
         """Return the current alarms, at most `LISTED_MAX` of each name. Call this in a thread."""
-        stats, of_backends = self._recent.stats(reading), self._of_backends
+        stats = self._recent.stats(reading)
+        of_backends = self._of_backends
         upstreams = self._instance.store.registry.upstreams.values()
         if sum(len(each.backends) for each in upstreams) <= FRESH_BACKENDS_MAX:
             of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
@@ -198,7 +203,8 @@ class AlarmMonitor:
 
 
 def _first_of_each_name(alarms: Iterable[ActiveAlarm]) -> list[ActiveAlarm]:
-    counts, listed = Counter[str](), []
+    counts = Counter[str]()
+    listed = []
     for each in alarms:
         counts[each.finding.name] += 1
         if counts[each.finding.name] <= LISTED_MAX:

@@ -72,7 +72,8 @@ class Notifier:
     """The notifications of one instance. Collecting, delivering and saving never wait for each other."""
 
     def __init__(self, instance: ControllerApi, monitor: AlarmMonitor) -> None:
-        self._instance, self._monitor = instance, monitor
+        self._instance = instance
+        self._monitor = monitor
         self._outbox = Outbox()
         self._started = self._asked_at = monotonic()
         self._message: list[Notice] = []  # The notices that are being delivered.
@@ -85,7 +86,9 @@ class Notifier:
     @Operation("POST", "/v1/notify/test", Permission.ADMIN)
     async def send_test(self, request: web.Request) -> JsonResponse[api.NotifyResult]:
         """Send a test message from this instance to its webhook."""
-        settings, name, now = self._instance.config.notify, self._instance.name, wall_time()
+        settings = self._instance.config.notify
+        name = self._instance.name
+        now = wall_time()
         if settings is None:
             hint = "set notify.url in its config file, and run `lb reload`"
             raise ApiProblem("conflict", f"{name} has no webhook, so no message was sent", hint)
@@ -99,10 +102,12 @@ class Notifier:
             self._asked_at = monotonic()
         self._outbox.merge(call.notices)
         if any(self._outbox.was_delivered(each, wall_time()) for each in self._failed):
-            self._failed, self._monitor.delivery_errors = [], {}  # This member may never send again.
+            self._failed = []
+            self._monitor.delivery_errors = {}  # This member may never send again.
         if lost := self._outbox.expire(wall_time()):
             log.warning("notifications that could not be delivered for an hour were dropped: %d", lost)
-        theirs, checked_at = {each.alarm.key: each for each in call.notices}, self._monitor.refreshed_at
+        theirs = {each.alarm.key: each for each in call.notices}
+        checked_at = self._monitor.refreshed_at
         alarms = [
             ReportedAlarm(name, subject, each.finding.detail, each.since, each.should_notify(checked_at))
             for (name, subject), each in self._monitor.latest.items()
@@ -124,8 +129,10 @@ class Notifier:
                 self._message = self._outbox.next_message(monotonic())
 
     async def _collect(self, settings: Notify) -> None:
-        instance, outbox = self._instance, self._outbox
-        names, notices = sorted(settings.alarm_names()), list(outbox.notices.values())
+        instance = self._instance
+        outbox = self._outbox
+        names = sorted(settings.alarm_names())
+        notices = list(outbox.notices.values())
         call = CollectAlarms(instance.name, self._is_leader(), names, notices, outbox.is_stuck)
         replies = await instance.cluster.member.ask_all(call, self.answer_peer(call))
         for each in replies.received.values():
@@ -163,7 +170,8 @@ class Notifier:
     async def _save(self) -> None:
         """Keep the notices on disk, so that a restart neither repeats a start nor omits an end."""
         await self._polled.wait_until(self._is_configured, None)
-        path, files = Path(self._instance.config.instance.data_dir) / OUTBOX_FILE, AtomicFileIo()
+        path = Path(self._instance.config.instance.data_dir) / OUTBOX_FILE
+        files = AtomicFileIo()
         try:
             if data := await asyncio.to_thread(files.read, path):
                 self._outbox.merge(TypeAdapter(list[Notice]).validate_json(data))

@@ -86,7 +86,9 @@ class Outbox:
         self.notices: dict[tuple[str, str], Notice] = {}
         self._absent_since: dict[tuple[str, str], float] = {}
         self._first_added = inf
-        self._last_added = self._not_before = self._throttled_until = -inf
+        self._last_added = -inf
+        self._not_before = -inf
+        self._throttled_until = -inf
         self._failures = 0
         self._sent_at: deque[float] = deque(maxlen=BURST_MESSAGES_MAX)
         self._name_sent_at: dict[tuple[str, str], float] = {}  # By alarm name and state.
@@ -145,11 +147,13 @@ class Outbox:
                 changes.append(replace(notice, state="ended", at=_time_after(notice, wall), is_done=False))
         self.merge(changes)
         if any(each.at >= wall and each.alarm.key in self.notices for each in changes):
-            self._first_added, self._last_added = min(self._first_added, now), now
+            self._first_added = min(self._first_added, now)
+            self._last_added = now
 
     def stand_by(self) -> None:
         """Stop the timers, because another member observes the alarms."""
-        self._absent_since, self._first_added = {}, inf
+        self._absent_since = {}
+        self._first_added = inf
 
     def next_message(self, now: float) -> list[Notice]:
         """Return the notices to send now, if any. Report the result with `on_delivered` or `on_failed`."""

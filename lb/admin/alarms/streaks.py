@@ -118,7 +118,9 @@ class PoolStreaks:
         streak = self.streaks.get(backend)
         if 2 * tally.bad >= tally.total:
             streak = self.streaks.setdefault(backend, Streak(now, now, Tally(), Tally()))
-            streak.own, streak.updated, streak.recovered = streak.own.plus(tally), now, 0
+            streak.own = streak.own.plus(tally)
+            streak.updated = now
+            streak.recovered = 0
             streak.periods += 1
             return Tally()
         if streak is None:

@@ -20,7 +20,8 @@ TIMEOUT_S: Final = 10.0
 
 async def post_message(url: str, body: WebhookBody) -> str:
     """Make one attempt. Return why it failed, or "" if the receiver responded with a 2xx status."""
-    parts, headers = urlsplit(reveal(url)), {"User-Agent": f"accord/{__version__}"}
+    parts = urlsplit(reveal(url))
+    headers = {"User-Agent": f"accord/{__version__}"}
     if parts.username or parts.password:
         # aiohttp would send these in Latin-1, but receivers expect UTF-8 (RFC 7617, section 2.1).
         credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")

@@ -28,7 +28,8 @@ async def explain_script(
 ) -> tuple[dict[str, Any], bool]:
     """Return the explanation with the request's script, and whether a static file may take precedence."""
     mount = Mount(route.mount_path, route.files or Files(""), table.plugins_of(result["listener"], route))
-    received, target = result["path"].encode(), rewritten_path(mount.rules, result["path"]).encode()
+    received = result["path"].encode()
+    target = rewritten_path(mount.rules, result["path"]).encode()
     try:
         async with asyncio.timeout(timeout_s):
             choice = await asyncio.to_thread(_choose, settings, route.files, mount, received, target)

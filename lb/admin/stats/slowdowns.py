@@ -37,7 +37,8 @@ def slow_backends(
         groups[upstream, backend.host if backend else ""][key] = durations
     for (upstream, _), backends in groups.items():
         for key, p50, usual in _much_slower(backends):
-            own, others = format_seconds(p50), format_seconds(usual)
+            own = format_seconds(p50)
+            others = format_seconds(usual)
             yield (upstream, key), f"its median response time is {own}, compared with {others} for others"
 
 

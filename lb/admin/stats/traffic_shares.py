@@ -71,7 +71,8 @@ def compare_shares(pool: Mapping[str, ShareSample], *, follows_load: bool) -> di
     `follows_load` means that the balancer considers load, errors or latency.
     """
     samples = pool.values()
-    weights, total = sum(each.weight for each in samples), sum(each.requests for each in samples)
+    weights = sum(each.weight for each in samples)
+    total = sum(each.requests for each in samples)
     usual_failed = median_low([each.failed / each.requests for each in samples if each.requests] or [0.0])
     usual_s = median_low([each.mean_s for each in samples if each.mean_s is not None] or [0.0])
     shares: dict[str, api.TrafficShare] = {}
@@ -110,7 +111,8 @@ class ShareReader:
     """Computes the shares in the recent part of `figures`. With thousands of backends, use a thread."""
 
     def __init__(self, instance: ControllerApi, figures: Figures) -> None:
-        recent, labels = figures.recent, ("upstream", "backend")
+        recent = figures.recent
+        labels = ("upstream", "backend")
         self._instance = instance
         self._window_start = wall_time() - figures.window_s
         self._responses = recent.sum_by("lb_backend_requests_total", *labels)
@@ -129,8 +131,10 @@ class ShareReader:
         return self._shares[upstream]
 
     def _compute(self, upstream: str) -> dict[str, api.TrafficShare]:
-        registry, settings = self._instance.store.registry, self._instance.config.upstream.get(upstream)
-        entry, deploy = registry.upstreams.get(upstream), registry.deploys.get(upstream)
+        registry = self._instance.store.registry
+        settings = self._instance.config.upstream.get(upstream)
+        entry = registry.upstreams.get(upstream)
+        deploy = registry.deploys.get(upstream)
         if entry is None or settings is None or settings.primary:
             return {}
         statuses = StatusReader(self._instance, upstream)
@@ -158,7 +162,8 @@ class ShareReader:
         return shares
 
     def _traffic(self, labels: tuple[str, str], weight: int) -> ShareSample:
-        errors, durations = self._errors.get(labels, 0), self._durations.get(labels)
+        errors = self._errors.get(labels, 0)
+        durations = self._durations.get(labels)
         return ShareSample(
             weight,
             requests=self._responses.get(labels, 0) + errors,

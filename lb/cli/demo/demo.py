@@ -473,7 +473,8 @@ class DemoSupervisor:
 def share_changes(backends: Sequence[api.Backend], avoided: set[str]) -> Iterator[str]:
     """Describe the backends that enter or leave `avoided`, which this function updates."""
     for backend in backends:
-        name, share = backend["name"] or backend["address"], backend.get("share")
+        name = backend["name"] or backend["address"]
+        share = backend.get("share")
         if share is None or share["actual"] is None:
             continue
         text = f"{share['actual']:.0%} of the recent requests"

@@ -106,7 +106,8 @@ async def serve(letter: str, port: int) -> None:
 
 async def _bind(letter: str, port: int) -> asyncio.Server:
     loop = asyncio.get_running_loop()
-    deadline, slowdown = loop.time() + BIND_TIMEOUT_S, Slowdown()
+    deadline = loop.time() + BIND_TIMEOUT_S
+    slowdown = Slowdown()
     while True:
         try:
             return await loop.create_server(lambda: DemoBackendProtocol(letter, slowdown), "127.0.0.1", port)

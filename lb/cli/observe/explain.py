@@ -211,5 +211,6 @@ def _print_candidate_backends(data: api.Routing) -> None:
     for key, share in {each["backend"]: each.get("share") for each in data["candidates"]}.items():
         if share is not None and share["actual"] is not None:
             reason = share["reason"] and f": {share['reason']}"
-            actual, configured = format_fraction(share["actual"]), format_fraction(share["configured"])
+            actual = format_fraction(share["actual"])
+            configured = format_fraction(share["configured"])
             echo(f"share     {key} received {actual} of recent requests (configured: {configured}){reason}")

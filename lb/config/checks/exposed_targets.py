@@ -52,7 +52,8 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
         or config.uses_fastcgi(route)
         or any(each.use == "rewrite" for each in route.plugins)
     }
-    within_site, across_sites = config.upstream_aliases(), config.upstream_aliases(across_sites=True)
+    within_site = config.upstream_aliases()
+    across_sites = config.upstream_aliases(across_sites=True)
     for name, route in config.route.items():
         if route.site in sites:
             aliases = across_sites if config.uses_fastcgi(route) else within_site
@@ -158,7 +159,8 @@ class _Site:
 
     def _check(self, listener: model.Listener, origin: model.Route, url: str) -> TargetRefusal | None:
         """Route an example URL with the host and the conditions of `origin`, and check its targets."""
-        host, method = (*origin.hosts, "")[0].replace("*", "any"), (*origin.methods, "GET")[0]
+        host = (*origin.hosts, "")[0].replace("*", "any")
+        method = (*origin.methods, "GET")[0]
         given = {key: [pattern.removeprefix("=")] for key, pattern in origin.value_patterns()}
         route = self._router.find(listener.name, host, url, method, lambda key: given.get(key, [])).route
         for guard in self._guards_of(listener, route):

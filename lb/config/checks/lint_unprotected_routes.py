@@ -38,7 +38,8 @@ def find_flat_route_errors(config: Config) -> Iterator[IneffectiveSetting]:
             )
             yield IneffectiveSetting(("route", guard_name), message, "list several paths in each route")
             return
-        guard, route = routes[guard_name], routes[name]
+        guard = routes[guard_name]
+        route = routes[name]
         if config.relays_tcp(route) or not any(_taken_paths(guard_name, guard, name, route)):
             continue
         problem = f"this route takes requests from route.{guard_name}, without"

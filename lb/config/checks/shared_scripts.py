@@ -41,7 +41,8 @@ def find_shared_script_errors(
     for route in running:
         for root in target_roots(route, on_disk=True):
             for file in files[bisect(files, root + "/") : bisect(files, root + "0")]:  # "0" follows "/".
-                script, siblings = file[len(root) :], sites[route.site]
+                script = file[len(root) :]
+                siblings = sites[route.site]
                 rules = [each for each in protected[file].values() if _avoids(route, each, siblings, script)]
                 names = (script, mount_prefix(route.mount_path) + script)
                 is_named = any(is_exposed(route, each, None) for each in names)

@@ -21,7 +21,8 @@ PROBE_ADDRESS_HINT: Final = (
 
 def local_probe_address(config: Config) -> Address | None:
     """Return the address at which any local user can always get /readyz over plain HTTP, or None."""
-    admin, virtual = config.admin, config.cluster.virtual_addresses if config.cluster else ()
+    admin = config.admin
+    virtual = config.cluster.virtual_addresses if config.cluster else ()
     if admin.probe_address is not None:
         probe = parse_listen_address(admin.probe_address)
         if probe.is_wildcard:

@@ -84,7 +84,8 @@ def _search(config: Config, route: Route, list_directory: Callable[[str], _Listi
         Both are URL paths relative to the route's directory.
     """
     top = os.path.realpath(route.files or "")
-    pending, linked = deque([("/", top)]), {top}
+    pending = deque([("/", top)])
+    linked = {top}
     found: list[str] = []
     entries = 0
     while pending:

@@ -120,7 +120,8 @@ def script_directory_warnings(config: Config) -> Iterator[str]:
     for name, route in config.route.items():
         if route.inherits_destination or not config.uses_fastcgi(route):
             continue
-        prefix, script = mount_prefix(route.paths()[0]), route.fallback_script()
+        prefix = mount_prefix(route.paths()[0])
+        script = route.fallback_script()
         fallback = prefix + script
         if script and is_denied(config, route, fallback):
             yield (

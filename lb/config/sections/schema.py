@@ -324,7 +324,8 @@ class Config(Section):
                 first_names("", listener.upstream)
         aliases = {}
         for name, route in self.route.items():
-            own, site = sorted(route.upstream_names()), "" if across_sites else route.site
+            own = sorted(route.upstream_names())
+            site = "" if across_sites else route.site
             if others := {alias for each in own for alias in first_names(site, each)}.difference(own):
                 aliases[name] = tuple(sorted(others))
         return aliases

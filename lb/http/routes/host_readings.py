@@ -41,7 +41,8 @@ def _canonical_ipv6(host: str) -> str:
 
 def _name_readings(host: str) -> list[str]:
     items = percent_decode(host).decode("latin-1").lower().replace(";", ",")
-    first, last = items.split(",", ITEMS_PER_END_MAX), items.rsplit(",", ITEMS_PER_END_MAX)
+    first = items.split(",", ITEMS_PER_END_MAX)
+    last = items.rsplit(",", ITEMS_PER_END_MAX)
     readings = []
     for item in (*first[:ITEMS_PER_END_MAX], *last[-ITEMS_PER_END_MAX:]):
         name = item.partition(":")[0].rstrip(".")[-HOST_LENGTH_MAX:]

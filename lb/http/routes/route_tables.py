@@ -164,7 +164,8 @@ class PathTable:
 
     def may_protect_index_of(self, directory: str) -> bool:
         """Whether a route may protect the index file of a decoded directory that has no final slash."""
-        loose, folded = self._loose, fold_case(directory)
+        loose = self._loose
+        folded = fold_case(directory)
         return loose is not None and (folded in loose._parents or folded.startswith(self._index_starts))
 
     def loose_rules(self, path: str) -> list[RouteConditions]:

@@ -208,7 +208,8 @@ class ScriptHandler:
             if verdict.refusal is None and values.was_queried and has_new_query:
                 # A rewrite can move a part of the path into the query that the script gets.
                 sent = HeaderCookieQueryLookup(head.fields.block, target)
-                request.headers, request.is_query_rewritten = sent.get, True
+                request.headers = sent.get
+                request.is_query_rewritten = True
                 verdict = guards.check_script(request, sent, script, rewritten)
         if not values.was_queried and len(path) + len(rewritten) + len(host or b"") <= 2 * TARGET_CACHED_MAX:
             if len(self._verdicts) >= ENTRIES_MAX:

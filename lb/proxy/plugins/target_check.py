@@ -52,13 +52,17 @@ class RewriteCheck:
         return self._limit(exchange, verdict.rate_limits) if verdict.rate_limits else None
 
     def _verdict_for(self, exchange: FilterExchange) -> Verdict:
-        head, target = exchange.head, exchange.outgoing_head.target
-        host, url, path = head.fields.host, head.target.partition(b"?")[0], target.partition(b"?")[0]
+        head = exchange.head
+        target = exchange.outgoing_head.target
+        host = head.fields.host
+        url = head.target.partition(b"?")[0]
+        path = target.partition(b"?")[0]
         key = (host, head.method, url, path, target == head.target)
         verdict = self._verdicts.get(key)
         if verdict is not None:
             return verdict
-        values, method = HeaderCookieQueryLookup(head.fields.block, target), head.method.decode().upper()
+        values = HeaderCookieQueryLookup(head.fields.block, target)
+        method = head.method.decode().upper()
         with head.work_budget():
             verdict = self._guard.check(
                 normalise_host(host), method, head.target.decode("latin-1"), target.decode("latin-1"), values

@@ -138,7 +138,9 @@ class Relay(SocketOwner):
 
     def start(self, upstream: LiveUpstream, key: bytes, kind: StreamKind, data: bytes) -> None:
         """Connect to a backend. `key` is for hash balancing, and `data` has already been read."""
-        self._upstream, self._key, self._kind = upstream, upstream.stream_key or key, kind
+        self._upstream = upstream
+        self._key = upstream.stream_key or key
+        self._kind = kind
         upstream.active += 1
         self._record.status = CLIENT_CLOSED_STATUS
         self._worker.deadlines.watch(self)
@@ -229,7 +231,8 @@ class Relay(SocketOwner):
             )
 
     def _make_queue_entry(self, avoided: Sequence[LiveEndpoint], now: float) -> QueuedRequest:
-        upstream, address = self._upstream, self._record.client_address
+        upstream = self._upstream
+        address = self._record.client_address
         deadline = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
         return QueuedRequest(upstream, self, address, self._key, deadline, avoided=avoided)
 
@@ -239,7 +242,8 @@ class Relay(SocketOwner):
         """Enter the upstream's queue. Return False if the connection cannot wait."""
         if not self._upstream.dispatcher.enqueue(entry, now, unreachable):
             return False
-        self._queue_entry, self._wait_ends_at = entry, entry.deadline
+        self._queue_entry = entry
+        self._wait_ends_at = entry.deadline
         self.deadline = now + ERROR_POLL_S
         self._finish_if_abandoned()
         return True
@@ -391,7 +395,8 @@ class Relay(SocketOwner):
         upstream = self._upstream
         if failure not in ROUTINE_FAILURES:
             tried = self._tried = [*self._tried, endpoint]
-            other, has_untried = upstream.pick(tried, self._key, now), upstream.dispatcher.has_usable(tried)
+            other = upstream.pick(tried, self._key, now)
+            has_untried = upstream.dispatcher.has_usable(tried)
             if other is None and failure is Failure.REFUSED and not has_untried:
                 other = upstream.pick_ejected_as_fallback(tried)
             if other is not None:
