@@ -30,7 +30,16 @@ Claims = dict[str, Any]
 
 
 class RefusedError(ValueError):
-    """The provider has refused a request, so another attempt would fail too."""
+    """
+    The provider has refused a request, so another attempt would fail too.
+
+    Attributes:
+        code: The field `error` of the response (RFC 6749 5.2), or "" if it has none.
+    """
+
+    def __init__(self, message: str, code: str) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class ClientSettings(NamedTuple):
@@ -69,6 +78,7 @@ class Provider:
         self._http = http
         self._tls: ssl.SSLContext | None = None
         self._discovery = Shared(self._discover)
+        self._prefers_basic_auth = True
         self.endpoints: Endpoints | None = None
 
     def trust(self, ca_file: str) -> None:
@@ -115,22 +125,33 @@ class Provider:
         Call the token endpoint with the client's credentials (RFC 6749 2.3.1).
 
         A provider that offers both methods may refuse Basic authentication from this client, or fail to
-        decode its secret, as Glewlwyd and LemonLDAP::NG do. The credentials are then sent in the form.
+        decode its secret, as Glewlwyd and LemonLDAP::NG do. The other method is then tried, and later
+        logins start with the one that has worked.
         """
+        if not (self._client.client_secret and endpoints.accepts_basic_auth):
+            return await self._post_as_client(endpoints.token, form, use_basic=False)
+        use_basic = self._prefers_basic_auth or not endpoints.accepts_form_auth
+        try:
+            return await self._post_as_client(endpoints.token, form, use_basic=use_basic)
+        except RefusedError as error:
+            if not endpoints.accepts_form_auth or error.code == "invalid_grant":
+                raise
+        tokens = await self._post_as_client(endpoints.token, form, use_basic=not use_basic)
+        self._prefers_basic_auth = not use_basic
+        return tokens
+
+    async def _post_as_client(self, url: str, form: dict[str, str], *, use_basic: bool) -> Claims:
+        """Post a form, with the client's credentials in Basic authentication or else in the form."""
         client = self._client
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        if client.client_secret and endpoints.accepts_basic_auth:
+        if use_basic:
             credentials = f"{quote_plus(client.client_id)}:{quote_plus(client.client_secret)}"
-            basic = {"Authorization": f"Basic {b64encode(credentials.encode()).decode()}"}
-            try:
-                return await self._fetch_json(endpoints.token, headers | basic, urlencode(form))
-            except RefusedError as error:
-                if not endpoints.accepts_form_auth or "invalid_grant" in str(error):
-                    raise
-        form = form | {"client_id": client.client_id}
-        if client.client_secret:
-            form["client_secret"] = client.client_secret
-        return await self._fetch_json(endpoints.token, headers, urlencode(form))
+            headers["Authorization"] = f"Basic {b64encode(credentials.encode()).decode()}"
+        else:
+            form = form | {"client_id": client.client_id}
+            if client.client_secret:
+                form["client_secret"] = client.client_secret
+        return await self._fetch_json(url, headers, urlencode(form))
 
     async def _fetch_userinfo(self, url: str, access_token: object) -> Claims:
         """
@@ -170,11 +191,11 @@ class Provider:
             detail = content[:ERROR_BYTES_MAX].decode("latin-1")
             if secret := client.client_secret:  # Some providers echo the request.
                 detail = detail.replace(secret, "***").replace(quote_plus(secret), "***")
-            error = RefusedError if response.status in REFUSALS else ValueError
-            advice = ""
-            if "invalid_client" in detail:  # RFC 6749 5.2
-                advice = "; check client_id and client_secret" + ("" if secret else ", which is empty")
-            raise error(f"{url} returned status {response.status}: {detail[:200]}{advice}")
+            code = _error_code(content)
+            message = f"{url} returned status {response.status}: {detail[:200]}"
+            if code == "invalid_client":
+                message += "; check client_id and client_secret" + ("" if secret else ", which is empty")
+            raise RefusedError(message, code) if response.status in REFUSALS else ValueError(message)
         is_signed = response.content_type == "application/jwt"  # UserInfo may be (OIDC Core 5.3.2).
         found = _read_jwt(content.decode("latin-1")) if is_signed else _read_json(content)
         if not isinstance(found, dict):
@@ -257,6 +278,15 @@ def _read_jwt(token: str) -> Any:
     """Return the payload of a signed token, or None if it is not one. May raise ValueError."""
     parts = token.split(".")
     return _read_json(decode_base64(parts[1])) if len(parts) == 3 else None
+
+
+def _error_code(content: bytes) -> str:
+    """Return the field `error` of an error response (RFC 6749 5.2), or "" if it has none."""
+    try:
+        found = _read_json(content)
+    except ValueError:
+        return ""
+    return str(found.get("error", "")) if isinstance(found, dict) else ""
 
 
 def _read_json(text: bytes) -> Any:

@@ -41,7 +41,8 @@ class Provider:
         self.about: dict[str, Any] = {}
         self.url = ""
         self.up = True
-        self.refuses_basic_auth = False
+        self.refused_method = ""  # "basic" or "form"
+        self.used_methods: list[str] = []  # How the client has authenticated in each token request.
         self.id_token = ""  # The last one that it has issued.
         self.codes: dict[str, dict[str, str]] = {}
         self.lies: tuple[int, bytes] | None = None  # Overrides the token response.
@@ -79,14 +80,16 @@ class Provider:
         return await self._issue_tokens(request)
 
     async def _issue_tokens(self, request: web.Request) -> web.StreamResponse:
+        method = "basic" if "Authorization" in request.headers else "form"
+        self.used_methods.append(method)
+        if method == self.refused_method:
+            return web.json_response({"error": "invalid_client"}, status=401)
         if self.lies is not None:
             return web.Response(status=self.lies[0], body=self.lies[1])
         form = await request.post()
-        if "Authorization" in request.headers:
+        if method == "basic":
             both = base64.b64decode(request.headers["Authorization"].removeprefix("Basic "))
             assert both == b"shop:s%2B+cret"
-            if self.refuses_basic_auth:
-                return web.json_response({"error": "invalid_client"}, status=401)
         else:
             assert (form["client_id"], form["client_secret"]) == ("shop", "s+ cret")
         asked = self.codes.pop(str(form["code"]), None)

@@ -143,10 +143,40 @@ async def test_refused_credentials_are_sent_in_the_form_if_that_is_offered(
     other_method: str, status: int
 ) -> None:
     provider = Provider()
-    provider.refuses_basic_auth = True
+    provider.refused_method = "basic"
     provider.about = {"token_endpoint_auth_methods_supported": ["client_secret_basic", other_method]}
     async with browsing(provider) as browser:
         assert (await browser.log_in(provider)).received.status == status
+
+
+async def test_a_login_starts_with_the_authentication_method_that_last_worked() -> None:
+    provider = Provider()
+    provider.about = {"token_endpoint_auth_methods_supported": ["client_secret_basic", "client_secret_post"]}
+    logins = [("basic", ["basic", "form"]), ("basic", ["form"]), ("form", ["form", "basic"]), ("", ["basic"])]
+    async with browsing(provider) as browser:
+        for refused, expected in logins:
+            provider.refused_method = refused
+            provider.used_methods.clear()
+            assert (await Browser(browser.plugin).log_in(provider)).received.status == 302
+            assert provider.used_methods == expected
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (b'{"error_description": "%b", "error": "invalid_grant"}' % (b"a" * 300), ["basic"]),
+        (b'{"error": "invalid_client", "error_description": "not invalid_grant"}', ["basic", "form"]),
+        (b"Forbidden", ["basic", "form"]),
+    ],
+    ids=["long description", "other code", "no JSON"],
+)
+async def test_only_a_refused_code_is_not_sent_again(error: bytes, expected: list[str]) -> None:
+    provider = Provider()
+    provider.about = {"token_endpoint_auth_methods_supported": ["client_secret_basic", "client_secret_post"]}
+    provider.lies = 400, error
+    async with browsing(provider) as browser:
+        assert (await browser.log_in(provider)).received.status == 502
+    assert provider.used_methods == expected
 
 
 async def test_a_login_in_another_tab_does_not_invalidate_the_first() -> None:
