@@ -12,6 +12,7 @@ from lb.config.files import htaccess
 from lb.config.load import LoadedConfig, load
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.validation.privileged_settings import find_settings_requiring_token
+from lb.control import parser_process
 from lb.ipc.worker_config import build_fastcgi
 from lb.model import FastCgi
 
@@ -169,6 +170,21 @@ def test_check_says_if_the_search_for_htaccess_files_is_incomplete(
 
     assert "stopped in /uploads/" in warning
     assert not load_text(tmp_path, PHP + 'ignore_htaccess = "/uploads/"').warnings
+
+
+def test_only_a_reload_has_a_time_limit_for_the_search_for_htaccess_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(parser_process, "SEARCH_MAX_S", 0.0)
+    write_tree(tmp_path, {"private/.htaccess": "Deny from all"})
+
+    checked = load_text(tmp_path, PHP + PHP.replace("blog", "shop").replace("*", "shop.test"))
+    reloaded = parser_process.parse(parser_process.ParseRequest(str(tmp_path / "lb.toml")))
+
+    assert ["/private/.htaccess" in each for each in checked.warnings] == [True, True]
+    assert isinstance(reloaded, parser_process.ConfigValid)
+    [warning] = reloaded.loaded["warnings"]
+    assert "stopped after 0 s" in warning
 
 
 @pytest.mark.parametrize(

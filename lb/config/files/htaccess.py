@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import islice
+from time import monotonic
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -39,17 +40,22 @@ class _Listing(NamedTuple):
     """What the search needs to know about one directory."""
 
     entries: int
-    subdirectories: list[str]
+    subdirectories: list[os.DirEntry[str]]
     has_rules: bool
 
 
-def htaccess_warnings(config: Config) -> Iterator[str]:
-    """Name each `.htaccess` file with rules that `deny` does not replace, unless it is acknowledged."""
+def htaccess_warnings(config: Config, limit_s: float) -> Iterator[str]:
+    """
+    Name each `.htaccess` file with rules that `deny` does not replace, unless it is acknowledged.
+
+    After `limit_s` seconds, the search ends with a warning that it is incomplete.
+    """
+    deadline = monotonic() + limit_s
     list_directory = cache(_list_directory)  # Many sites can serve the same directory.
     for name, route in config.route.items():
         if route.files is None or route.internal or "files" in route.inherited:
             continue
-        found, unsearched = _search(config, route, list_directory)
+        found, unsearched = _search(config, route, list_directory, deadline)
         if found:
             yield (
                 f"{route.key_path(name)}.files: Accord does not apply the access or rewrite rules in"
@@ -57,6 +63,13 @@ def htaccess_warnings(config: Config) -> Iterator[str]:
                 " files that these rules protect; repeat the rules with deny or a route, and then add to"
                 f" ignore_htaccess: [{', '.join(map(quote_value, found))}]"
             )
+        if unsearched and monotonic() >= deadline:
+            yield (
+                f"{route.key_path(name)}.files: the search for {HTACCESS} files stopped after {limit_s:g} s,"
+                " so Accord may ignore rules here and in later routes without a warning; run `lb check`,"
+                " which has no time limit, and list the directories that you have checked in ignore_htaccess"
+            )
+            return
         if unsearched:
             yield (
                 f"{route.key_path(name)}.files: the search for {HTACCESS} files stopped in {unsearched} after"
@@ -75,12 +88,14 @@ def _is_acknowledged(route: Route, path: str) -> bool:
     return any(path_matches(pattern, path) for pattern in route.ignore_htaccess)
 
 
-def _search(config: Config, route: Route, list_directory: Callable[[str], _Listing]) -> tuple[list[str], str]:
+def _search(
+    config: Config, route: Route, list_directory: Callable[[str], _Listing], deadline: float
+) -> tuple[list[str], str]:
     """
     Search the directories that a route serves, breadth first.
 
     Returns:
-        The unacknowledged files with rules, and the directory in which the search reached its limit, or "".
+        The unacknowledged files with rules, and the directory in which the search reached a limit, or "".
         Both are URL paths relative to the route's directory.
     """
     top = os.path.realpath(route.files or "")
@@ -99,19 +114,19 @@ def _search(config: Config, route: Route, list_directory: Callable[[str], _Listi
                 continue
             found.append(url + HTACCESS)
         entries += listing.entries
-        if entries > SEARCHED_ENTRIES_MAX:
+        if entries > SEARCHED_ENTRIES_MAX or monotonic() >= deadline:
             return found, url
-        for name in listing.subdirectories:
-            child = os.path.join(real, name)
-            if is_hidden(directory[1:] + name + "/", route.allow_dotfiles):
+        for entry in listing.subdirectories:
+            child = entry.path
+            if is_hidden(directory[1:] + entry.name + "/", route.allow_dotfiles):
                 continue
-            if os.path.islink(child):
+            if entry.is_symlink():
                 child = os.path.realpath(child)
                 # A target inside the route's directory is searched under its own name.
                 if not route.external_symlinks or child in linked or child.startswith(top + "/"):
                     continue
                 linked.add(child)
-            pending.append((f"{directory}{name}/", child))
+            pending.append((f"{directory}{entry.name}/", child))
     return found, ""
 
 
@@ -122,7 +137,8 @@ def _list_directory(path: str) -> _Listing:
             entries = list(islice(found, SEARCHED_ENTRIES_MAX + 1))
     except OSError:  # `unreadable_file_warnings` reports this.
         return _Listing(0, [], has_rules)
-    return _Listing(len(entries), sorted(each.name for each in entries if _is_directory(each)), has_rules)
+    subdirectories = sorted(filter(_is_directory, entries), key=lambda each: each.name)
+    return _Listing(len(entries), subdirectories, has_rules)
 
 
 def _is_directory(entry: os.DirEntry[str]) -> bool:
