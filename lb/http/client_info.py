@@ -136,7 +136,8 @@ class ClientInfo:
         self.real_ip = b"" if address == UNIX else b"\r\nX-Real-IP: " + address.encode()
         self.host: bytes | None = None
         self.request_id: bytes | None = None
-        self.trusted = self.is_unreported = False
+        self.trusted = False
+        self.is_unreported = False
         self.trusted_headers = _NO_HEADERS
 
     @property

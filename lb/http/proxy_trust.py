@@ -93,7 +93,9 @@ class ProxyTrust:
         info = ClientInfo(address, b", ".join(chain), scheme, peer.certificate, peer.tls_version)
         if not is_known:
             info.mark_address_unknown()
-        info.trusted, info.trusted_headers = True, headers
+        info.trusted = True
+        info.trusted_headers = headers
+        info.is_unreported = peer.is_unreported
         if b"x-forwarded-host" in headers:
             host = _outermost_value(block, b"x-forwarded-host", proxies)
             info.host = host if _HOST.fullmatch(host) else None

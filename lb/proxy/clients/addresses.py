@@ -7,6 +7,7 @@ import socket
 from typing import Final
 
 from lb.http.client_info import ClientInfo, direct_client
+from lb.model import Listener
 from lb.net.ip import UNIX, normalise_peer_ip
 from lb.net.proxy_protocol import ProxyAddresses, TlsDetails, encode_proxy_header
 from lb.proxy.sockets.tls import TlsTransport
@@ -38,18 +39,18 @@ def socket_addresses(transport: asyncio.Transport) -> ProxyAddresses | None:
     return ProxyAddresses((normalise_peer_ip(peer[0]), peer[1]), (normalise_peer_ip(local[0]), local[1]))
 
 
+def is_client_unreported(listener: Listener, addresses: ProxyAddresses | None) -> bool:
+    """Whether a connection began with a PROXY header that had no address, such as `LOCAL`."""
+    return listener.proxy_protocol and addresses is None
+
+
 def build_client_info(
     transport: asyncio.Transport,
+    listener: Listener,
     addresses: ProxyAddresses | None,
     tls: TlsTransport | None,
-    *,
-    has_header: bool,
 ) -> ClientInfo:
-    """
-    Return the client's address, scheme and certificate.
-
-    `has_header` says that the connection began with a PROXY header. `addresses` holds any addresses in it.
-    """
+    """Return the client's address, scheme and certificate. `addresses` are those of any PROXY header."""
     address = peer_address(transport) if addresses is None else addresses.source[0]
     if tls is not None:
         info = direct_client(address, b"https", tls.client_certificate, tls.version)
@@ -58,7 +59,7 @@ def build_client_info(
         # used. Assume that a plaintext connection to port 443 had its TLS terminated by that proxy.
         tls_terminated = addresses is not None and (addresses.tls or addresses.target[1] == HTTPS_PORT)
         info = direct_client(address, b"https" if tls_terminated else b"http")
-    info.is_unreported = has_header and addresses is None
+    info.is_unreported = is_client_unreported(listener, addresses)
     return info
 
 

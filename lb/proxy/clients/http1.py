@@ -293,9 +293,7 @@ class ClientConnection(Client):
         if self._phase is _CLOSED:  # `kill` was called first.
             transport.abort()
             return
-        self.info = build_client_info(
-            transport, self.proxy_addresses, tls, has_header=self.listener.proxy_protocol
-        )
+        self.info = build_client_info(transport, self.listener, self.proxy_addresses, tls)
         if self._server.should_drop_blocked(self):
             self.kill(BLOCKED)
             return

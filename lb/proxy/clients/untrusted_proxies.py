@@ -63,6 +63,8 @@ class UntrustedProxyDetector:
         if not client.verified_address:
             meters = self._meters
             meters.view[meters.counter("lb_unknown_client_requests_total", listener=listener)] += 1
+        if client.is_unreported:  # `trusted_headers` does not apply, so the advice below would not help.
+            return
         for line in removed.split(b"\r\n"):
             name = line.partition(b":")[0].lower()
             # Each name has its own interval, so that a visitor cannot hide the one that the proxy sends.

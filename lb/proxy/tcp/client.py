@@ -28,7 +28,7 @@ from lb.net.ip import UNIX
 from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses, encode_proxy_header
 from lb.proxy.backends.upstream import LiveUpstream
-from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_proxy_header, peer_address
+from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_proxy_header, is_client_unreported, peer_address
 from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.connection_limits import EVICTED, ConnectionCounters
 from lb.proxy.clients.http1 import ClientConnection
@@ -152,7 +152,7 @@ class TcpConnection:
         """Return the PROXY header that reports the client to a backend, or b"" if `version` is ""."""
         if not version:
             return b""
-        if self.listener.proxy_protocol and self.proxy_addresses is None:
+        if is_client_unreported(self.listener, self.proxy_addresses):
             # The backend may trust the proxy's address, so that must not stand in for the client's.
             return encode_proxy_header(version, None)
         return build_proxy_header(self.transport, self.proxy_addresses, version, self._peer, self._name)

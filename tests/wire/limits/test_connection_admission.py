@@ -116,7 +116,9 @@ def test_proxy_header_without_an_address_uses_the_peer_address(header: bytes) ->
 
 
 @pytest.mark.parametrize("header", [b"PROXY UNKNOWN\r\n", LOCAL])
-def test_proxy_header_without_an_address_does_not_make_a_visitor_trusted(header: bytes) -> None:
+def test_proxy_header_without_an_address_does_not_make_a_visitor_trusted(
+    header: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     """A TCP proxy sends such a header for a client without an IP address, and relays all that it sends."""
     forged = b"\r\nX-Forwarded-For: 203.0.113.9\r\nX-Forwarded-Proto: https\r\nRemote-User: mallory\r\n\r\n"
     with serving(replace(PROXIED, trusted_headers=("remote-user",))) as (proxy, origin):
@@ -126,6 +128,7 @@ def test_proxy_header_without_an_address_does_not_make_a_visitor_trusted(header:
     assert b"\r\nX-Forwarded-For: 0.0.0.0, 127.0.0.1\r\n" in request
     assert b"\r\nX-Forwarded-Proto: http\r\n" in request
     assert b"mallory" not in request
+    assert "trusted_headers" not in caplog.text, "the key already lists the header"
 
 
 @pytest.mark.parametrize(
