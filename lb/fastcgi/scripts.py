@@ -97,9 +97,7 @@ class ScriptFinder:
                 break
             name, info = _split_at_script(rest, len(rest) - len(info))
         if self._files is None or rest == "*" or "%2F" in rest:
-            if not self._fallback:
-                return ScriptChoice(ScriptAction.SERVE, None)
-            return ScriptChoice(ScriptAction.RUN, self._fallback_call(prefix, rest, root, locate))
+            return _file_or_fallback("", self._fallback_call(prefix, rest, root, locate))
         return self._find_file_or_index(prefix, rest, root, locate)
 
     def first_directory(self, rest: str) -> str:
@@ -119,27 +117,24 @@ class ScriptFinder:
         name, info = _split_at_script(rest, 0)
         if name:
             return self._call(prefix, name, name, root, info)
-        if not self._fallback:
-            index = f"{_decode(rest).rstrip('/')}/{PHP_INDEX}"[1:]
-            return self._call(prefix, index, index, root, "")
-        return self._fallback_call(prefix, rest, root, lambda _: "")
+        fallback = self._fallback_call(prefix, rest, root, lambda _: "")
+        if fallback is not None:
+            return fallback
+        index = f"{_decode(rest).rstrip('/')}/{PHP_INDEX}"[1:]
+        return self._call(prefix, index, index, root, "")
 
     def _find_file_or_index(self, prefix: str, rest: str, root: str, locate: Locate) -> ScriptChoice:
         name = _decode(rest[1:])
         real = locate(name) if name else "/"
-        is_static = bool(real)
         if real.endswith("/"):
             directory = name.rstrip("/") + "/" if name else ""
             index = locate(directory + PHP_INDEX)
             if self._may_run(directory + PHP_INDEX, index):
                 action = ScriptAction.RUN if rest.endswith("/") else ScriptAction.ADD_SLASH
                 return ScriptChoice(action, self._call(prefix, directory + PHP_INDEX, index, root, ""))
-            is_static = bool(locate(directory + INDEX))
-        if not self._fallback:
-            return ScriptChoice(ScriptAction.SERVE, None)
-        fallback = self._fallback_call(prefix, rest, root, locate)
-        is_static = is_static and real != fallback.real  # A program is not a download either.
-        return ScriptChoice(ScriptAction.SERVE if is_static else ScriptAction.RUN, fallback)
+            if not locate(directory + INDEX):
+                real = ""
+        return _file_or_fallback(real, self._fallback_call(prefix, rest, root, locate))
 
     def _may_run(self, name: str, real: str) -> bool:
         """Whether a client may name this script. `real` is the result of `Locate`."""
@@ -168,13 +163,23 @@ class ScriptFinder:
         url = percent_decode(prefix) + b"/" + name.encode(errors="surrogateescape")
         return ScriptCall(name, real or name, root, url, percent_decode(info), self._env)
 
-    def _fallback_call(self, prefix: str, rest: str, root: str, locate: Locate) -> ScriptCall:
+    def _fallback_call(self, prefix: str, rest: str, root: str, locate: Locate) -> ScriptCall | None:
+        """Return the call of the fallback script, or None if the route has no such script."""
         name = self._fallback
+        if not name:
+            return None
         real = name if self._files is None else locate(name) or name
         if name.endswith(_PHP):
             return self._call(self._mount.prefix, name, real, root, "")
         info = b"" if rest == "*" else percent_decode(rest)
         return ScriptCall(name, real, root, percent_decode(prefix), info, self._env)
+
+
+def _file_or_fallback(real: str, fallback: ScriptCall | None) -> ScriptChoice:
+    """Choose between the fallback script and a static file. `real` is the file's result of `Locate`."""
+    if fallback is not None and (not real or real == fallback.real):  # A program is not a download.
+        return ScriptChoice(ScriptAction.RUN, fallback)
+    return ScriptChoice(ScriptAction.SERVE, fallback)
 
 
 def _split_at_script(path: str, start: int) -> tuple[str, str]:

@@ -209,7 +209,7 @@ def _check_or_reopen(fd: int, check: Callable[[int], None], reopen: Callable[[],
             refused.callback(os.close, fd)
             try:
                 check(fd)
-            except PermissionError as refusal:
+            except (PermissionError, FileNotFoundError) as refusal:
                 if attempts == OPEN_ATTEMPTS_MAX or not fd_path(fd).endswith(_DELETED):
                     raise
                 try:
@@ -266,29 +266,30 @@ def open_beneath(
         IsADirectoryError: The name refers to a directory.
         PermissionError: The file is unreadable, or `public` is set and it is not world-readable.
     """
-    for _ in range(OPEN_ATTEMPTS_MAX):
+    root_path = ""
+
+    def open_file() -> int:
+        nonlocal root_path  # A deploy may also replace the directory between two attempts.
         root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
         try:
             root_path = fd_path(root)
-            fd = os.open(name, os.O_RDONLY | _NONBLOCK_FLAGS, dir_fd=root)
+            return os.open(name, os.O_RDONLY | _NONBLOCK_FLAGS, dir_fd=root)
         finally:
             os.close(root)
-        try:
-            real_path = fd_path(fd)
-            if not real_path.endswith(_DELETED) or os.fstat(fd).st_nlink:
-                _check_servable(fd, real_path, "/" if links else root_path, private)
-                if public:
-                    check_world_readable(fd)
-                return fd
-        except OSError:
-            os.close(fd)
-            raise
-        os.close(fd)
-    raise FileNotFoundError(errno.ENOENT, "the file has been deleted or has no path")
+
+    def check(fd: int) -> None:
+        _check_servable(fd, "/" if links else root_path, private)
+        if public:
+            check_world_readable(fd)
+
+    return _check_or_reopen(open_file(), check, open_file)
 
 
-def _check_servable(fd: int, real_path: str, root_path: str, private: Sequence[str]) -> None:
+def _check_servable(fd: int, root_path: str, private: Sequence[str]) -> None:
+    real_path = fd_path(fd)
     info = os.fstat(fd)
+    if real_path.endswith(_DELETED) and not info.st_nlink:
+        raise FileNotFoundError(errno.ENOENT, "the file has been deleted or has no path")
     if not _is_within(real_path, root_path) or _matches_private_paths(
         real_path, (info.st_dev, info.st_ino), private
     ):

@@ -94,3 +94,25 @@ def test_a_file_that_is_replaced_during_its_check_is_opened_and_checked_again(
             protected.check_path(str(path))
 
     assert path.is_symlink()
+
+
+def test_a_served_file_whose_release_is_replaced_during_its_check_comes_from_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for link, release in ("current", "old"), ("next", "new"):
+        (tmp_path / release).mkdir()
+        (tmp_path / release / "page").write_text(release)
+        (tmp_path / link).symlink_to(release)
+    original = os.open
+
+    def open_and_deploy(name: Any, *arguments: Any, **options: Any) -> int:
+        fd = original(name, *arguments, **options)
+        if name == "page" and (tmp_path / "next").is_symlink():
+            (tmp_path / "next").rename(tmp_path / "current")
+            (tmp_path / "old/page").unlink()
+        return fd
+
+    monkeypatch.setattr(os, "open", open_and_deploy)
+
+    with open(open_beneath(str(tmp_path / "current"), "page")) as file:
+        assert file.read() == "new"

@@ -156,12 +156,17 @@ def _web_root_below(directory: str, script: str) -> str | None:
 def is_denied(config: Config, route: Route, url: str) -> bool:
     """Whether the route's site, or a route for the same hosts, refuses every request for a path."""
     return any(
-        other.responds_with_error()
-        and (other.site, other.host) == (route.site, route.host)
-        and not (other.method or other.header or other.cookie or other.query)
-        and any(path_matches(each, url) for each in other.path if each != "/")
-        for other in config.route.values()
+        other.responds_with_error() and not (other.method or other.header or other.cookie or other.query)
+        for other in _routes_naming(config, route, url)
     )
+
+
+def _routes_naming(config: Config, route: Route, url: str) -> Iterator[Route]:
+    """Yield the routes of the same site or hosts as `route` that match a path, other than through "/"."""
+    for other in config.route.values():
+        is_sibling = (other.site, other.host) == (route.site, route.host)
+        if is_sibling and any(path_matches(each, url) for each in other.path if each != "/"):
+            yield other
 
 
 def _links_to_outside_directories(directory: str) -> list[str]:
@@ -182,11 +187,7 @@ def _links_to_outside_directories(directory: str) -> list[str]:
 def _has_own_destination(config: Config, route: Route, url: str) -> bool:
     """Whether another route of the same site or hosts serves or refuses a path."""
     return any(
-        other is not route
-        and not other.inherits_destination
-        and (other.site, other.host) == (route.site, route.host)
-        and any(path_matches(each, url) for each in other.path if each != "/")
-        for other in config.route.values()
+        other is not route and not other.inherits_destination for other in _routes_naming(config, route, url)
     )
 
 

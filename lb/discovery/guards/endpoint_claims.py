@@ -193,8 +193,9 @@ def upstream_exposures(config: Config, in_maintenance: Collection[str]) -> dict[
 
 
 def _refuses_requests(route: Route) -> bool:
-    is_denied = route.respond is not None and route.respond.status >= 400
-    return is_denied or route.client_auth == "require" or bool(access_control(route.plugins))
+    return (
+        route.responds_with_error() or route.client_auth == "require" or bool(access_control(route.plugins))
+    )
 
 
 def _site_or_hosts(route: Route) -> Sequence[str]:
