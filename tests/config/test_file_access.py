@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
 
+PHP_GUIDE = Path(__file__).parents[2] / "docs/guides/php.md"
 OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'
 STATIC = '[site.shop]\nhost = "shop.test"\ntls = false\nfiles = "www"\n'
 PHP = STATIC + 'backends = "127.0.0.1:9000"\nprotocol = "fastcgi"\n'
@@ -140,3 +143,18 @@ def test_a_rate_limit_is_applied_once_and_refuses_no_path(
     for url in limited + free:
         outcome = site.request(url)
         assert (outcome.refusal, outcome.rate_limits) == (None, ["route.shop.a"] * (url in limited)), url
+
+
+@pytest.mark.parametrize("has_webhook", [True, False])
+def test_the_guides_recipe_for_a_whole_php_site_opens_no_page(workdir: ConfigDir, has_webhook: bool) -> None:
+    section = PHP_GUIDE.read_text().partition("## Require a login for a whole site")[2]
+    recipe = section.split("```")[1].removeprefix("toml").replace("/srv/intranet", "www")
+    recipe = recipe.replace('"intranet.example.com"', '"shop.test"\ntls = false')
+    workdir.write(f"alice:$2y$05${'.' * 53}\n", "intranet.htpasswd")
+    workdir.write("", "www/assets/a.css")
+    scripts = ["index.php", "webhook.php"] if has_webhook else ["index.php"]
+
+    site = GuardedSite(workdir, recipe, {name: name for name in scripts})
+
+    assert site.request("/assets/missing.css").route.upstream is None
+    assert (site.request("/webhook.php").refusal is None) == has_webhook

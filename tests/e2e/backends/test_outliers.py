@@ -138,3 +138,16 @@ def test_failures_of_all_workers_add_up(backends: list[Backend], daemon: Make) -
     until(lambda: one.ask().status and (bad.requests >= 50 or ejected(one, bad.address)), "enough failures")
 
     assert until(lambda: ejected(one, bad.address), "the ejection")
+
+
+def test_ejection_outlives_an_upgrade(backends: list[Backend], daemon: Make) -> None:
+    bad, good = backends
+    one = daemon(config_of(backends, rule("1h"))).start()
+    bad.status = BUSY
+    until(lambda: one.ask().status and ejected(one, bad.address), "the ejection")
+
+    one.send(signal.SIGUSR2)
+    one.wait_upgraded()
+
+    assert ejected(one, bad.address)
+    assert {one.ask().text for _ in range(10)} == {good.name}

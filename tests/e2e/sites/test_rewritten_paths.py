@@ -7,7 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from e2e.conftest import Make
 from harness.daemons.daemon import Backend, Daemon, until
+from harness.daemons.programs import lb
 
 CONFIG = """
 [listener.web]
@@ -106,3 +108,21 @@ def test_a_rewritten_request_counts_towards_the_rate_limit_of_its_target(site: D
     urls = ["/login", "/v2/login", "/en/login", "/login", "/en/news"]
 
     assert [site.ask(each, fields={"Host": "shop.test"}).status for each in urls] == [200, 200, 429, 429, 200]
+
+
+def test_a_cached_target_is_public_only_where_and_while_it_is_exposed(daemon: Make) -> None:
+    def status(path: str) -> int:
+        return one.ask(path, fields={"Host": "shop.test"}).status
+
+    with contextlib.closing(Backend("app")) as backend:
+        config = CONFIG.replace("BACKEND", backend.address).replace('"assets"', '"."')
+        config = config.replace("cache = true", 'cache.default_ttl = "1h"')
+        one = daemon(config, workers=1).start()
+        assert [status("/help/news"), status("/help/news")] == [200, 200]
+        assert backend.requests == 1
+        assert [status("/admin/help/news"), status("/en/admin/help/news")] == [403, 403]
+
+        one.write(config.replace('exposes = "/admin/help/", ', ""))
+        assert lb(one, "reload").status == 0
+
+        assert status("/help/news") == 403
