@@ -101,10 +101,8 @@ class Auto(Balancer[C]):
         if now >= self._random_until:
             self._random_until = self._entries[0].load.upstream.words[RANDOM_UNTIL]
         is_ordered = now >= self._random_until
-        due = self._random_turn()
-        if is_ordered:
-            due = self._next_turn()
-        elif due.load.is_doubtful and self._draw() < DOUBTFUL_REDRAWS:
+        due = self._next_turn() if is_ordered else self._random_turn()
+        if not is_ordered and due.load.is_doubtful and self._draw() < DOUBTFUL_REDRAWS:
             due = self._random_turn()
         if due.candidate in tried:
             untried = self._draw_untried(tried)
@@ -126,6 +124,8 @@ class Auto(Balancer[C]):
         return self._entries[self._schedule.index_at(turn)]
 
     def _next_turn(self) -> _Entry[C]:
+        """Take the next candidate in order, and draw the window of those with which it is compared."""
+        self._window = int(self._draw() * self._count)  # A fixed window would favour its first candidate.
         words = self._entries[0].load.words
         # The instances of a cluster should not all start with the same candidate.
         stored: float = words[TURN] or self._draw() * self._schedule.length
