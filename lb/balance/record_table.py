@@ -34,6 +34,8 @@ ABSENT_S: Final = 3.0  # A worker's counts are ignored if it has not called `mar
 WARN_EVERY_S: Final = 600.0
 SALT_BYTES: Final = 64
 _WORD_BYTES: Final = 8
+_HEADER_WORDS: Final = 8  # A whole cache line, which keeps the records aligned.
+_TICKED_AT: Final = 0  # The word of the header that says when any worker last called `mark_present`.
 _TAG: Final = RECORD_WORDS - 2  # Identifies the record's name. It is 0 if the place has never been used.
 _LEASED_UNTIL: Final = RECORD_WORDS - 1
 
@@ -42,7 +44,7 @@ Words = Any  # A memoryview of floats. Python 3.11 cannot evaluate `memoryview[f
 
 def table_bytes(workers: int, records: int = RECORDS_MAX) -> int:
     """Return the size of the memory that a `RecordTable` needs."""
-    return SALT_BYTES + (records * (RECORD_WORDS + COUNTS * workers) + workers) * _WORD_BYTES
+    return SALT_BYTES + (_HEADER_WORDS + records * (RECORD_WORDS + COUNTS * workers) + workers) * _WORD_BYTES
 
 
 def _zeros(count: int) -> Words:
@@ -68,6 +70,8 @@ class RecordTable:
         self._warnings = LogThrottle(WARN_EVERY_S)
         self._salt = bytes(memory[:SALT_BYTES])
         words: Words = memory[SALT_BYTES:].cast("d")
+        self._header: Words = words[:_HEADER_WORDS]
+        words = words[_HEADER_WORDS:]
         self._records: Words = words[: records * RECORD_WORDS]
         self._seen_at: Words = words[records * RECORD_WORDS :][:workers]
         self._parts: Words = words[records * RECORD_WORDS + workers :]
@@ -75,7 +79,13 @@ class RecordTable:
     def mark_present(self, now: float) -> None:
         """Show that this worker is running, and find out which others are. Call this on every tick."""
         self._seen_at[self.worker] = now
+        self._header[_TICKED_AT] = now
         self.present = [each for each in range(self.workers) if now - self._seen_at[each] < ABSENT_S]
+
+    def unattended_s(self, now: float) -> float:
+        """Return the seconds since any worker's last tick. Only a running worker corrects the totals."""
+        ticked_at: float = self._header[_TICKED_AT]
+        return now - ticked_at
 
     def find(self, name: str, now: float) -> Words | None:
         """Return the words of a record that a worker holds, or None. They stay valid for `RENEW_S`."""

@@ -27,6 +27,7 @@ from lb.cluster.load_sharing.survey import Survey
 from lb.cluster.load_sharing.weighing import MEMBER_LOAD_MAX, Hint, remote_loads
 from lb.ipc.load_memory import map_load_memory
 from lb.model import Endpoint, State
+from lb.proxy.sockets.deadlines import TICK_S
 
 WARM_UP_S = 5.0
 
@@ -65,8 +66,10 @@ class Member:
         self.loads: list[EndpointLoad] = []
         self.traffic: list[UpstreamLoad] = []
         self.is_paused = False
+        self.has_worker = True
         self._survey_at = 0.0
         network.later(number / 77, self._tick)
+        self._tick_worker()
 
     @property
     def now(self) -> float:
@@ -90,6 +93,11 @@ class Member:
     def receive(self, sender: int, data: bytes) -> None:
         if not self.is_paused:
             self.sharer.receive(sender, data, self.now)
+
+    def _tick_worker(self) -> None:
+        if self.has_worker:
+            self.table.mark_present(self.now)
+        self.network.later(TICK_S, self._tick_worker)
 
     def _tick(self) -> None:
         if not self.is_paused:
@@ -162,6 +170,18 @@ def test_counts_expire_within_a_second(fault: str) -> None:
 
     assert a.costs() == [0, 0, 0]
     assert fault == "restarted" or not a.sharer.members_in_use(a.now)
+
+
+def test_counts_expire_within_a_second_if_no_worker_is_left_to_correct_them() -> None:
+    network, a, b = busy_pair(duration_s=60)
+
+    b.has_worker = False
+    network.run(1)
+    assert a.costs() == [0, 0, 0]
+
+    b.has_worker = True
+    network.run(0.5)
+    assert a.costs()[0] > 0.9, "the worker was only paused"
 
 
 def test_reports_that_were_held_up_are_ignored() -> None:

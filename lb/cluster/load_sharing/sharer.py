@@ -101,7 +101,7 @@ class LoadSharer:
         if own and now - self._announced_at > ANNOUNCE_S - INTERVAL_MIN_S:  # A timer can be slightly early.
             receivers, self._announced_at = members, now
         body = encode_upstreams(
-            {each.id: each.counts() if each.id in shared_ids else {} for each in self.upstreams}
+            {each.id: each.counts(now) if each.id in shared_ids else {} for each in self.upstreams}
         )
         return {member: encode_report(now, self._echo(member, now), body) for member in receivers}
 

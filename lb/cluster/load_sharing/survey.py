@@ -15,6 +15,7 @@ DURATION_MIN_S: Final = 0.04  # Shorter requests have ended before another membe
 # An upstream is idle after this time plus this many typical durations without a request.
 IDLE_S: Final = 3.0
 IDLE_DURATIONS: Final = 3
+UNATTENDED_S_MAX: Final = 0.75  # A worker with requests in flight ticks three times within this time.
 VISITS_MAX: Final = 500  # A survey looks for new traffic among about this many upstreams and endpoints.
 
 
@@ -25,9 +26,12 @@ class BusyUpstream(NamedTuple):
     duration_s: float  # The typical duration of its requests, or 0 until one has succeeded.
     words: Words
     endpoints: Mapping[int, Words]  # By ID.
+    table: RecordTable
 
-    def counts(self) -> Counts:
-        """Return the requests that this instance has in flight."""
+    def counts(self, now: float) -> Counts:
+        """Return the requests that this instance has in flight, or none if all its workers have stopped."""
+        if self.table.unattended_s(now) > UNATTENDED_S_MAX:
+            return {}
         return {
             id_: min(COUNT_MAX, int(active))
             for id_, words in self.endpoints.items()
@@ -118,7 +122,8 @@ class Survey:
             if words := self._record(pool, each, now):
                 endpoints[id_of(f"{scope} {each.key} {each.address}")] = words
         scope = self._machine if all(scopes) else ""
-        return BusyUpstream(id_of(f"{scope} {pool.name}"), _duration_s(pool.words), pool.words, endpoints)
+        id_ = id_of(f"{scope} {pool.name}")
+        return BusyUpstream(id_, _duration_s(pool.words), pool.words, endpoints, self._table)
 
 
 def _fit_into_report(pools: Sequence[_Pool]) -> list[_Pool]:
