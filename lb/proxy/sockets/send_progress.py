@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import struct
 from typing import Final
 
 from lb.support.linux import kernel_unacked_bytes
@@ -17,6 +18,9 @@ from lb.support.linux import kernel_unacked_bytes
 UNKNOWN: Final = -1  # no count of unacknowledged bytes has been taken yet
 FIRST_CHECK_S: Final = 0.5  # delay before the first check; later checks use the peer's timeout
 QUICKACK_BODY_MAX: Final = 16 * 1024  # a smaller body may be waiting for the ACK of its headers
+UNANSWERED_MIN: Final = 2  # The answer to a single packet may still be on its way.
+# `tcpi_retransmits`, `tcpi_probes`, `tcpi_last_data_recv` and `tcpi_last_ack_recv` of `struct tcp_info`.
+_TCP_INFO: Final = struct.Struct("2xBB48xII")
 
 
 def unacked_bytes(transport: asyncio.Transport) -> int:
@@ -26,6 +30,24 @@ def unacked_bytes(transport: asyncio.Transport) -> int:
     if sock is None:
         return buffered  # A QUIC connection has no socket of its own.
     return buffered + kernel_unacked_bytes(sock.fileno())
+
+
+def unreachable_s(transport: asyncio.Transport) -> float:
+    """
+    Return the seconds since a peer that has stopped answering was last heard, or else 0.
+
+    TCP sends no keepalive probes while data is pending. Unlike `TCP_USER_TIMEOUT`, this check spares a peer
+    that has only stopped reading, because that peer still answers window probes (RFC 9293 3.8.6.1).
+    """
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.family == socket.AF_UNIX or sock.fileno() < 0:
+        return 0.0
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        retransmits, probes, data_ms, ack_ms = _TCP_INFO.unpack(info)
+    except (OSError, struct.error):
+        return 0.0  # MPTCP sockets can lack this option, and QEMU's user-mode emulation truncates it.
+    return float(min(data_ms, ack_ms)) / 1000 if max(retransmits, probes) >= UNANSWERED_MIN else 0.0
 
 
 def send_quickack(transport: asyncio.Transport) -> None:

@@ -41,11 +41,11 @@ from lb.net.listen_table import UNIX_PREFIX, ForbiddenBackendError
 from lb.proxy.backends.connection import DEFAULT_KEY, PoolKey
 from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 from lb.proxy.backends.upstream import LiveUpstream
-from lb.proxy.bodies.tunnel import set_tcp_keepalive
+from lb.proxy.bodies.tunnel import DEAD_PEER_S, set_tcp_keepalive
 from lb.proxy.own_sockets import CONTROL, Hop
 from lb.proxy.recent_requests import FAILED_STATUS
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.send_progress import unacked_bytes
+from lb.proxy.sockets.send_progress import unacked_bytes, unreachable_s
 from lb.proxy.tcp.relay_socket import RelaySocket, SocketOwner, discard
 from lb.proxy.tcp.routes import TcpRouteStats
 from lb.telemetry.request_record import TcpRecord
@@ -56,8 +56,10 @@ if TYPE_CHECKING:
 EARLY_BYTES_MAX: Final = 64 * 1024  # Reading pauses once this much is waiting for a backend.
 GREETING_BYTES_MAX: Final = 4096  # An SSH server sends about 1 KiB before it hears from the client.
 # TCP keepalive is enabled only for connections that last this long, which saves eight system calls.
-# This time and the next two are not Final, because tests patch them.
+# This time and the next four are not Final, because tests patch them.
 KEEPALIVE_AFTER_S = 5.0
+UNREACHABLE_MAX_S = float(DEAD_PEER_S)  # How long a peer may leave data unanswered.
+UNREACHABLE_POLL_S = 30.0  # The interval for detecting such a peer.
 ERROR_POLL_S = 1.0  # The interval for detecting the FIN or reset of a socket that is not being read.
 RESET_DELAY_MAX_S = 2.0  # How long a reset waits for a peer that accepts none of the remaining data.
 EMPTY_CLOSE_S: Final = 1.0  # A backend that closes this soon after accepting, without any data, is reported.
@@ -571,10 +573,12 @@ class Relay(SocketOwner):
             set_tcp_keepalive(client.transport)
             set_tcp_keepalive(backend.transport)
         self._update_send_progress(now)
-        next_check, stalled = self._keepalive_at, now >= self._progress_at + RESET_DELAY_MAX_S
+        next_check = min(self._keepalive_at, now + UNREACHABLE_POLL_S)
+        stalled = now >= self._progress_at + RESET_DELAY_MAX_S
         for sock in (client, backend):
+            is_gone = self._unacked > 0 and unreachable_s(sock.transport) > UNREACHABLE_MAX_S
             # While a slow receiver makes progress, the data that preceded a reset is still delivered.
-            if (sock.eof or (sock.paused and stalled)) and sock.has_error():
+            if is_gone or ((sock.eof or (sock.paused and stalled)) and sock.has_error()):
                 sock.connection_lost(None)
                 return
             if sock.eof or sock.paused:
