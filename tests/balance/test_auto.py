@@ -126,6 +126,15 @@ def test_a_backend_is_avoided_and_returns_after_it_recovers(
     assert not any(reasons(instance))
 
 
+def test_a_failing_backend_is_avoided_although_requests_are_seconds_apart() -> None:
+    instance, served = Instance([1] * 3), []
+    for _ in range(120):
+        served.append(instance.send(first_is(FAILING)))
+        instance.clock.advance(2.5)
+
+    assert served[30:].count(0) < 15, "round robin would give it 30"
+
+
 def test_a_slow_backend_is_avoided_although_requests_never_overlap() -> None:
     instance, served = warmed_up(2), []
     for _ in range(300):
