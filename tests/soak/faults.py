@@ -49,6 +49,9 @@ health = {{ path = "/", port = {check_port}, interval = "300ms" }}
 """
 SESSIONS = 8  # Database connections before a failover, and again during it.
 ALL_UPSTREAMS = ("app", php_site.UPSTREAM)
+# Round robin would give an added backend 25 % of the requests.
+NORMAL_PERCENT = range(15, 41)
+AVOIDED_PERCENT = range(6)
 DEPLOY_OPTIONS = ("--steps=50,100", "--step-time=3s", "--by=request")
 
 
@@ -156,6 +159,35 @@ def fail_requests(targets: FaultTargets) -> None:
         until(lambda: is_out(targets.daemon, backend.address), "the ejection")
         backend.status = "200 OK"
         until(lambda: targets.in_use(backend), "the end of the ejection")
+
+
+def wait_for_share(targets: FaultTargets, backend: Backend, share: range) -> None:
+    """Wait until the number of 100 consecutive requests that a backend answers is within `share`."""
+    until(
+        lambda: sum(targets.daemon.ask().text == backend.name for _ in range(100)) in share,
+        f"the backend gets {share[0]} to {share[-1]} % of the requests",
+        RECOVERY_SECONDS_MAX,
+    )
+
+
+def slow_down_backend(targets: FaultTargets) -> None:
+    """Make a backend slow, but within its timeouts. It must lose most of its traffic until it recovers."""
+    with added_backend(targets) as backend:
+        wait_for_share(targets, backend, NORMAL_PERCENT)
+        backend.delay_s = 0.5
+        wait_for_share(targets, backend, AVOIDED_PERCENT)
+        backend.delay_s = 0.0
+        wait_for_share(targets, backend, NORMAL_PERCENT)
+
+
+def break_backend(targets: FaultTargets) -> None:
+    """Make a backend respond with 500 at once. It must lose most of its traffic until it recovers."""
+    with added_backend(targets) as backend:
+        wait_for_share(targets, backend, NORMAL_PERCENT)
+        backend.status = "500 Internal Server Error"
+        wait_for_share(targets, backend, AVOIDED_PERCENT)
+        backend.status = "200 OK"
+        wait_for_share(targets, backend, NORMAL_PERCENT)
 
 
 def fail_health_check(targets: FaultTargets) -> None:
@@ -383,6 +415,8 @@ FAULTS = (
     Fault("a backend killed", kill_backend, is_failed_post),
     Fault("a backend paused", stop_backend, lambda each: each.kind in ("504", "502")),
     Fault("a backend fails requests", fail_requests, lambda each: each.kind == "503", failures_max=32),
+    Fault("a backend is slow", slow_down_backend),
+    Fault("a backend returns 500", break_backend, lambda each: each.kind == "500", failures_max=32),
     Fault("a backend fails its health check", fail_health_check),
     Fault(
         "a PHP pool killed",
