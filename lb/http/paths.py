@@ -118,7 +118,7 @@ def normalise_path(target_path: str) -> str:
     Raises:
         ClientError: The path is malformed, or servers would resolve it in different ways.
     """
-    if target_path[:1] != "/":
+    if not target_path.startswith("/"):
         raise ClientError(400, "the path does not begin with /")
     if not _has_special_syntax(target_path):
         return target_path
@@ -245,8 +245,9 @@ def percent_decode(text: str) -> bytes:
 
 def percent_encode(text: str | bytes, safe: str = PATH_LITERALS) -> str:
     """Encode all but the unreserved and the `safe` characters, and charge that to the request's budget."""
-    encoded = quote(text, safe=safe)
-    charge(STEP_WORK + (3 if len(encoded) == len(text) else _STOP_WORK) * len(text))
+    data = text.encode() if isinstance(text, str) else text
+    encoded = quote(data, safe=safe)
+    charge(STEP_WORK + (3 if len(encoded) == len(data) else _STOP_WORK) * len(data))
     return encoded
 
 
@@ -265,10 +266,10 @@ def percent_decode_lines(lines: bytes) -> bytes:
 def is_ambiguous_path(path: str) -> bool:
     """Whether some servers may interpret a normalised path as a different path."""
     if "%" in path:
-        charge(4 * len(path))
+        charge(2 * len(path) + _STOP_WORK * path.count("%"))
         if _AMBIGUOUS_ESCAPE.search(path):
             return True  # Escapes of ordinary non-ASCII letters do not match.
-    return ";" in path or "\\" in path or "./" in path or path[-1:] == "."
+    return ";" in path or "\\" in path or "./" in path or path.endswith(".")
 
 
 def shared_prefix(path: str) -> str:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from lb.http.regex_syntax import TURKISH_I, required_text, translate
 from lb.http.regex_work import OverlapWork
-from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge
+from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, active_budget, charge
 
 REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
 REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
@@ -52,7 +52,7 @@ class Regex:
     def matches(self, text: str) -> bool:
         """Whether `text` contains a match. Raises ClientError if the request's budget is used up."""
         data = _encode(text)
-        charge(2 * (STEP_WORK + len(data)) + self._overlap.for_text(data))
+        charge(4 * STEP_WORK + 2 * len(data) + self._overlap.for_text(data))
         return self._plain.search(data) is not None or (_has_turkish_i(text) and self.matches(_plain_i(text)))
 
     def search(self, text: str) -> list[str] | None:
@@ -124,8 +124,19 @@ class RegexSet:
             lower = text.lower()
             if not any(each in lower for each in self._required):
                 return []
+        budget = active_budget()
+        if budget is None:
+            return self._search(text)
+        # Each reading of a request's headers looks up the same paths again.
+        hits = cast("list[int] | None", budget.recall(self, text))
+        if hits is None:
+            hits = self._search(text)
+            budget.remember(self, text, hits)
+        return list(hits)
+
+    def _search(self, text: str) -> list[int]:
         data = _encode(text)
-        charge(STEP_WORK + len(data))
+        charge(2 * STEP_WORK + len(data))
         if self._overlaps:  # One automaton runs all expressions, so the most expensive one dominates.
             charge(max([each.for_text(data) for each in self._overlaps]))
         hits: list[int] | None = None if self._match is None else self._match(data)

@@ -52,7 +52,7 @@ class WorkBudget:
 
     def recall(self, operation: object, text: str) -> object:
         """Return what `remember` has stored, or None. The guards mostly look at the same readings."""
-        charge(STEP_WORK // 16 + len(text) // 4)
+        charge(STEP_WORK // 8 + len(text) // 4)
         return self._results.get((operation, text))
 
     def remember(self, operation: object, text: str, result: object) -> None:
@@ -70,16 +70,17 @@ class WorkBudget:
 
 
 _ACTIVE: Final[ContextVar[WorkBudget | None]] = ContextVar("work_budget", default=None)
+_get_active: Final[Callable[[], WorkBudget | None]] = _ACTIVE.get  # Every route lookup calls this.
 
 
 def active_budget() -> WorkBudget | None:
     """Return the budget of the request that is being checked, if there is one."""
-    return _ACTIVE.get()
+    return _get_active()
 
 
 def current_budget() -> WorkBudget:
     """Return the budget of the request that is being checked, or a new one outside such a check."""
-    return _ACTIVE.get() or WorkBudget()
+    return _get_active() or WorkBudget()
 
 
 def charge(work: int) -> None:
@@ -89,7 +90,7 @@ def charge(work: int) -> None:
     Raises:
         ClientError: The request has exceeded `WORK_MAX`. Each later call for it fails too.
     """
-    budget = _ACTIVE.get()
+    budget = _get_active()
     if budget is not None:
         budget.spent += work
         if budget.spent > WORK_MAX:
@@ -102,7 +103,7 @@ def charge_once(operation: str, text: str, work: int) -> None:
 
     The request pays in full even if an earlier one has left the result, so its fate depends on no other.
     """
-    budget = _ACTIVE.get()
+    budget = _get_active()
     if budget is not None:
         charge(2 * len(text) if (operation, text) in budget.paid else work)
         budget.paid[operation, text] = None
@@ -110,7 +111,7 @@ def charge_once(operation: str, text: str, work: int) -> None:
 
 def remembered(convert: Callable[[str], str], text: str) -> str:
     """Return `convert(text)`, and reuse the result while the same request is being checked."""
-    budget = _ACTIVE.get()
+    budget = _get_active()
     if budget is None:
         return convert(text)
     known = budget.recall(convert, text)
@@ -121,6 +122,6 @@ def remembered(convert: Callable[[str], str], text: str) -> str:
     return result
 
 
-def charge_rules(count: int) -> None:
-    """Like `charge`, for comparing the request with `count` routes."""
-    charge(RULE_WORK * min(count, RULES_CHARGED_MAX))
+def charge_rules(count: int, work: int = RULE_WORK) -> None:
+    """Like `charge`, for comparing the request with `count` routes, each of which takes `work`."""
+    charge(min(count * work, RULES_CHARGED_MAX * RULE_WORK))

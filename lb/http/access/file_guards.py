@@ -27,7 +27,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.parse import urlsplit
 
 from lb.http.access.exposes import (
     TargetRefusal,
@@ -53,7 +53,7 @@ from lb.http.access.script_pages import (
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix, target_path
-from lb.http.paths import normalise_path, percent_encode, scan_work
+from lb.http.paths import normalise_path, percent_decode, percent_encode, scan_work
 from lb.http.regex import compile_regex
 from lb.http.rewriting import ANY_NAME
 from lb.http.routes.maintenance import SitesInMaintenance
@@ -670,7 +670,7 @@ def _canonical_path(path: str) -> str:
     """Return a path with exactly those bytes percent-encoded that have to be, and %2F as it is."""
     charge(3 * scan_work(path))
     parts = path.replace("%2f", "%2F").split("%2F")
-    return "%2F".join(percent_encode(unquote_to_bytes(part)) for part in parts)
+    return "%2F".join(percent_encode(percent_decode(part)) for part in parts)
 
 
 def _percent_encode(name: str) -> str:

@@ -21,12 +21,14 @@ from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import loose_patterns, normalise_path_pattern
 from lb.http.routes.route_tables import PathTable, RouteConditions
 from lb.http.routes.value_patterns import ValueLookup
+from lb.http.work_budget import STEP_WORK, charge_rules
 from lb.model import Route
 
 AMBIGUOUS_SPELLING: Final = (
     "the path is ambiguous: it differs from a protected path only in letter case, encoding, a final slash,"
     " the name of an index file or the text after a file's name"
 )
+_PRECEDENCE_WORK: Final = 6 * STEP_WORK  # For comparing the checks and the patterns of two routes.
 
 
 def find_avoided_routes(
@@ -148,6 +150,7 @@ def _prevailing(
     """Return those loose matches from `tables[level]` that take precedence over the path's own route."""
     if not found:
         return found
+    charge_rules(len(found), _PRECEDENCE_WORK)
     own_level, own_match = find_strictly(tables, path, method, values)  # This may try every route.
     if level > own_level:
         return []

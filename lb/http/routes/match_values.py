@@ -24,6 +24,6 @@ class Values(list[str]):
         return b"\n%b\n" % self.lines
 
     @cached_property
-    def results(self) -> dict[tuple[object, str], bool]:
-        """The results of earlier searches. A request with an ambiguous path is routed several times."""
+    def results(self) -> dict[str, bool]:
+        """The earlier results by pattern. A request with an ambiguous path is routed several times."""
         return {}

@@ -41,7 +41,7 @@ def loose_patterns(normal: str | None) -> list[str]:
         return []
     if normal[0] == "~":
         return ["~(?i)" + normal[1:]]
-    folded = fold_case(decode_path(normal))
+    folded = fold_case(decode_path(normal) if "%" in normal else normal)
     return [folded.rstrip("/"), folded.rstrip("/") + "/"] if normal[0] == "=" else [folded]
 
 

@@ -133,7 +133,7 @@ class PathTable:
                 self._lengths = tuple(sorted([*self._lengths, len(path)], reverse=True))
 
     def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
-        charge(STEP_WORK // 4 + 2 * len(method))  # A client can also make its method kilobytes long.
+        charge(STEP_WORK // 2 + 2 * len(method))  # A client can also make its method kilobytes long.
         denied = self._denied
         if denied is not None and (path.startswith(self._denied_starts) or "%" in path):
             match = denied._find_in_either_spelling(path, method, values)
@@ -195,7 +195,7 @@ class PathTable:
 
     def _loose_pattern_rules(self, path: str) -> list[RouteConditions]:
         rules = self._pattern_rules(path)
-        if path[-1:] == "/":
+        if path.endswith("/"):
             return rules + self._pattern_rules(path[:-1] or "/")
         with_slash = self._pattern_rules(path + "/")
         if not with_slash:
@@ -293,7 +293,7 @@ class HostTable:
         if self._exact or self._suffixes:
             if len(host) > HOST_LENGTH_MAX:
                 charge(len(host))
-            if host[-1:] == ".":
+            if host.endswith("."):
                 host = host[:-1]
             paths = self._exact.get(host)
             if paths is None and self._has_runtime_hosts:  # No wildcard covers a name that is served.

@@ -178,7 +178,9 @@ def _default_match(upstream: str | None) -> Match:
 def normalise_host(value: bytes | None) -> str:
     """Return a Host value in the form used for routing: lower case and without the port."""
     host = (value or b"").decode("latin-1").lower()
-    return host[: host.find("]") + 1] if host[:1] == "[" else host.partition(":")[0]
+    if host.startswith("["):
+        return host[: host.find("]") + 1]
+    return host.partition(":")[0] if ":" in host else host
 
 
 def routed_host(hosts: Sequence[str], host: str) -> str:

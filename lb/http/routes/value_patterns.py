@@ -66,12 +66,13 @@ class ValuePattern:
     and `~regex`. `text` is the pattern without these marks.
     """
 
-    __slots__ = ("_needle", "_overlap", "_regex", "kind", "text")
+    __slots__ = ("_needle", "_overlap", "_regex", "_source", "kind", "text")
 
     def __init__(self, pattern: str) -> None:
         kind, text = _pattern_kind_and_text(pattern)
         self.kind = kind
         self.text = text
+        self._source = pattern
         self._regex: Any = None
         self._overlap: OverlapWork | None = None
         start = "\n" if kind in (PatternKind.EXACT, PatternKind.PREFIX) else ""
@@ -95,10 +96,10 @@ class ValuePattern:
             return self.text in found.distinct
         if len(found) == 1 and self.kind in (PatternKind.PREFIX, PatternKind.SUFFIX):
             return (found[0].startswith if self.kind is PatternKind.PREFIX else found[0].endswith)(self.text)
-        key = (self.kind, self.text)
-        if key not in found.results:
-            found.results[key] = self._search(found)
-        return found.results[key]
+        result = found.results.get(self._source)
+        if result is None:
+            result = found.results[self._source] = self._search(found)
+        return result
 
     def _search(self, values: Values) -> bool:
         if self._needle is not None:
