@@ -10,8 +10,24 @@ from http_semantics.test_work_budget import ORDINARY_TARGETS
 from lb.http.work_budget import WorkBudget
 
 
+def moved_directories(count: int) -> str:
+    """Return further routes to the same backend, which each rewrite one directory to another."""
+    return "".join(
+        f"""
+        [site.shop.route.moved{each}]
+        path = "/old{each}/"
+        upstream = "shop.app"
+        plugins = {{ use = "rewrite", strip_prefix = "/old{each}", add_prefix = "/new{each}" }}
+        """
+        for each in range(count)
+    )
+
+
+@pytest.mark.parametrize("others", [0, 30])
 @pytest.mark.parametrize("rewrite", ['strip_prefix = "/app"', r"match = '^/app/(.*)', to = '/\1'"])
-def test_ordinary_urls_pass_a_rewrite_on_a_site_with_deny(workdir: ConfigDir, rewrite: str) -> None:
+def test_ordinary_urls_pass_a_rewrite_on_a_site_with_deny(
+    workdir: ConfigDir, rewrite: str, others: int
+) -> None:
     site = GuardedSite(
         workdir,
         rf"""
@@ -26,6 +42,7 @@ def test_ordinary_urls_pass_a_rewrite_on_a_site_with_deny(workdir: ConfigDir, re
         path = "/app/"
         backends = "10.0.0.2:80"
         plugins = {{ use = "rewrite", {rewrite} }}
+        {moved_directories(others)}
         """,
     )
     for target in ORDINARY_TARGETS:

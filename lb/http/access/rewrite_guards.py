@@ -57,7 +57,7 @@ from lb.http.routes.route_patterns import applies_to_listener, host_matches, nor
 from lb.http.routes.route_tables import RouteConditions
 from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
-from lb.http.work_budget import charge
+from lb.http.work_budget import RULE_WORK, charge
 from lb.model import PHP_INDEX, Listener, PluginUse, Route
 
 # How many of a URL's leading directories are searched for the route that would serve it.
@@ -332,6 +332,7 @@ class _Search:
         # Routing has already applied the rules for these URLs.
         self._routed = set(_readings(url)) if guard.stricter and guard.has_routed_readings else {url}
         self._unprotected: set[str] = set()  # See `find_avoided_file_routes`.
+        self._aliases: dict[tuple[str, int, str], list[Source]] = {}
         self._verdict = verdict
         self._tables = guard.router.tables_for_host(guard.listener, host)
 
@@ -374,13 +375,21 @@ class _Search:
             )
         for prefix in dict.fromkeys([entrance.prefix, ""]):
             path = Source(prefix + name or "/", len(prefix + name) - len(target))
-            for alias in _aliases(path, entrance.scripts, on_disk=self._guard.on_disk):
+            for alias in self._aliases_of(path, entrance):
                 for rule, source in self._rules_behind(entrance, alias, prefix) + self._claims(
                     entrance, alias
                 ):
                     if not self._is_waived(rule, target, source) and not self._is_skipped(rule, target):
                         return TargetRefusal(self._route, rule, target, source.url)
         return None
+
+    def _aliases_of(self, path: Source, entrance: Entrance) -> list[Source]:
+        """Like `_aliases`. Most entrances have the same ones, and a site can have many entrances."""
+        charge(RULE_WORK)
+        key = (path.url, path.shift, " ".join(entrance.scripts))
+        if key not in self._aliases:
+            self._aliases[key] = _aliases(path, entrance.scripts, on_disk=self._guard.on_disk)
+        return self._aliases[key]
 
     def _rules_behind(self, entrance: Entrance, path: Source, prefix: str) -> list[tuple[Route, Source]]:
         """Return the rules for each URL that an entrance rewrites to `path`, except for the routed URL."""
