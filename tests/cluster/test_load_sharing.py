@@ -359,7 +359,7 @@ def test_influence_of_each_member_is_capped(hints: list[Hint], errors: float) ->
 
 
 def test_small_difference_between_crowded_endpoints_does_not_attract_every_member() -> None:
-    hints = [Hint({0: 3, 1: 3}, 0.2)] * 16 + [Hint({0: 3, 1: 2}, 0.2)] * 3
+    hints = [Hint({0: 1, 1: 1}, 0.2)] * 16 + [Hint({0: 1}, 0.2)] * 3
 
     loads = remote_loads(hints, {0: 0.0, 1: 0.0})
 
@@ -395,3 +395,12 @@ def test_malformed_report_changes_nothing(data: bytes) -> None:
 def test_any_bytes_are_decoded_or_rejected(data: bytes) -> None:
     with suppress(MalformedReportError):
         assert len(encode_upstreams(decode_report(data).upstreams)) < len(data)
+
+
+@pytest.mark.parametrize(
+    ("fewest", "weight"), [([0, 1], 1), ([1, 1], 2 / 3), ([2, 2], 0), ([3, 0] * 2 + [0] * 8, 1)]
+)
+def test_counts_fade_once_all_members_keep_every_endpoint_busy(fewest: list[int], weight: float) -> None:
+    hints = [Hint({1: 3, 2: each}, 0.0) for each in fewest]
+
+    assert remote_loads(hints, {1: 0.0, 2: 0.0})[1] == pytest.approx(3 * len(hints) * weight)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from lb.cluster.load_sharing.reports import Counts
 
 MEMBER_LOAD_MAX: Final = 4.0  # The most requests that one member can add to an endpoint's load.
 DAMPING: Final = 2.0
+# The counts lose their weight between these numbers of requests per member on the least busy endpoint.
+SPARSE_REQUESTS: Final = 0.5
+PLENTIFUL_REQUESTS: Final = 2.0
 
 
 class Hint(NamedTuple):
@@ -32,8 +35,9 @@ def remote_loads(hints: Sequence[Hint], errors: Mapping[int, float]) -> dict[int
     # information?", 2000).
     requests = sum(sum(hint.counts.values()) for hint in hints)
     crowding = max(0.0, requests / max(1, len(loads)) - 1)
+    usefulness = _usefulness(hints, loads)
     for counts, staleness in hints:
-        weight = (1 - staleness) / (1 + DAMPING * staleness * crowding)
+        weight = usefulness * (1 - staleness) / (1 + DAMPING * staleness * crowding)
         weight = min(weight, MEMBER_LOAD_MAX / (max(counts.values(), default=0) or 1))
         for endpoint, count in counts.items():
             if endpoint in loads:
@@ -44,3 +48,18 @@ def remote_loads(hints: Sequence[Hint], errors: Mapping[int, float]) -> dict[int
         if error_load:
             loads[endpoint] += min(1.0, error_load) * (highest - loads[endpoint])
     return loads
+
+
+def _usefulness(hints: Sequence[Hint], endpoints: Iterable[int]) -> float:
+    """
+    Return how much the counts add to what each member knows by itself, from 0 to 1.
+
+    Members that have several requests on every endpoint each see a fair sample of the load. If those are long
+    polls, the counts of the others would only hide the requests that are being worked on.
+    """
+    fewest = PLENTIFUL_REQUESTS
+    for endpoint in endpoints:
+        fewest = min(fewest, sum(hint.counts.get(endpoint, 0) for hint in hints) / max(1, len(hints)))
+        if fewest <= SPARSE_REQUESTS:
+            return 1.0
+    return (PLENTIFUL_REQUESTS - fewest) / (PLENTIFUL_REQUESTS - SPARSE_REQUESTS)
