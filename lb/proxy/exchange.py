@@ -488,13 +488,13 @@ class Exchange(FilterExchange):
             pinned.switch_to_client(self.client_info.verified_address)
             pinned_endpoint = pinned.pinned_endpoint(upstream)  # A plugin may have excluded it.
             if pinned_endpoint is not None and pinned_endpoint not in self.excluded:
-                endpoint = pinned_endpoint
+                # Any client can have its connection pinned, so the limit and the queue apply to it.
+                preferred = self._preferred = pinned_endpoint
         # The clients of a backup must make trial requests, or they might never return from it.
         if (
             upstream.trials
-            and endpoint is None
             and not self.excluded
-            and (preferred is None or preferred.backup)
+            and (preferred is None or (preferred.backup and pinned is None))
         ):
             safe = self.request_complete and self.is_retryable
             safe = safe and not upstream.outliers.is_failing_client(self.client_address, now)

@@ -263,14 +263,15 @@ def test_pinned_connection_is_dropped_when_its_backend_drains(ticks: int) -> Non
         until(lambda: proxy.idle == 1, "the old connection closed")
 
 
-def test_pinned_request_over_the_limit_frees_no_slot_for_others() -> None:
+def test_request_on_a_pinned_connection_waits_for_a_place() -> None:
+    """Any client can send the header that pins a connection, even to a backend that ignores it."""
     go = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
         while (request := connection.request()) is not None:
             if b"/slow" in request:
                 go.wait(DEADLINE_S)
-            connection.send(response())
+            connection.send(response(b"%d" % number))
 
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     with (
@@ -283,11 +284,12 @@ def test_pinned_request_over_the_limit_frees_no_slot_for_others() -> None:
         number_of(alice, asking(b"NTLM", b"hello"))
         bob.sendall(GET.replace(b"/ ", b"/slow "))
         until(lambda: len(origin.requests) == 2, "a busy backend")
-        number_of(alice)
+        alice.sendall(GET)
         stranger.sendall(GET)
-        until(lambda: proxy.server.config.upstreams["app"].dispatcher.queue, "somebody waits")
+        until(lambda: len(proxy.server.config.upstreams["app"].dispatcher.queue) == 2, "two queued requests")
         go.set()
-        assert read_response(bob)[1] == read_response(stranger)[1] == b"ok"
+        assert read_response(alice)[1] == b"1"
+        assert b"1" not in (read_response(bob)[1], read_response(stranger)[1])
 
 
 def test_removed_upstream_among_many_clears_its_connection_metric(monkeypatch: pytest.MonkeyPatch) -> None:
