@@ -518,8 +518,11 @@ class Exchange(FilterExchange):
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
         """Queue the request if it may wait for an endpoint, or else return 503."""
         entry = self._make_queue_entry(self.excluded, now)
-        if not self._try_enqueue(entry, now):
-            self.respond(QUEUE_FULL if upstream.dispatcher.is_worth_waiting(entry) else NO_BACKEND)
+        if not upstream.dispatcher.is_worth_waiting(entry):
+            self.respond(NO_BACKEND)
+        elif not self._try_enqueue(entry, now):
+            _record_unserved(upstream, entry)
+            self.respond(QUEUE_FULL)
 
     def _make_queue_entry(self, avoided: Sequence[LiveEndpoint], now: float) -> QueuedRequest:
         upstream = self._upstream
@@ -545,6 +548,7 @@ class Exchange(FilterExchange):
 
     def on_queue_timeout(self) -> None:
         """Return 503 because no endpoint became free within `limits.queue_timeout`."""
+        _record_unserved(self._upstream, self._queue_entry)
         self._leave_queue()
         self.respond(
             Reply(503, "queue_timeout", "timed out in the queue while waiting for an available backend")
@@ -1130,7 +1134,12 @@ class Exchange(FilterExchange):
                 self._record_outcome(self._endpoint, _SUCCESS, "", now)
         if waited_s > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
-            if self._upstream.deploy is not None:
+        # A deploy judges a whole version, so the wait for a place on it counts too.
+        if self._queue_entry is not None and now - self._queue_entry.queued_at > ABANDONED_S:
+            _record_unserved(self._upstream, self._queue_entry)
+        elif waited_s > 0 and self._endpoint is not None and self._upstream.deploy is not None:
+            queue_s = 0.0 if self.delays is None else self.delays.queue_s
+            if queue_s + waited_s > ABANDONED_S:
                 is_sticky = self._preferred is not None
                 self._key = self._upstream.deploy.record(
                     self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now, is_sticky=is_sticky
@@ -1608,6 +1617,11 @@ def _send_probe(
     exchange.script = script
     exchange.response_timeout = timeout_s
     exchange.send_to(endpoint, on_result)
+
+
+def _record_unserved(upstream: LiveUpstream, entry: QueuedRequest | None) -> None:
+    if upstream.deploy is not None and entry is not None:
+        upstream.deploy.record_unserved(entry)
 
 
 def _is_call_with_deadline(head: RequestHead) -> bool:

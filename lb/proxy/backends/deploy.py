@@ -17,7 +17,7 @@ from lb.balance.two_versions import FIRST_ATTEMPT, RETRY, TwoVersions
 from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S
 from lb.model import Health, State
-from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 
 # How long the 100% step must be overdue before its remaining clients are moved, and how often the
 # streams of clients that have returned to the old version are then closed again.
@@ -129,11 +129,7 @@ class LiveDeploy:
 
         `status` and `first_byte_s` matter only if `fault` is SUCCESS.
         """
-        if key[:1] != FIRST_ATTEMPT or fault is Fault.NEUTRAL:
-            return key
-        # While the versions run side by side, only the old one has long sessions, which would bias the
-        # comparison. Before and after that, sticky clients are evidence like any other.
-        if is_sticky and 0 < self.plan.new_groups < GROUPS:
+        if key[:1] != FIRST_ATTEMPT or fault is Fault.NEUTRAL or self._is_biased(is_sticky=is_sticky):
             return key
         group, is_new = key[1], endpoint.key in self.new_keys
         if is_new == (group < self.plan.new_groups):  # Otherwise the group did not choose the version.
@@ -147,6 +143,25 @@ class LiveDeploy:
         elif self.plan.new_groups == GROUPS:
             self.stayed += 1
         return RETRY + key[1:]
+
+    def record_unserved(self, entry: QueuedRequest) -> None:
+        """
+        Count a request for which its group's version had no place as a failure of that version.
+
+        A hung version at its limit makes so few attempts that these alone would not reveal it.
+        """
+        key, plan = entry.key, self.plan
+        if key[:1] != FIRST_ATTEMPT or self._is_biased(is_sticky=entry.preferred is not None):
+            return
+        group = key[1]
+        if (entry.version == plan.id) == (group < plan.new_groups):
+            self.counts.requests[group] += 1
+            self.counts.failures[group] += 1
+
+    def _is_biased(self, *, is_sticky: bool) -> bool:
+        # While the versions run side by side, only the old one has long sessions, which would bias the
+        # comparison. Before and after that, sticky clients are evidence like any other.
+        return is_sticky and 0 < self.plan.new_groups < GROUPS
 
     def _record_latency(self, group: int, offset: int, seconds: float, now: float) -> None:
         bucket = int(LATENCY_BUCKETS_PER_DOUBLING * log2(max(seconds / LATENCY_MIN_S, 1.0)))

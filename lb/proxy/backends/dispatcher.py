@@ -5,6 +5,7 @@ A full endpoint is not a failed one, so the limit changes when a request starts,
 
 - A request with affinity waits for its own endpoint.
 - A backup gets no request that a regular endpoint could take later.
+- During a deploy, a request waits for its own version.
 - A free place belongs to the request that has waited longest for its turn, and not to a new one.
 
 Every `now` argument is monotonic time in seconds. `key`, `preferred` and `avoided` are as in `QueuedRequest`.
@@ -45,6 +46,7 @@ class Dispatcher:
         self._limits = UpstreamLimits()
         self._regular: set[LiveEndpoint] = set()  # The usable endpoints, except for backups.
         self._backups: set[LiveEndpoint] = set()
+        self._by_version: dict[int, set[LiveEndpoint]] = {}  # The regular endpoints.
         self._is_dispatch_due = False
         self._poll_timer: asyncio.TimerHandle | None = None
         self._queue_rejections = worker.meters.counter("lb_queue_rejections_total", upstream=upstream_name)
@@ -61,6 +63,9 @@ class Dispatcher:
         before = self._regular | self._backups
         self._regular = {live for live in usable if not live.backup}
         self._backups = {live for live in usable if live.backup}
+        self._by_version = {}
+        for regular in self._regular:
+            self._by_version.setdefault(regular.version, set()).add(regular)
         if self.queue:
             self.places.awaited.update(live for live in usable if live not in before)
             self.reassign_queued()
@@ -72,12 +77,14 @@ class Dispatcher:
         self._dispatch_soon()
 
     def _is_misplaced(self, entry: QueuedRequest) -> bool:
+        if entry.version != _version_of(entry):
+            return True
         return _affinity_of(entry) is not entry.affinity or not self.has_usable(entry.avoided)
 
     def _reassign(self, entry: QueuedRequest) -> None:
         if not self.has_usable(entry.avoided):  # A retry has nothing left but the endpoints that it tried.
             entry.avoided = frozenset(entry.exchange.excluded)
-        entry.affinity = _affinity_of(entry)
+        _set_destination(entry)
 
     def on_tick(self, now: float) -> None:
         """Retry unreachable endpoints, and offer the queue any place that became free without an event."""
@@ -96,6 +103,13 @@ class Dispatcher:
     def has_usable(self, avoided: Collection[LiveEndpoint] = ()) -> bool:
         """Like `has_regular`, but a backup also counts."""
         return self.has_regular(avoided) or any(live not in avoided for live in self._backups)
+
+    def _tier(self, version: int, avoided: Collection[LiveEndpoint]) -> set[LiveEndpoint]:
+        """Return the endpoints to which a request without affinity is confined, however full they are."""
+        own = self._by_version.get(version)
+        if own is not None and any(live not in avoided for live in own):
+            return own
+        return self._regular if self.has_regular(avoided) else self._backups
 
     def pick(
         self,
@@ -126,8 +140,8 @@ class Dispatcher:
 
         The endpoints in `busy` have no place for it. Any others that turn out to have none are added.
         """
-        if affinity is None and self._backups and self.has_regular(avoided):
-            avoided = self._backups.union(avoided)
+        if affinity is None and (self._backups or len(self._by_version) > 1):
+            avoided = self._outside_tier(upstream.version_for(key), avoided)
         while True:
             live = affinity
             if live is None:
@@ -137,6 +151,15 @@ class Dispatcher:
             if not self.places.is_awaited_elsewhere(live, since, now) and self.places.claim(live):
                 return live
             busy.add(live)
+
+    def _outside_tier(self, version: int, avoided: Collection[LiveEndpoint]) -> set[LiveEndpoint]:
+        """Return `avoided`, and the usable endpoints that are not in the request's `_tier`."""
+        tier, outside = self._tier(version, avoided), set(avoided)
+        if tier is not self._backups:
+            outside.update(self._backups)
+            if len(self._by_version) > 1:
+                outside.update(self._regular - tier)
+        return outside
 
     def release_place(self, endpoint: LiveEndpoint) -> None:
         """Publish the end of an attempt, and offer its place to the queue."""
@@ -166,7 +189,7 @@ class Dispatcher:
         """Whether a request would get either an endpoint or a place in the queue."""
         if not self.has_usable(entry.avoided):
             return False
-        entry.affinity = _affinity_of(entry)
+        _set_destination(entry)
         if not self.places.limit or self.queue.has_room(entry, self._limits.queue):
             return True
         endpoint = self.pick(entry.upstream, entry.preferred, entry.avoided, entry.key, now)
@@ -181,7 +204,7 @@ class Dispatcher:
         """
         if not self.is_worth_waiting(entry, unreachable):
             return False
-        entry.affinity = _affinity_of(entry)
+        _set_destination(entry)
         if not self.queue.add(entry, self._limits.queue, now):
             self._worker.view[self._queue_rejections] += 1
             return False
@@ -278,7 +301,7 @@ class Dispatcher:
         if affinity is not None and affinity not in self.unreachable:
             return [affinity]
         avoided = entry.avoided.union(self.unreachable)
-        tier = self._regular if self.has_regular(avoided) else self._backups
+        tier = self._tier(entry.version, avoided)
         return [live for live in busy if live in tier and live not in avoided]
 
     def _retry_unreachable(self, now: float) -> None:
@@ -289,6 +312,15 @@ class Dispatcher:
             self.mark_reachable(live)
         for subqueue in self.queue.subqueues():
             self._start_first(subqueue, set(), self.places.saturated | self.places.awaited, now, now)
+
+
+def _set_destination(entry: QueuedRequest) -> None:
+    entry.affinity = _affinity_of(entry)
+    entry.version = _version_of(entry)
+
+
+def _version_of(entry: QueuedRequest) -> int:
+    return entry.upstream.version_for(entry.key) if entry.affinity is None else entry.affinity.version
 
 
 def _affinity_of(entry: QueuedRequest) -> LiveEndpoint | None:

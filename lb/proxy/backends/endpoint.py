@@ -255,6 +255,10 @@ class EndpointSelector:
         """
         raise NotImplementedError
 
+    def version_for(self, key: bytes) -> int:
+        """Return the `LiveEndpoint.version` that should serve a request without affinity."""
+        raise NotImplementedError
+
     def select(self, avoided: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
         """Select an endpoint for a request without affinity. `avoided` includes those that are full."""
         raise NotImplementedError
@@ -286,12 +290,14 @@ class QueuedRequest:
         preferred: The endpoint that a plugin has asked for.
         avoided: The endpoints that are excluded, or that a retry has already tried.
         affinity: The only endpoint that the request waits for, if it has one. The dispatcher sets it.
+        version: The `LiveEndpoint.version` that the request waits for. The dispatcher sets it.
         queued_at: When the request entered the queue, in monotonic time.
         deadline: The result of `Dispatcher.wait_deadline`.
     """
 
     __slots__ = (
         "affinity", "avoided", "client", "deadline", "exchange", "key", "preferred", "queued_at", "upstream",
+        "version",
     )  # fmt: skip
 
     def __init__(
@@ -312,6 +318,7 @@ class QueuedRequest:
         self.preferred = preferred
         self.avoided = frozenset(avoided)
         self.affinity: LiveEndpoint | None = None
+        self.version = 0
         self.queued_at = 0.0
 
     def on_deadline(self, now: float) -> None:

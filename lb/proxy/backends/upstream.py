@@ -280,8 +280,13 @@ class LiveUpstream(EndpointSelector):
             return None
         return self.balancer.pick(avoided, without_group(key) if self.deploy is None else key, now)
 
+    def version_for(self, key: bytes) -> int:
+        return self.versions.serving(key)
+
     def select(self, avoided: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
         live = self.balancer.pick(avoided, key, now)
+        if self.deploy is not None:  # To avoid a failing endpoint would hide it from the analysis.
+            return live
         places = self.dispatcher.places
         if (places.saturated or places.awaited) and self.policy.balance not in LOAD_BLIND_POLICIES:
             while live is not None and live.load.is_filled_by_errors(self._limit, now):

@@ -95,7 +95,7 @@ class UpstreamQueue:
 
     def __init__(self, upstream: str, counts: SharedCounts) -> None:
         self._entries: dict[QueuedRequest, Subqueue] = {}  # In the order of arrival.
-        self._subqueues: dict[tuple[LiveEndpoint | None, frozenset[LiveEndpoint]], Subqueue] = {}
+        self._subqueues: dict[tuple[LiveEndpoint | None, frozenset[LiveEndpoint], int], Subqueue] = {}
         self._length = counts.count(f"queue {upstream}")
         self._by_client = _QueueShares(f"by client {upstream}", counts)
         self._by_endpoint = _QueueShares(f"by endpoint {upstream}", counts)
@@ -133,7 +133,7 @@ class UpstreamQueue:
         return list(self._subqueues.values())
 
     def regroup(self, update: Callable[[QueuedRequest], None]) -> None:
-        """Let `update` change each request's `affinity` and `avoided`. The order of arrival is kept."""
+        """Let `update` change what each request waits for. The order of arrival is kept."""
         entries = self.entries()
         for entry in entries:
             self._leave_subqueue(entry)
@@ -162,24 +162,24 @@ class UpstreamQueue:
         only half as much, because a client can choose its endpoint, and must leave room for other clients.
         """
         for_client = min(self._by_client.extra_places(entry.client), limit)
-        for_endpoint = min(self._by_endpoint.extra_places(_endpoint_address(entry)), limit // 2)
+        for_endpoint = min(self._by_endpoint.extra_places(_destination(entry)), limit // 2)
         return min(limit + max(for_client, for_endpoint, 0), QUEUE_MAX)
 
     def _join_subqueue(self, entry: QueuedRequest) -> None:
-        subqueue = self._subqueues.get((entry.affinity, entry.avoided))
+        subqueue = self._subqueues.get((entry.affinity, entry.avoided, entry.version))
         if subqueue is None:
-            subqueue = self._subqueues[entry.affinity, entry.avoided] = Subqueue()
+            subqueue = self._subqueues[entry.affinity, entry.avoided, entry.version] = Subqueue()
         subqueue.add(entry)
         self._entries[entry] = subqueue
-        self._by_endpoint.add(entry, _endpoint_address(entry))
+        self._by_endpoint.add(entry, _destination(entry))
 
     def _leave_subqueue(self, entry: QueuedRequest) -> None:
         subqueue = self._entries.pop(entry)
         subqueue.remove(entry)
         if not subqueue.last_turns:
-            del self._subqueues[entry.affinity, entry.avoided]
-        self._by_endpoint.remove(entry, _endpoint_address(entry))
+            del self._subqueues[entry.affinity, entry.avoided, entry.version]
+        self._by_endpoint.remove(entry, _destination(entry))
 
 
-def _endpoint_address(entry: QueuedRequest) -> str:
-    return "" if entry.affinity is None else entry.affinity.address
+def _destination(entry: QueuedRequest) -> str:
+    return f"version {entry.version}" if entry.affinity is None else entry.affinity.address

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import socket
+import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from time import monotonic
 
 import pytest
 
 from harness.wire.cache import MINUTE, ROUTE, ask, body, install_builtin
-from harness.wire.proxy import Connection, Origin, Proxy, response, response_script, until
+from harness.wire.proxy import Connection, Origin, Proxy, read_response, response, response_script, until
 from lb.balance.canary_analysis import GROUPS
 from lb.balance.outlier import Ejection
 from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.worker_messages import DrainingBackends
-from lb.model import Drain, Endpoint, State, Upstream
+from lb.model import Drain, Endpoint, State, Upstream, UpstreamLimits
+from lb.proxy import exchange
 from lb.proxy.sockets.deadlines import NEVER
 
 EVENTS = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -30,7 +33,9 @@ def release(name: bytes) -> Origin:
             text = repr(request)
             if "/fails-on-" + name.decode() in text:
                 return
-            page = response(name, MINUTE)
+            if "/hangs" in text:
+                continue
+            page = response(status=b"500 X") if "/broken" in text else response(name, MINUTE)
             connection.send(EVENTS if "/events" in text else SWITCH if "/socket" in text else page)
 
     return Origin(script)
@@ -160,3 +165,92 @@ def test_a_worker_that_starts_during_a_deploy_reports_lost_results(starts_during
         row = proxy.call(lambda: proxy.server.config.deploy_counters("app", DrainingBackends([], [], [])))
 
     assert row["has_lost_results"] is starts_during_deploy
+
+
+def limited(queue: int = 10, queue_timeout: float = 60.0) -> Upstream:
+    return Upstream("app", limits=UpstreamLimits(1, queue=queue, queue_timeout=queue_timeout))
+
+
+def queue_request(proxy: Proxy, user: str = "X-User: 0", path: str = "/queued") -> socket.socket:
+    queue = proxy.server.config.upstreams["app"].dispatcher.queue
+    sock, before = proxy.connect(), len(queue)
+    sock.sendall(f"POST {path} HTTP/1.1\r\nHost: a\r\n{user}\r\n\r\n".encode())
+    until(lambda: len(queue) > before, "the queued request")
+    return sock
+
+
+def occupy(proxy: Proxy, index: int) -> None:
+    proxy.call(lambda: proxy.server.config.upstreams["app"].count_attempt_start(proxy.backends[index]))
+
+
+def vacate(proxy: Proxy, index: int) -> None:
+    proxy.call(lambda: proxy.server.config.upstreams["app"].end_attempt(proxy.backends[index], monotonic()))
+
+
+def failures(proxy: Proxy) -> int:
+    deploy = proxy.server.config.upstreams["app"].deploy
+    assert deploy is not None
+    return sum(deploy.counts.failures)
+
+
+@pytest.mark.parametrize("full", [0, 1])
+def test_a_request_waits_for_its_own_version_and_does_not_hold_up_the_other(full: int) -> None:
+    names, other = (b"old", b"new"), 1 - full
+    with versions(limited()) as (proxy, old, new):
+        publish(proxy, old, new, new_groups=GROUPS // 2)
+        users = {body(ask(proxy, "/", f"X-User: {each}")): f"X-User: {each}" for each in range(20)}
+        occupy(proxy, full)
+        with queue_request(proxy, users[names[full]]) as first:
+            occupy(proxy, other)
+            with queue_request(proxy, users[names[other]]) as second:
+                vacate(proxy, other)
+                assert read_response(second)[1] == names[other]
+            vacate(proxy, full)
+            assert read_response(first)[1] == names[full]
+
+
+def test_a_rollback_moves_the_queued_requests() -> None:
+    with versions(limited()) as (proxy, old, new):
+        publish(proxy, old, new, new_groups=GROUPS)
+        occupy(proxy, 1)
+        with queue_request(proxy) as sock:
+            publish(proxy, old)
+
+            assert read_response(sock)[1] == b"old"
+
+
+@pytest.mark.parametrize("policy", [limited(queue=0), limited(queue_timeout=0.01)], ids=["full", "timeout"])
+def test_a_request_that_gets_no_place_counts_against_its_version(policy: Upstream) -> None:
+    with versions(policy) as (proxy, old, new):
+        publish(proxy, old, new, new_groups=GROUPS)
+        occupy(proxy, 1)
+
+        assert ask(proxy).startswith(b"HTTP/1.1 503")
+        assert failures(proxy) == 1
+
+
+@pytest.mark.parametrize("gets_place", [False, True])
+def test_a_client_that_gives_up_after_a_long_queue_counts_against_its_version(
+    monkeypatch: pytest.MonkeyPatch, gets_place: bool
+) -> None:
+    monkeypatch.setattr(exchange, "ABANDONED_S", 0.5)
+    with versions(limited()) as (proxy, old, new):
+        publish(proxy, old, new, new_groups=GROUPS)
+        occupy(proxy, 1)
+        with queue_request(proxy, path="/hangs") as sock:
+            gives_up_at = monotonic() + exchange.ABANDONED_S
+            until(lambda: monotonic() > gives_up_at, "the end of the client's patience")
+            if gets_place:
+                vacate(proxy, 1)
+                until(lambda: proxy.backends[1].pool.busy_count, "the attempt")
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+        assert until(lambda: failures(proxy), "the failure") == 1
+
+
+def test_a_full_backend_does_not_keep_requests_from_a_failing_release() -> None:
+    with versions(limited(queue=0)) as (proxy, old, new):
+        publish(proxy, old, new, new_groups=GROUPS)
+        occupy(proxy, 0)
+
+        assert {ask(proxy, "/broken")[:12] for _ in range(8)} == {b"HTTP/1.1 500"}
