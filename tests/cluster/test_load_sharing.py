@@ -301,7 +301,7 @@ def test_size_and_rate_are_bounded_with_twenty_members(upstreams: int, size: int
     sent = a.sharer.tick(others, a.now)
 
     counts = sum(len(each) for data in sent.values() for each in decode_report(data).upstreams.values())
-    assert max(map(len, sent.values())) <= reports.REPORT_BYTES_MAX == 3400
+    assert max(map(len, sent.values())) <= reports.REPORT_BYTES_MAX == 5656
     assert 0 < round(len(sent) / a.sharer.interval_s) <= REPORTS_PER_S_MAX
     assert 0 < round(counts / a.sharer.interval_s) <= COUNTS_PER_S_MAX
 
@@ -366,7 +366,12 @@ def test_small_difference_between_crowded_endpoints_does_not_attract_every_membe
     assert 0 < loads[0] - loads[1] < figures.MARGIN
 
 
-@given(st.dictionaries(st.integers(0, 2**32 - 1), COUNTS, max_size=4))
+def test_host_name_of_a_token_does_not_get_the_id_of_another_upstream() -> None:
+    """These names have the same four-byte digest."""
+    assert reports.id_of(" tenants/h6830.example") != reports.id_of(" shop49563")
+
+
+@given(st.dictionaries(st.integers(0, 2**64 - 1), COUNTS, max_size=4))
 def test_report_survives_encoding(upstreams: dict[int, dict[int, int]]) -> None:
     assert decode_report(encode_report(1.5, 2.5, encode_upstreams(upstreams))) == (1.5, 2.5, upstreams)
 
@@ -376,10 +381,10 @@ def test_report_survives_encoding(upstreams: dict[int, dict[int, int]]) -> None:
     [
         pytest.param(b"", id="empty"),
         pytest.param(bytes(17), id="partial entry"),
-        pytest.param(bytes(reports.REPORT_BYTES_MAX + 6), id="too long"),
+        pytest.param(bytes(reports.REPORT_BYTES_MAX + 10), id="too long"),
         pytest.param(encode_report(nan, 1, b""), id="not a number"),
         pytest.param(encode_report(1, inf, b""), id="infinite"),
-        pytest.param(encode_report(1, 1, encode_upstreams({1: {2: 3}}))[:-6], id="missing entry"),
+        pytest.param(encode_report(1, 1, encode_upstreams({1: {2: 3}}))[:-10], id="missing entry"),
     ],
 )
 def test_malformed_report_changes_nothing(data: bytes) -> None:

@@ -16,7 +16,7 @@ ENDPOINTS_MAX: Final = 500  # This is the total of all upstreams in a report.
 COUNT_MAX: Final = 0xFFFF
 
 _TIMES: Final = struct.Struct("<dd")
-_ENTRY: Final = struct.Struct("<IH")  # An ID, with an upstream's number of entries or an endpoint's count.
+_ENTRY: Final = struct.Struct("<QH")  # An ID, with an upstream's number of entries or an endpoint's count.
 REPORT_BYTES_MAX: Final = _TIMES.size + (UPSTREAMS_MAX + ENDPOINTS_MAX) * _ENTRY.size
 
 Counts = Mapping[int, int]  # The requests in flight by endpoint ID. An idle endpoint is left out.
@@ -43,8 +43,12 @@ class LoadReport(NamedTuple):
 
 
 def id_of(name: str) -> int:
-    """Return the ID that stands for a name in reports."""
-    return int.from_bytes(blake2b(name.encode(), digest_size=4).digest(), "little")
+    """
+    Return the ID that stands for a name in reports.
+
+    A token chooses its host names, so it must be infeasible to find one with another upstream's ID.
+    """
+    return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "little")
 
 
 def encode_upstreams(upstreams: Mapping[int, Counts]) -> bytes:
