@@ -86,7 +86,8 @@ class Sticky(Plugin["Sticky.Config"]):
         self._tokens: dict[tuple[int, str, str], str] = {}
         # Dictionary hashes are salted per process, so lookup times reveal nothing about a token.
         self._by_token: dict[tuple[str, str], tuple[bool, str]] = {}
-        self._indexed: dict[str, tuple[str, ...]] = {}
+        # The hashes of the indexed endpoint lists. An upstream has a list for each host name with backends.
+        self._indexed: set[int] = set()
         age = f"; Max-Age={ceil(config.max_age)}" if config.max_age else ""
         rest = f"; Path={config.path}{age}; HttpOnly; SameSite={config.same_site}"
         self._attributes = {"http": rest, "https": f"{rest}; Secure"}
@@ -142,12 +143,13 @@ class Sticky(Plugin["Sticky.Config"]):
         the token is still unknown.
         """
         endpoints = req.endpoints
-        if endpoints == self._indexed.get(req.upstream):
+        identity = hash((req.upstream, endpoints))
+        if identity in self._indexed:
             return None  # Forged cookies must be cheap to reject.
-        if len(self._by_token) + len(endpoints) * len(self._keys) > TOKEN_CACHE_SIZE:
+        if len(self._by_token) + len(self._indexed) + len(endpoints) * len(self._keys) > TOKEN_CACHE_SIZE:
             self._by_token.clear()
             self._indexed.clear()
-        self._indexed[req.upstream] = endpoints
+        self._indexed.add(identity)
         for endpoint in islice(endpoints, TOKEN_CACHE_SIZE >> 1):
             for key_index in range(len(self._keys)):
                 found = key_index == 0, endpoint

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -184,3 +185,14 @@ def test_cookie_and_session_name_the_endpoint(pod: str) -> None:
     sent = call(other, f"GET /\nMcp-Session-Id: {session}", backends=PODS).sent
     assert sent is not None
     assert sent.preferred == pod
+
+
+def test_forged_cookies_for_alternating_host_names_cause_no_further_work() -> None:
+    made = make(PLUGIN, {"secret": SECRET})
+    tenants = [tuple(f"10.0.{tenant}.{each}:80" for each in range(100)) for tenant in range(2)]
+
+    with patch.object(made, "_make_token", return_value="token") as make_token:
+        for backends in tenants * 10:
+            call(made, "GET /\nCookie: lb_sticky=forged", backends=backends)
+
+    assert make_token.call_count == 2 * 100 + 20  # Each response also sets a cookie.
