@@ -6,15 +6,18 @@ import random
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from harness.admin_api import FakeInstance
-from lb.admin.alarms.backend_watch import BackendWatch
+from lb.admin.alarms.backend_watch import SHARED_STREAKS_MAX, BackendWatch
 from lb.admin.alarms.streaks import IDLE_MAX_S, PoolStreaks, Tally
 from lb.admin.stats.figures import BACKEND, CounterSample
 from lb.config.load import load
+from lb.registry.deploys import Deploy, DeploySettings, DeployStage
+from lb.registry.values import Actor, ChangeStamp
 from lb.telemetry.metrics import BOUNDS
 
 CONFIG = """
@@ -106,6 +109,27 @@ def test_very_slow_backend_is_found_where_slow_responses_are_common(site: Site) 
         site.run(1, SLOW, OK, OK)
 
     assert site.run(1) == ["backend-slow"]
+
+
+@pytest.mark.parametrize("outcome", ["5xx", "4xx", SLOW])
+def test_only_client_of_a_new_version_blames_nobody(site: Site, outcome: str) -> None:
+    store, settings = site._instance.memory_store, DeploySettings(expect=1, addresses=("127.0.0.1:1",))
+    deploy = Deploy(changed=ChangeStamp(Actor(), 9, 0.0), id=7, settings=settings, stage=DeployStage.SHIFTING)
+    store.registry = replace(store.registry, deploys={"app": deploy})
+
+    assert site.run(10, outcome, OK, OK) == []
+    assert len(site.run(10, OK, outcome, OK)) == 1
+
+
+def test_one_upstream_cannot_crowd_out_the_shared_streaks_of_another(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flood = [(f"tenants/{number}", 1) for number in range(SHARED_STREAKS_MAX)]
+    monkeypatch.setattr(site.watch, "_streak_lengths", lambda symptom: [*flood, ("app/one", 1)])
+
+    site.run(1)
+
+    assert "app/one" in site.watch.for_peers["failing"]
 
 
 def test_one_stall_is_no_alarm(site: Site) -> None:

@@ -151,6 +151,16 @@ def test_throttle_does_not_delay_another_kind_of_problem() -> None:
     assert "member-down" in {each.alarm.name for each in sender.messages[-1]}
 
 
+def test_throttle_does_not_delay_the_outage_of_another_upstream() -> None:
+    sender, outage = Sender(), ReportedAlarm("upstream-down", "app", "", 0.0)
+    for count in range(1, BURST_MESSAGES_MAX + 2):
+        sender.run(10, a=[outage, *backends(count)])
+
+    sender.run(6, a=[outage, *backends(count), replace(outage, subject="shop")])
+
+    assert "shop" in {each.alarm.subject for each in sender.messages[-1]}
+
+
 def test_retries_end_after_an_hour() -> None:
     sender = Sender()
     sender.can_deliver = False

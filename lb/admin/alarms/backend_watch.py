@@ -5,10 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
-from itertools import islice
 from statistics import median_low
 from typing import Final, NamedTuple
 
+from lb.admin.alarms.fair_order import in_fair_order
 from lb.admin.alarms.streaks import GOOD_FRACTION, PoolStreaks, Streak, Tally
 from lb.admin.controller_api import ControllerApi
 from lb.admin.stats.backend_status import StatusReader
@@ -50,6 +50,13 @@ class _Period(NamedTuple):
     codes: Mapping[tuple[str, ...], float]
     durations: Mapping[tuple[str, ...], Histogram]
     end: float
+
+
+class _Audience(NamedTuple):
+    """The clients that some backends serve. Backends with different clients cannot be compared."""
+
+    host: str
+    has_new_version: bool
 
 
 class _Pool:
@@ -118,7 +125,7 @@ class BackendWatch:
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
         self._previous: CounterSample | None = None
-        self._pools: dict[tuple[str, str], _Pool] = {}  # By upstream and the host name that they serve.
+        self._pools: dict[tuple[str, _Audience], _Pool] = {}  # By upstream and audience.
         self._with_affinity: set[str] = set()
         self.faults: Mapping[BackendKey, Diagnosis] = {}
         self.for_peers: dict[str, dict[str, int]] = {}
@@ -135,26 +142,28 @@ class BackendWatch:
         pools = {}
         faults = {}
         for upstream in wanted:
-            for host, backends in self._active_backends(upstream).items():
-                pool = pools[upstream, host] = self._pools.get((upstream, host)) or _Pool()
+            for audience, backends in self._active_backends(upstream).items():
+                pool = pools[upstream, audience] = self._pools.get((upstream, audience)) or _Pool()
                 pool.add_period(
                     {f"{upstream}/{each.key}": (upstream, each.key) for each in backends}, period, elsewhere
                 )
                 faults.update(dict(self._find_faults(upstream, backends, pool, sample.at)))
         self._pools = pools
         self.faults = faults
-        self.for_peers = {
-            each: dict(islice(self._streak_lengths(each), SHARED_STREAKS_MAX)) for each in SYMPTOMS
-        }
+        self.for_peers = {each: self._shared_streaks(each) for each in SYMPTOMS}
 
-    def _active_backends(self, upstream: str) -> dict[str, list[BackendEntry]]:
-        by_host = defaultdict(list)
+    def _active_backends(self, upstream: str) -> dict[_Audience, list[BackendEntry]]:
+        by_audience = defaultdict(list)
         configured = self._instance.config.upstream.get(upstream)
         if configured is not None and not configured.primary:  # A former primary gets no further traffic.
-            for backend in upstream_entry(self._instance, upstream).backends.values():
+            backends = upstream_entry(self._instance, upstream).backends.values()
+            deploy = self._instance.store.registry.deploys.get(upstream)
+            new = deploy.settings.select(backends) if deploy and deploy.is_undecided else []
+            new_keys = {each.key for each in new}
+            for backend in backends:
                 if backend.state is State.ACTIVE and backend.weight:
-                    by_host[backend.host].append(backend)
-        return by_host
+                    by_audience[_Audience(backend.host, backend.key in new_keys)].append(backend)
+        return by_audience
 
     def _find_faults(
         self, upstream: str, backends: list[BackendEntry], pool: _Pool, now: float
@@ -200,6 +209,10 @@ class BackendWatch:
             return ()
         # Outlier detection tests a failing backend out of turn, so its verdict replaces the streak's.
         return (REJECTING, FAILING) if configured.outlier.errors else (REJECTING,)
+
+    def _shared_streaks(self, symptom: str) -> dict[str, int]:
+        lengths = in_fair_order(self._streak_lengths(symptom), lambda each: (symptom, each[0]))
+        return dict(lengths[:SHARED_STREAKS_MAX])
 
     def _streak_lengths(self, symptom: str) -> Iterator[tuple[str, int]]:
         for pool in self._pools.values():

@@ -19,7 +19,7 @@ import orjson
 
 from lb.admin.alarms.fair_order import in_fair_order
 from lb.support.fast_dataclass import dataclass
-from lb.telemetry.alarm_kinds import ALARMS
+from lb.telemetry.alarm_kinds import ALARMS, CRITICAL
 
 NOTICES_MAX: Final = 8_000
 NOTICES_BYTES_MAX: Final = 2 << 20  # They must fit into one message between members.
@@ -31,7 +31,7 @@ GROUP_S: Final = 3.0
 GROUP_MAX_S: Final = 15.0
 RETRY_DELAYS_S: Final = (2.0, 5.0, 10.0, 20.0, 30.0, 60.0)  # The last one repeats.
 HANDOVER_FAILURES: Final = 3  # After this many failed attempts in a row, another member tries too.
-# After this many messages within `BURST_S`, further ones about the same alarm names are `THROTTLED_S` apart.
+# After this many messages within `BURST_S`, further ones with the same `_news_of` are `THROTTLED_S` apart.
 BURST_MESSAGES_MAX: Final = 20
 BURST_S: Final = 3_600.0
 THROTTLED_S: Final = 180.0
@@ -91,7 +91,7 @@ class Outbox:
         self._throttled_until = -inf
         self._failures = 0
         self._sent_at: deque[float] = deque(maxlen=BURST_MESSAGES_MAX)
-        self._name_sent_at: dict[tuple[str, str], float] = {}  # By alarm name and state.
+        self._news_sent_at: dict[tuple[str, str, str], float] = {}
 
     @property
     def is_stuck(self) -> bool:
@@ -164,7 +164,7 @@ class Outbox:
         waiting = [each for each in self.notices.values() if not each.is_done]
         # A stream of failing backends must not delay the news of a dead member.
         is_more_of_the_same = all(
-            now - self._name_sent_at.get((each.alarm.name, each.state), -inf) < BURST_S for each in waiting
+            now - self._news_sent_at.get(_news_of(each), -inf) < BURST_S for each in waiting
         )
         return [] if is_more_of_the_same and now < self._throttled_until else waiting
 
@@ -173,7 +173,8 @@ class Outbox:
         self.merge(replace(each, is_done=True) for each in notices)
         self._failures = 0
         self._sent_at.append(now)
-        self._name_sent_at |= {(each.alarm.name, each.state): now for each in notices}
+        recent = {news: at for news, at in self._news_sent_at.items() if now - at < BURST_S}
+        self._news_sent_at = recent | {_news_of(each): now for each in notices}
         if len(self._sent_at) == BURST_MESSAGES_MAX and now - self._sent_at[0] < BURST_S:
             self._throttled_until = now + THROTTLED_S
 
@@ -206,6 +207,16 @@ class Outbox:
         if known is not None and known.alarm.name == first.name and wall - known.at < RELAPSE_S:
             relapses = known.relapses + 1
         return Notice(first, "started", _time_after(known, wall), tuple(sorted(alarms)), relapses)
+
+
+def _news_of(notice: Notice) -> tuple[str, str, str]:
+    """
+    Return what the notices that are throttled together have in common.
+
+    A token can take its own upstream down at will, which must not delay the news of another's outage.
+    """
+    alarm, kind = notice.alarm, ALARMS.get(notice.alarm.name)
+    return alarm.name, notice.state, alarm.subject if kind and kind.severity == CRITICAL else ""
 
 
 def _within_limits(notices: Iterable[Notice]) -> list[Notice]:
