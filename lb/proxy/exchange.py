@@ -86,7 +86,7 @@ from lb.proxy.backends.connection import DEFAULT_KEY, EXCLUSIVE_KEY, BackendStre
 from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.local_origin import LocalOrigin
-from lb.proxy.backends.outlier_probe import INCONCLUSIVE, PASSED, REJECTED, Suspicion, probe_client
+from lb.proxy.backends.outlier_probe import INCONCLUSIVE, PASSED, Suspicion, probe_client
 from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.backends.pool import ConnectionWaiter
 from lb.proxy.backends.upstream import LiveUpstream
@@ -1588,7 +1588,7 @@ class ProbeExchange(BackgroundExchange):
         if endpoint is not self._preferred:  # That one left the service while the probe was queued.
             return
         if fault is _SUCCESS:
-            self._result = PASSED if self.effective_status < LOWEST_STATUS else REJECTED
+            self._result = PASSED
         elif fault is Fault.BACKEND:
             self._result = cause
 
@@ -1611,7 +1611,7 @@ def _send_probe(
     on_result: Callable[[str], None],
 ) -> None:
     exchange = create(head, monotonic())
-    if script is not None and head.target == b"/":  # Many scripts choose their action by PATH_INFO.
+    if script is not None:  # Many scripts choose their action by PATH_INFO.
         root = script.root.decode(errors="surrogateescape")
         script = ScriptCall(script.name, script.real, root, script.url, b"", script.env)
     exchange.script = script

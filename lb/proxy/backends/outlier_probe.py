@@ -1,8 +1,12 @@
 """
 Probes, which find out whether an endpoint is broken with a request that no client controls.
 
-A probe sends the same request to the suspect and to another endpoint in turn. The request is a GET without
-the client's query, headers or identity, so it is safe (RFC 9110 9.2.1) and belongs to no session.
+A probe sends the same request to another endpoint, the witness, and to the suspect in turn. The request is
+`GET /` without the client's headers or identity, so it is safe (RFC 9110 9.2.1) and belongs to no session.
+A client that could choose the path would choose a page that fails only once, or only on one endpoint.
+
+The witness must succeed both before and after each failure of the suspect. Otherwise, the start or the end of
+a common problem, such as a cold cache, would look like a difference between the two.
 """
 
 from __future__ import annotations
@@ -19,7 +23,6 @@ from lb.proxy.backends.endpoint import LiveEndpoint
 ROUNDS: Final = 3  # Without other evidence, one comparison is not enough, because a page can fail at random.
 # The result of a probe request is one of these, or the cause of its failure.
 PASSED: Final = "passed"
-REJECTED: Final = "rejected"  # The endpoint works, but has returned a 4xx status.
 INCONCLUSIVE: Final = "inconclusive"
 _REQUEST: Final = b"GET / HTTP/1.1\r\nHost: a\r\nUser-Agent: lb-outlier-probe\r\nAccept: */*\r\n\r\n"
 
@@ -45,11 +48,11 @@ def probe_client(client: ClientInfo) -> ClientInfo:
     return anonymous.with_original_host(client.host)
 
 
-def probe_request(host: bytes | None, path: bytes) -> RequestHead:
-    """Return the request of a probe. `host` and `path` must come from a valid request."""
+def probe_request(host: bytes | None) -> RequestHead:
+    """Return the request of a probe. `host` must come from a valid request."""
     fields = parse_request_head(_REQUEST, None, len(_REQUEST), len(_REQUEST)).fields.copy()
     fields.host = host
-    return RequestHead(_REQUEST, b"GET", path, 1, fields)
+    return RequestHead(_REQUEST, b"GET", b"/", 1, fields)
 
 
 class OutlierProbe:
@@ -69,26 +72,22 @@ class OutlierProbe:
         self._rounds_left = rounds
         self._cause = ""
 
-    def start_round(self) -> None:
-        """Ask the suspect and, if it fails, the witness."""
-        self._send(self._head, self._suspect, self._on_suspect_result)
-
-    def _on_suspect_result(self, result: str) -> None:
-        if result in (PASSED, REJECTED, INCONCLUSIVE):
-            self._on_end("")
-        else:
-            self._cause = result
-            self._send(self._head, self._witness, self._on_witness_result)
+    def ask_witness(self) -> None:
+        """Start or continue the comparison."""
+        self._send(self._head, self._witness, self._on_witness_result)
 
     def _on_witness_result(self, result: str) -> None:
-        if result == REJECTED and self._head.target != b"/":
-            # The path may name something that only the suspect has, such as a client's damaged upload.
-            self._head = probe_request(self._head.fields.host, b"/")
-            self.start_round()
-        elif result not in (PASSED, REJECTED):
+        if result != PASSED:
             self._on_end("")
-        elif self._rounds_left == 1 or self._cause == TIMEOUT:  # More timeouts would take minutes.
+        elif not self._rounds_left or self._cause == TIMEOUT:  # More timeouts would take minutes.
             self._on_end(self._cause)
         else:
             self._rounds_left -= 1
-            self.start_round()
+            self._send(self._head, self._suspect, self._on_suspect_result)
+
+    def _on_suspect_result(self, result: str) -> None:
+        if result in (PASSED, INCONCLUSIVE):
+            self._on_end("")
+        else:
+            self._cause = result
+            self.ask_witness()

@@ -190,13 +190,11 @@ class OutlierDetector:
         peers = [each for each in peers if not each.load.words[evidence.FAILURES]] or peers
         live.probes += 1
         witness = peers[live.probes % len(peers)]  # The previous witness may be broken too.
-        # A backup may answer every path with an apology, so it cannot show that one page should work.
-        is_comparable = failed.method in (b"GET", b"HEAD") and witness.backup == live.backup
-        head = probe_request(failed.fields.host, failed.target.partition(b"?")[0] if is_comparable else b"/")
+        head = probe_request(failed.fields.host)
         live.load.words[evidence.UNEXPLAINED] = 0.0
         self._probed.add(live)
         on_end = partial(self._end_probe, upstream, suspicion, monotonic())
-        OutlierProbe(live, witness, head, 1 if suspicion.is_outlier else ROUNDS, send, on_end).start_round()
+        OutlierProbe(live, witness, head, 1 if suspicion.is_outlier else ROUNDS, send, on_end).ask_witness()
 
     def _end_probe(
         self, upstream: EjectingUpstream, suspicion: Suspicion, started: float, cause: str

@@ -112,7 +112,7 @@ def test_safe_probe_confirms_the_failures_of_pinned_requests(status: int, method
 
         assert ejected(proxy) == ["a"]
         probe = witness.requests[0]
-        assert probe.startswith(b"GET /page/" if method == "GET" else b"GET / ")
+        assert probe.startswith(b"GET / ")
         assert PROBE in probe
         assert b"secret" not in probe
 
@@ -178,8 +178,8 @@ def test_fault_that_no_probe_reproduces_is_confirmed_by_real_requests(balance: s
 
 @pytest.mark.parametrize(
     ("trigger", "elsewhere", "expected"),
-    [(b"127.0.0.1", 200, []), (b" /page", 404, []), (b"GET", 404, ["a"])],
-    ids=["rate limit", "local document", "broken backend"],
+    [(b"127.0.0.1", 200, []), (b" /page", 404, []), (b" /page", 200, []), (b"GET", 404, ["a"])],
+    ids=["rate limit", "local document", "damaged page", "broken backend"],
 )
 def test_probe_ignores_what_fails_for_one_client(trigger: bytes, elsewhere: int, expected: list[str]) -> None:
     with pool(backend_with(lambda request: 503 if trigger in request else 200), backend(elsewhere)) as proxy:
@@ -188,6 +188,21 @@ def test_probe_ignores_what_fails_for_one_client(trigger: bytes, elsewhere: int,
         wait_for_probes(proxy)
 
         assert ejected(proxy) == expected
+
+
+def test_common_stall_that_ends_during_a_probe_ejects_nobody() -> None:
+    """The first probe request fills a cache that the backends share, but times out itself."""
+    probes = count()
+    origins = [
+        backend_with(lambda request: 200 if PROBE in request and next(probes) else HANGS) for _ in "ab"
+    ]
+    with pool(*origins, policy=replace(POLICY, timeouts=UpstreamTimeouts(response_header=0.2))) as proxy:
+        for _ in range(5):
+            proxy.talk(request(pinned=True))
+        wait_for_probes(proxy)
+
+        assert next(probes) > 0
+        assert not ejected(proxy)
 
 
 def test_probe_waits_for_a_full_witness() -> None:
