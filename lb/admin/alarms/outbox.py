@@ -215,7 +215,8 @@ def _news_of(notice: Notice) -> tuple[str, str, str]:
 
     A token can take its own upstream down at will, which must not delay the news of another's outage.
     """
-    alarm, kind = notice.alarm, ALARMS.get(notice.alarm.name)
+    alarm = notice.alarm
+    kind = ALARMS.get(alarm.name)
     return alarm.name, notice.state, alarm.subject if kind and kind.severity == CRITICAL else ""
 
 

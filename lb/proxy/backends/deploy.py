@@ -150,7 +150,8 @@ class LiveDeploy:
 
         A hung version at its limit makes so few attempts that these alone would not reveal it.
         """
-        key, plan = entry.key, self.plan
+        key = entry.key
+        plan = self.plan
         if key[:1] != FIRST_ATTEMPT or self._is_biased(is_sticky=entry.preferred is not None):
             return
         group = key[1]

@@ -154,7 +154,8 @@ class Dispatcher:
 
     def _outside_tier(self, version: int, avoided: Collection[LiveEndpoint]) -> set[LiveEndpoint]:
         """Return `avoided`, and the usable endpoints that are not in the request's `_tier`."""
-        tier, outside = self._tier(version, avoided), set(avoided)
+        tier = self._tier(version, avoided)
+        outside = set(avoided)
         if tier is not self._backups:
             outside.update(self._backups)
             if len(self._by_version) > 1:
