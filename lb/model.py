@@ -390,7 +390,7 @@ class Route:
         fastcgi: Set if, and only if, the route's upstreams use FastCGI.
         skips_maintenance: The route stays available while its site is in maintenance mode.
         exposes: The path patterns of the targets that the route may reach without other routes' protection.
-        upstream_aliases: The site's other upstreams that share a server with this route's.
+        upstream_aliases: Other upstreams with the same targets; see `Config.upstream_aliases`.
     """
 
     name: str

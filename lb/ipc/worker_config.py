@@ -120,16 +120,20 @@ def route_inputs(
     beside_backends = config.file_routes_beside_backends()
     has_fastcgi = any(each.protocol == model.FASTCGI for each in config.upstream.values())
     beside_fastcgi = config.file_routes_beside_backends(fastcgi=True) if has_fastcgi else set()
-    aliases = config.upstream_aliases()
+    shares = {
+        name: runtime_split_shares(name, split, config)
+        for name, route in config.route.items()
+        if (split := find_runtime_split(name, route, splits)) is not None
+    }
+    aliases = config.upstream_aliases({name: list(dict(each)) for name, each in shares.items()})
     for name, route in config.route.items():
         files = _build_static_files(route, config.instance, internal, withholds_php=name in beside_backends)
         fastcgi = build_fastcgi(route) if has_fastcgi and config.uses_fastcgi(route) else None
         if files is not None and name in beside_fastcgi:
             page = "" if fastcgi and fastcgi.fallback else files.fallback
             files = replace(files, beside_fastcgi=True, fallback=page)
-        shares = runtime_split_shares(name, find_runtime_split(name, route, splits), config)
         pages = tuple((int(code), known[file]["digest"]) for code, file in route.error_pages.items())
-        yield route, name, files, shares, pages, fastcgi, aliases.get(name, ())
+        yield route, name, files, shares.get(name, ()), pages, fastcgi, aliases.get(name, ())
 
 
 def build_route(

@@ -18,6 +18,7 @@ from lb.http.rewriting import path_rewrite_rules, rewritten_target
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import Files, Route
+from lb.registry.splits import Split
 
 HOST = "shop.test"
 
@@ -39,8 +40,14 @@ class Outcome:
 class GuardedSite:
     """A config with one listener. `disk` maps the name of each file to its name without symlinks."""
 
-    def __init__(self, workdir: ConfigDir, text: str, disk: Mapping[str, str] | None = None) -> None:
-        self.config = config = build_worker_config(workdir.load(text).config, "a", "lb")
+    def __init__(
+        self,
+        workdir: ConfigDir,
+        text: str,
+        disk: Mapping[str, str] | None = None,
+        splits: Mapping[str, Split] | None = None,
+    ) -> None:
+        self.config = config = build_worker_config(workdir.load(text).config, "a", "lb", splits=splits)
         [self.listener] = config.listeners
         self._disk = disk or {}
         self._router = Router(config.routes, config.listeners, ())

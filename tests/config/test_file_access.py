@@ -47,7 +47,7 @@ PAGES = "plugins = " + rewrite("^/p/(.*)", r"/\1.html")
         ('deny = "/report/"', [], ["/report.html"]),
         ('deny = "=/team"', ["/team/index.html"], ["/index.html"]),
         ('deny = "~%40"', ["/a@b.txt"], []),
-        ('deny = "/pub/"\nroute.b = { path = "/b/", files = "www/pub" }', [], ["/b/a.txt"]),
+        ('deny = "/pub/"\nroute.b = { path = "/b/", files = "www/pub" }', ["/b/a.txt"], []),
         ('deny = "/pub/"\nroute.b = { path = "/b/", files = "www" }', ["/b/pub/a.txt"], ["/b/report"]),
         ('route.a = { path = "=/report.html", backends = "127.0.0.1:1" }', ["/report"], []),
         ('route.a = { path = "=/report", backends = "127.0.0.1:1" }', [], ["/report.html"]),

@@ -119,7 +119,7 @@ ADMIN = f'route.admin = {{ path = "/admin/", plugins = {OFFICE} }}\n'
         (REPEATED, False),
         (REPEATED + f"plugins = {OFFICE}", False),
         (REPEATED.replace("8000", "8001") + ADMIN, False),
-        (REPEATED.replace("path", 'host_header = "wiki.test", path') + ADMIN, False),
+        (REPEATED.replace("path", 'host_header = "wiki.test", path') + ADMIN, True),
         (f'route.v1 = {{ path = "/v1/", {STRIP} }}\n{ADMIN}', True),
     ],
 )

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import json
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, product
 from typing import Final
+from urllib.parse import unquote
 
 from lb import model
 from lb.config.checks.cross_checks import LISTED_MAX, ConfigErrorAtKey
@@ -21,14 +23,18 @@ from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.errors import ClientError
 from lb.http.access.exposes import TargetRefusal, display_shape, exposes_entry, refuses_or_checks
+from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.access.rewrite_analysis import WILDCARD, new_shapes, pattern_shapes, shape_start, target_shapes
 from lb.http.access.rewrite_guards import RewriteGuard, RewriteGuardFactory, split_at_forward_auth
+from lb.http.files.static_paths import mount_prefix
 from lb.http.rewriting import PathRewriteRule, path_rewrite_rules, rewritten_path
+from lb.http.routes.match import missing_checks
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 
 EXAMPLES_MAX: Final = 2_000  # For one site. The workers protect the targets of any further URLs too.
+MOUNTS_MAX: Final = 50  # The directories of one site that get an example. Each is compared with all routes.
 _UNCHECKED_REWRITE: Final = (
     "rewrite runs after forward_auth, so the service does not see the path that the backend gets, and clients"
     " can avoid its rules for that path"
@@ -44,16 +50,20 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
         if each.protocol != model.TCP
     ]
     rewrites_all = any(path_rewrite_rules(each.plugins) for each in listeners)
+    mounts = Counter(
+        each.site for each in config.route.values() if each.files and not each.inherits_destination
+    )
     sites: dict[str, list[model.Route]] = {  # The flat routes count as one site.
         route.site: []
         for route in config.route.values()
         if rewrites_all
         or route.exposes
+        or mounts[route.site] > 1
         or config.uses_fastcgi(route)
         or any(each.use == "rewrite" for each in route.plugins)
     }
-    within_site = config.upstream_aliases()
-    across_sites = config.upstream_aliases(across_sites=True)
+    within_site = config.upstream_aliases({})
+    across_sites = config.upstream_aliases({}, across_sites=True)
     for name, route in config.route.items():
         if route.site in sites:
             aliases = across_sites if config.uses_fastcgi(route) else within_site
@@ -61,6 +71,7 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
     errors = [*find_shared_script_errors(sites, listeners), *_check_default_upstreams(config, listeners)]
     warnings: dict[str, None] = {}
     for routes in sites.values():
+        warnings |= dict.fromkeys(_describe_withheld_directories(routes, listeners))
         if not (rewrites_all or any(each.exposes or path_rewrite_rules(each.plugins) for each in routes)):
             continue
         site = _Site(routes, listeners)
@@ -159,7 +170,7 @@ class _Site:
 
     def _check(self, listener: model.Listener, origin: model.Route, url: str) -> TargetRefusal | None:
         """Route an example URL with the host and the conditions of `origin`, and check its targets."""
-        host = (*origin.hosts, "")[0].replace("*", "any")
+        host = _example_host(origin)
         method = (*origin.methods, "GET")[0]
         given = {key: [pattern.removeprefix("=")] for key, pattern in origin.value_patterns()}
         route = self._router.find(listener.name, host, url, method, lambda key: given.get(key, [])).route
@@ -183,6 +194,38 @@ class _Site:
             guards = [self._factory.for_route(listener, route, on_disk=each) for each in (True, False)]
             self._guards[key] = [each for each in guards if each is not None]
         return self._guards[key]
+
+
+def _describe_withheld_directories(
+    routes: list[model.Route], listeners: list[model.Listener]
+) -> Iterator[str]:
+    """Yield a warning for each route of a site whose whole directory is protected under another URL."""
+    mounts = [each for each in routes if each.files is not None and not each.inherits_destination]
+    if len(mounts) < 2 or not any(
+        each.refusal == model.DENIED or missing_checks(each, None) for each in routes
+    ):
+        return
+    factory = FileGuardFactory(routes, model.WorkerConfig("", "", (), (), ()), listeners)
+    name, values = unquote(WILDCARD), HeaderCookieQueryLookup(b"\r\n", b"/")
+    for route, listener in product(mounts[:MOUNTS_MAX], listeners):
+        url = f"{mount_prefix(route.mount_path)}/{WILDCARD}"
+        if not applies_to_listener(route, listener.name) or not path_matches(route.path, url):
+            continue
+        if route.value_patterns() or path_rewrite_rules(factory.plugins_of(listener.name, route)):
+            continue  # The example would not lead to the top of this directory.
+        checker = factory.for_route(listener.name, route)
+        request = RoutingInputs(_example_host(route), url, (*route.methods, "GET")[0], values.get)
+        refusal = None if checker is None else checker.check_file(request, name, name, "")
+        if refusal is not None and refusal.target != url and not route.exposes:
+            where = model.route_key_path(route.name, route.site)
+            yield (
+                f'{where}: requests for "{display_shape(url)}" are refused, because the same files have'
+                f" a second URL, and {refusal.problem()}; use another directory, or {refusal.remedy()}"
+            )
+
+
+def _example_host(route: model.Route) -> str:
+    return (*route.hosts, "")[0].replace("*", "any")
 
 
 def _describe(url: str, refusal: TargetRefusal) -> str:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import is_below, paths_overlap
 from lb.http.access.exposes import is_exposed, refuses, refuses_or_checks
 from lb.http.access.rewrite_analysis import shape_start, target_shapes
 from lb.http.access.rewrite_guards import target_roots
-from lb.http.access.script_pages import covers_application, front_controller
+from lb.http.access.script_pages import covers_application, front_controllers
 from lb.http.files.static_paths import mount_prefix
 from lb.http.rewriting import path_rewrite_rules
 from lb.http.routes.match import missing_checks
@@ -24,30 +25,51 @@ from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.model import DENIED, PHP_INDEX, Listener, Route, route_key_path
 
 
+class _ScriptRule(NamedTuple):
+    """A rule for some or all pages of a script, which the route `owner` runs under the path `url`."""
+
+    rule: Route
+    owner: Route
+    url: str
+
+
 def find_shared_script_errors(
     sites: Mapping[str, list[Route]], listeners: list[Listener]
 ) -> Iterator[ConfigErrorAtKey]:
     """Yield an error for each route that needs `exposes` for a script. `sites` has the routes by site."""
     running = [each for routes in sites.values() for each in routes if each.fastcgi is not None]
-    protected: dict[str, dict[object, Route]] = {}  # By script. Many sites may have the same rule.
+    protected: dict[str, dict[object, _ScriptRule]] = {}  # By script. Many sites may have the same rule.
     for owner in running:
-        rules = [owner] if missing_checks(owner, None) else []
-        rules += [each for each in sites[owner.site] if _forbids(each)] if owner.path is None else []
-        for root in target_roots(owner, on_disk=True):
-            for rule in rules:
-                key = (rule.path, _conditions(rule), covers_application(rule), *missing_checks(rule, None))
-                protected.setdefault(f"{root}/{front_controller(owner)}", {}).setdefault(key, rule)
+        for rule in _rules_of(owner, sites[owner.site]):
+            checks = (tuple(missing_checks(rule, None)), tuple(missing_checks(owner, None)))
+            for name in front_controllers(owner):
+                url = f"{mount_prefix(owner.mount_path)}/{name}"
+                key = (url, rule.path, _conditions(rule), covers_application(rule), checks)
+                for root in target_roots(owner, on_disk=True):
+                    protected.setdefault(f"{root}/{name}", {}).setdefault(key, _ScriptRule(rule, owner, url))
     files = sorted(protected)
     for route in running:
         for root in target_roots(route, on_disk=True):
             for file in files[bisect(files, root + "/") : bisect(files, root + "0")]:  # "0" follows "/".
                 script = file[len(root) :]
                 siblings = sites[route.site]
-                rules = [each for each in protected[file].values() if _avoids(route, each, siblings, script)]
+                rules = [
+                    each.rule
+                    for each in protected[file].values()
+                    if _avoids(route, each, siblings, root, script)
+                ]
                 names = (script, mount_prefix(route.mount_path) + script)
                 is_named = any(is_exposed(route, each, None) for each in names)
                 if rules and not is_named and _runs(route, script, rules, siblings, listeners):
                     yield _error(route, rules[0], script)
+
+
+def _rules_of(owner: Route, siblings: list[Route]) -> list[Route]:
+    """Return a FastCGI route if it has access control, and the rules that close some of its paths."""
+    rules = [owner] if missing_checks(owner, None) else []
+    if owner.path is None or not owner.inherits_destination:
+        rules += [each for each in siblings if _forbids(each) and paths_overlap(each.path, owner.path)]
+    return rules
 
 
 def _forbids(route: Route) -> bool:
@@ -65,26 +87,42 @@ def _is_same_site(other: Route, route: Route) -> bool:
     return other.site == route.site and (bool(other.site) or other.hosts == route.hosts)
 
 
-def _avoids(route: Route, rule: Route, siblings: list[Route], script: str) -> bool:
-    """Whether a route that runs `script` lacks protection that `rule` gives to that script's pages."""
-    if not (missing_checks(rule, route) or (refuses(rule) and not missing_checks(route, None))):
+def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, script: str) -> bool:
+    """Whether a route that runs `script` in its directory `root` lacks a rule for that script's pages."""
+    rule = found.rule
+    if _enforces(route, found):
         return False
     if covers_application(rule):
         return True
     if _is_same_site(rule, route):
         # A rule for some pages of a public application protects only their paths.
         is_public = any(
-            covers_application(each) and "/" + front_controller(each) == script for each in siblings
+            covers_application(each) and script[1:] in front_controllers(each) for each in siblings
         )
         return not is_public and rule.fastcgi is not None and bool(rule.fastcgi.fallback)
-    is_repeated = any(
-        each.hosts == route.hosts
-        and _conditions(each) in ((), _conditions(rule))
-        and is_below(rule.path or "/", each.path or "/")
-        and (refuses(each) or (missing_checks(each, None) and not missing_checks(rule, each)))
-        for each in siblings
+    # The workers apply only a site's own rules. Another site must therefore repeat the rule, whatever paths
+    # its routes have, and the copy means the same pages only if the script has the same URL there.
+    own = [each for each in siblings if each.hosts == route.hosts]
+    has_same_url = any(
+        mount_prefix(each.mount_path) + script == found.url and root in target_roots(each, on_disk=True)
+        for each in own
     )
-    return not is_repeated and (covers_application(route) or paths_overlap(route.path, rule.path))
+    is_repeated = any(
+        _conditions(each) in ((), _conditions(rule))
+        and is_below(rule.path or "/", each.path or "/")
+        and _enforces(each, found)
+        for each in own
+    )
+    return not (has_same_url and is_repeated)
+
+
+def _enforces(route: Route, found: _ScriptRule) -> bool:
+    """Whether a route is as strict as a rule. A check that the owner lacks may replace a refusal."""
+    if refuses(route):
+        return True
+    if missing_checks(found.rule, route):
+        return False
+    return not refuses(found.rule) or bool(missing_checks(route, found.owner))
 
 
 def _runs(

@@ -299,34 +299,42 @@ class Config(Section):
         """Whether a route forwards its requests to FastCGI backends."""
         return any(self.upstream[name].protocol == FASTCGI for name in route.upstream_names())
 
-    def upstream_aliases(self, *, across_sites: bool = False) -> dict[str, tuple[str, ...]]:
+    def upstream_aliases(
+        self, splits: dict[str, list[str]], *, across_sites: bool = False
+    ) -> dict[str, tuple[str, ...]]:
         """
-        Map a route's name to the other upstreams in which its site first lists one of the route's servers.
+        Map a route's name to the upstreams that it does not forward to, but that have the same targets.
 
-        Each `backends` key makes an upstream, but a rule must protect its target through all of them. Only
-        a rewrite or a FastCGI script gives a target a second URL, so without those the result is empty.
+        A route's targets are on every server that the file or a runtime split gives it. Each server is known
+        by the upstream in which the site first lists it. Only a rewrite or a FastCGI script gives a target a
+        second URL, so without those the result is empty.
+
+        Args:
+            splits: The upstreams of each route that has a runtime split.
+            across_sites: Whether to treat all sites as one.
         """
         chains = [each.plugins for each in self.route.values()]
         chains += [self.plugins.use, *(each.plugins for each in self.listener.values())]
         has_rewrite = any(entry.use == "rewrite" for chain in chains for entry in chain)
         if not has_rewrite and all(each.protocol != FASTCGI for each in self.upstream.values()):
             return {}
-        first: dict[tuple[str, str, str], str] = {}
+        first: dict[tuple[str, str], str] = {}
 
         @cache
         def first_names(site: str, name: str) -> set[str]:
-            upstream = self.upstream[name]
-            servers = [(site, each.address, upstream.host_header) for each in upstream.backends or ()]
-            return {first.setdefault(each, name) for each in servers}
+            backends = self.upstream[name].backends or ()
+            return {name, *(first.setdefault((site, each.address), name) for each in backends)}
 
         for listener in self.listener.values():
             if listener.upstream:  # A default upstream has no route that could carry an alias.
                 first_names("", listener.upstream)
         aliases = {}
         for name, route in self.route.items():
-            own = sorted(route.upstream_names())
+            written = route.upstream_names()
             site = "" if across_sites else route.site
-            if others := {alias for each in own for alias in first_names(site, each)}.difference(own):
+            active = splits.get(name) or written
+            known = {alias for each in sorted({*written, *active}) for alias in first_names(site, each)}
+            if others := known.difference(active):
                 aliases[name] = tuple(sorted(others))
         return aliases
 

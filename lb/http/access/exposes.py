@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from lb.http.access.rewrite_analysis import WILDCARD, Source, shape_start
 from lb.http.paths import decode_punctuation
-from lb.http.routes.match import Match, missing_checks
+from lb.http.routes.match import Check, Match, missing_checks
 from lb.http.routes.pattern_prefixes import common_start, matches_all_from
 from lb.http.routes.route_patterns import normal_path_matches, normalise_path_pattern
 from lb.http.routes.route_tables import PathTable
@@ -148,6 +148,19 @@ def matches_behind_deny(tables: list[PathTable], path: str, method: str, values:
     rules = tables[0].loose_rules(path)  # Any further tables belong to other sites.
     matches = [each.match for each in rules if each.matches(method, values)]
     return [each for each in matches if each.is_denied] + [each for each in matches if not each.is_denied][:1]
+
+
+def skipped_checks(
+    tables: list[PathTable], route: Route, path: str, method: str, values: ValueLookup
+) -> set[Check]:
+    """Return the checks of the routes from which `route` takes a path. A valid route lists them in `skip`."""
+    skipped: set[Check] = set()
+    for table in tables:
+        for each in table.rules_for_path(path):
+            other = each.match.route
+            if other is not None and other.site == route.site and each.matches(method, values):
+                skipped.update(missing_checks(other, route))
+    return skipped
 
 
 def has_extra_condition(rule: Route, route: Route) -> bool:

@@ -7,11 +7,9 @@ directory. So before a file is sent, its other URLs are routed with the listener
 and query of the request. If one of them belongs to a guard, the file is withheld.
 
 A route is a guard if it has an access-control plugin that the serving route lacks, or returns an
-error status, or takes over the file's own URL. Deliberate exceptions are respected: a route does
-not count if the serving route outranks it, or if it covers the serving route's whole directory.
-An exception covers only the files in the public route's own path. It does not cover a file that
-the route reaches elsewhere in a protected directory, through its fallback, a symlink or a rewrite, unless
-the route names that file in `exposes`.
+error status, or takes over the file's own URL. `skip` gives up a check only for the files in the public
+route's own path. Any other protected file needs an entry in `exposes`, whether the route reaches it through
+its own `files`, its fallback, a symlink or a rewrite.
 The same applies to a file that a backend names in X-Accel-Redirect, except that only an error status
 or a plugin that the request has not passed makes a guard.
 
@@ -37,13 +35,15 @@ from lb.http.access.exposes import (
     is_exposed,
     matches_behind_deny,
     refuses_or_checks,
+    skipped_checks,
 )
+from lb.http.access.file_places import FilePlace, means_directory, partial_mounts, serves_name, url_aliases
 from lb.http.access.file_readings import find_avoided_file_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
 from lb.http.access.rewrite_analysis import Source
 from lb.http.access.script_pages import (
     covers_application,
-    front_controller,
+    front_controllers,
     has_same_disk,
     has_same_pages,
     names_page_below,
@@ -52,12 +52,12 @@ from lb.http.access.script_pages import (
 )
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
-from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden, mount_prefix, target_path
+from lb.http.files.static_paths import mount_prefix, target_path
 from lb.http.paths import normalise_path, percent_decode, percent_encode, scan_work
 from lb.http.regex import compile_regex
 from lb.http.rewriting import ANY_NAME
 from lb.http.routes.maintenance import SitesInMaintenance
-from lb.http.routes.match import Match, missing_checks
+from lb.http.routes.match import Check, Match, missing_checks
 from lb.http.routes.route_patterns import host_matches, path_matches
 from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
@@ -67,30 +67,6 @@ from lb.model import DENIED, MAINTENANCE, Files, Listener, PluginUse, Route, Wor
 
 # A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
 _DirectoryUrl = tuple[Route, str, str]
-
-
-class _Place:
-    """The URL of a file under a route, and the directory in which the route finds it."""
-
-    __slots__ = ("root", "route", "url")
-
-    def __init__(self, route: Route, url: str, root: str) -> None:
-        self.route = route
-        self.url = url
-        self.root = root
-
-    def is_exception_to(self, owner: _Place, owner_urls: list[str]) -> bool:
-        """
-        Whether this public place is a deliberate exception to the protected `owner`.
-
-        It is one if it takes over one of the file's URLs from the owner, publishes only a subdirectory,
-        or lies outside the owner's path. Otherwise it would publish all that the owner protects.
-        """
-        return (
-            self.url in owner_urls
-            or not owner.root.startswith(self.root)
-            or not path_matches(owner.route.path, self.url)
-        )
 
 
 class RoutingInputs:
@@ -271,9 +247,9 @@ class FileAccessChecker:
             if refusal is not None:
                 return refusal
         if self._route.internal_files is not None:  # A backend has chosen the name.
-            return self._check_owners(request, real) if real[:1] == "/" else None
-        return self._check_owners(request, name) or (
-            self._check_owners(request, real) if real != name else None
+            return self._check_owners(request, real, "GET", self._mounts) if real[:1] == "/" else None
+        return self._check_owners(request, name, "GET", self._mounts) or (
+            self._check_owners(request, real, "GET", self._mounts) if real != name else None
         )
 
     def check_script(
@@ -303,15 +279,24 @@ class FileAccessChecker:
         self, request: RoutingInputs, script: ScriptCall, rewritten: bytes
     ) -> TargetRefusal | None:
         """Check the routes that protect the script, or the page that it would show."""
-        settings, info = self._route.fastcgi, percent_encode(script.path_info)
         refusal = self._check_front_controller(request, script)
         if refusal is not None:
             return refusal
-        if settings is None or script.name != settings.fallback:
+        settings, info = self._route.fastcgi, percent_encode(script.path_info)
+        if settings is not None and script.name == settings.fallback:
+            refusal = self._check_fallback(request, script, info, rewritten)
+            is_moved = False
+        else:
             refusal = self._check_script_urls(request, script, info, is_fallback=False)
-            if refusal is not None or request.is_query_rewritten:
-                return refusal
-            return self._check_script_owners(request, script, is_rewritten=bool(rewritten))
+            is_moved = bool(rewritten) or bool(self._prefix) or script.real != script.name
+        if refusal is not None or request.is_query_rewritten:
+            return refusal
+        return self._check_script_owners(request, script, is_moved=is_moved)
+
+    def _check_fallback(
+        self, request: RoutingInputs, script: ScriptCall, info: str, rewritten: bytes
+    ) -> TargetRefusal | None:
+        """Check the routes that protect the fallback's URLs, or the page that the path or `info` names."""
         if not info:
             path = _canonical_path(target_path(rewritten)) if rewritten else request.path
             own = "/" + _percent_encode(script.name)
@@ -373,24 +358,32 @@ class FileAccessChecker:
         return None
 
     def _check_script_owners(
-        self, request: RoutingInputs, script: ScriptCall, *, is_rewritten: bool
+        self, request: RoutingInputs, script: ScriptCall, *, is_moved: bool
     ) -> TargetRefusal | None:
-        """Check the routes that protect a script which the request does not reach by the script's own URL."""
-        refusal = self._check_owners(request, script.name) if is_rewritten or self._prefix else None
-        return refusal or (self._check_owners(request, script.real) if script.real != script.name else None)
+        """Check the routes of other directories that hold a script, and with `is_moved` those of this one."""
+        mounts = [
+            (each, prefix, root)
+            for each, prefix, root in self._mounts
+            if (is_moved or root not in self._roots)
+            and (each.fastcgi is None or has_same_disk(each, self._route))
+        ]
+        for file in dict.fromkeys((script.name, script.real)):
+            refusal = self._check_owners(request, file, request.method, mounts)
+            if refusal is not None:
+                return refusal
+        return None
 
     def _check_front_controller(self, request: RoutingInputs, script: ScriptCall) -> TargetRefusal | None:
-        """Check the routes that protect a whole application whose pages this script shows."""
+        """Check the routes that protect a whole application, whichever route has this script's own URL."""
         for owner, prefix, root in self._applications:
-            front = front_controller(owner)
-            if root + front not in self._full_paths(script.name) + self._full_paths(script.real):
-                continue
-            name, url = "/" + _percent_encode(script.name), f"{prefix}/{_percent_encode(front)}"
-            if is_exposed(self._route, self._prefix + name, None) or is_exposed(self._route, name, None):
-                return None
-            found = self._find_route(request, url, request.method)
-            if found is not None and found.name == owner.name:
-                return TargetRefusal(self._route, owner, name, url)
+            paths = self._full_paths(script.name) + self._full_paths(script.real)
+            for front in front_controllers(owner):
+                if root + front not in paths or not _serves_host(owner, request.host):
+                    continue
+                name = "/" + _percent_encode(script.name)
+                if is_exposed(self._route, self._prefix + name, None) or is_exposed(self._route, name, None):
+                    return None
+                return TargetRefusal(self._route, owner, name, f"{prefix}/{_percent_encode(front)}")
         return None
 
     def _misplaces_script(self, path: str, script_path: str) -> bool:
@@ -435,7 +428,7 @@ class FileAccessChecker:
         return any(
             self._exposes(guard, alias, Source(url, len(url) - len(path)))
             for path in dict.fromkeys((url, own))
-            for alias in _url_aliases(path)
+            for alias in url_aliases(path)
         )
 
     def _exposes(self, guard: Route, target: str, source: Source) -> bool:
@@ -471,36 +464,42 @@ class FileAccessChecker:
             and not self._overrides_guard(each.route, request, method, base_url)
         ]
 
-    def _check_owners(self, request: RoutingInputs, file: str) -> TargetRefusal | None:
-        """Check the routes that serve `file` with more access control, unless an exception covers it."""
-        places = [
-            _Place(route, prefix + _percent_encode(path[len(root) - 1 :]), root)
-            for route, prefix, root in self._mounts
-            for path in self._full_paths(file)
-            if path.startswith(root) and _serves_name(route, path[len(root) :])
-        ]
-        public = [each for each in places if self._is_public(request, each)]
-        for owner in places:
-            if missing_checks(owner.route, self._route):
-                found = self._find_route(request, owner.url, "GET")
-                urls = [each.url for each in places if each.route.name == owner.route.name]
-                is_owner = found is not None and found.name == owner.route.name
-                is_public = any(each.is_exception_to(owner, urls) for each in public)
-                if is_owner and not is_public and not self._exposes_file(owner.route, owner.url, file):
-                    return TargetRefusal(self._route, owner.route, owner.url, owner.url)
+    def _check_owners(
+        self, request: RoutingInputs, file: str, method: str, mounts: list[_DirectoryUrl]
+    ) -> TargetRefusal | None:
+        """Apply `deny` and the access control for each URL at which one of `mounts` holds `file`."""
+        for owner in self._places(request.host, file, mounts):
+            if not path_matches(owner.route.path, owner.url):
+                continue
+            for rule in self._other_routes(request, owner.url, method):
+                checks = set(missing_checks(rule, self._route))
+                if checks and rule.refusal != DENIED:
+                    places = self._places(request.host, file, self._mounts)
+                    for place in partial_mounts(places, owner, self._route):
+                        checks -= self._skipped_at(request, place)
+                if (checks or rule.refusal == DENIED) and not self._exposes_file(rule, owner.url, file):
+                    return TargetRefusal(self._route, rule, owner.url, owner.url)
         return None
 
-    def _is_public(self, request: RoutingInputs, place: _Place) -> bool:
-        """Whether a file is in the path of a route that has no more access control than the serving one."""
-        if missing_checks(place.route, self._route):
-            return False
-        aliases = _url_aliases(place.url)
+    def _places(self, host: str, file: str, mounts: list[_DirectoryUrl]) -> list[FilePlace]:
+        return [
+            FilePlace(route, prefix + _percent_encode(path[len(root) - 1 :]), root)
+            for route, prefix, root in mounts
+            if route.site == self._route.site and _serves_host(route, host)
+            for path in self._full_paths(file)
+            if path.startswith(root) and serves_name(route, path[len(root) :])
+        ]
+
+    def _skipped_at(self, request: RoutingInputs, place: FilePlace) -> set[Check]:
+        """Return the checks that a route skips for a file in its path."""
+        aliases = url_aliases(place.url)
         for alias in aliases:
             for path in dict.fromkeys((alias, _encode_punctuation(alias))):
                 found = self._find_route(request, path, request.method)
-                if found and found.name == place.route.name and not _means_directory(found, path, aliases):
-                    return True
-        return False
+                if found and found.name == place.route.name and not means_directory(found, path, aliases):
+                    tables = self._router.tables_for_host(self._listener, request.host)
+                    return skipped_checks(tables, found, path, request.method, request.headers)
+        return set()
 
     def _full_paths(self, file: str) -> list[str]:
         return [file] if file[:1] == "/" else [root + file for root in self._roots]
@@ -527,7 +526,7 @@ class FileAccessChecker:
         self, request: RoutingInputs, url: str, base_url: str, real: str
     ) -> TargetRefusal | None:
         """Check the guards of the file `real`, whose own URL is `url`, under that or a shorter URL."""
-        aliases = _url_aliases(url)
+        aliases = url_aliases(url)
         for alias in aliases:
             # A regular expression may expect the percent-encoded spelling.
             for path in dict.fromkeys((alias, _encode_punctuation(alias))):
@@ -553,7 +552,7 @@ class FileAccessChecker:
         return self._router.find(self._listener, request.host, path, method, request.headers).route
 
     def _overrides_guard(self, guard: Route, request: RoutingInputs, method: str, base_url: str) -> bool:
-        """Whether the serving route, whose directory has the URL `base_url`, overrides `guard`."""
+        """Whether `guard` is outranked, or covers the whole directory. `_check_owners` then decides."""
         # A backend chooses an internal route by name, so precedence does not apply to it.
         if self._route.internal_files is None and path_matches(guard.path, request.path):
             return not self._other_routes(request, request.path, method)
@@ -561,7 +560,7 @@ class FileAccessChecker:
 
     def _restricts_access(self, other: Route, path: str, aliases: list[str], *, exact: bool) -> bool:
         """Whether `other`, the route of `path`, keeps clients from the file with these URLs."""
-        if _means_directory(other, path, aliases):
+        if means_directory(other, path, aliases):
             return False
         if missing_checks(other, self._route):
             return True
@@ -574,19 +573,6 @@ class FileAccessChecker:
         if respond.location and urlsplit(respond.location).path in aliases:
             return False  # It redirects to the preferred URL of the same file.
         return exact or respond.status >= 400
-
-
-def _means_directory(route: Route, path: str, aliases: list[str]) -> bool:
-    """Whether a route that matches `path` is not meant for the file: "/admin/" is not for admin.html."""
-    return route.path == path + "/" and path + HTML_SUFFIX in aliases
-
-
-def _serves_name(route: Route, name: str) -> bool:
-    """Whether a route does not hide a name, such as the `..data` to which a mounted volume's files link."""
-    files = route.files
-    if files is None:
-        return False
-    return (route.path or "").startswith("=") or not is_hidden(name, files.allow_dotfiles)
 
 
 def _serves_host(route: Route, host: str) -> bool:
@@ -624,21 +610,6 @@ def _is_redirected(route: Route, path: str) -> bool:
     uses = [json.loads(use.settings) for use in route.plugins if use.plugin == "redirect"]
     patterns = [each.get("match") or "" for each in uses if each.get("to")]
     return any(compile_regex(pattern).matches(path) for pattern in patterns)
-
-
-def _url_aliases(url: str) -> list[str]:
-    """Return a file's URL and the shorter ones that yield the same content."""
-    found = [url]
-    for _, extension in CODINGS:
-        if url.endswith(extension):
-            found.append(url.removesuffix(extension))
-    plain = found[-1]
-    if plain.endswith(HTML_SUFFIX):
-        found.append(plain.removesuffix(HTML_SUFFIX))
-    if plain.endswith("/" + INDEX):
-        directory = plain.removesuffix(INDEX)
-        found += [directory, directory[:-1] or "/"]
-    return found
 
 
 def _directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[_DirectoryUrl]:

@@ -13,6 +13,7 @@ Only `exposes` waives such a rule. No exception is inferred from the form of a r
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -24,6 +25,7 @@ from lb.http.access.exposes import (
     matches_behind_deny,
     refuses,
     refuses_or_checks,
+    skipped_checks,
     upstream_names,
 )
 from lb.http.access.file_readings import INDEX_NAMES, SCRIPT_EXTENSIONS, find_avoided_file_routes
@@ -51,8 +53,8 @@ from lb.http.paths import (
 )
 from lb.http.regex import Regex, compile_regex
 from lb.http.rewriting import ANY_NAME, PathRewriteRule, is_below, path_rewrite_rules, rewritten_path
-from lb.http.routes.match import Check, Match, MatchKind, missing_checks
-from lb.http.routes.pattern_prefixes import common_start
+from lb.http.routes.match import Match, MatchKind, missing_checks
+from lb.http.routes.pattern_prefixes import common_start, may_match_from
 from lb.http.routes.route_patterns import applies_to_listener, host_matches, normalise_path_pattern
 from lb.http.routes.route_tables import RouteConditions
 from lb.http.routes.routing import Router, routed_host
@@ -62,6 +64,8 @@ from lb.model import PHP_INDEX, Listener, PluginUse, Route
 
 # How many of a URL's leading directories are searched for the route that would serve it.
 DIRECTORIES_MAX: Final = 16
+# This ties a part of an expression to the start of the path, unlike the `^` in `[^/]` and `(^|/)`.
+_ANCHOR: Final = re.compile(r"(?<![\[\\])\^(?![|)])|\\A")
 
 
 class Claim:
@@ -71,18 +75,16 @@ class Claim:
     Attributes:
         conditions: The rule.
         start: The text with which all of the targets start.
-        spares_own_routes: The rule has seen the URLs of its entrance, and only other routes can avoid it.
     """
 
-    __slots__ = ("_regex", "_targets", "conditions", "spares_own_routes", "start")
+    __slots__ = ("_regex", "_targets", "conditions", "start")
 
-    def __init__(self, rule: Route, targets: str, *, spares_own_routes: bool = False) -> None:
+    def __init__(self, rule: Route, targets: str) -> None:
         """`targets` is a shape, or an anchored regular expression."""
         self._targets = targets
         self._regex: Regex | None = compile_regex("(?i)" + targets) if targets[0] == "^" else None
         self.conditions = RouteConditions(rule)
         self.start = shape_start(targets) if self._regex is None else common_start("~" + targets)
-        self.spares_own_routes = spares_own_routes
 
     def covers(self, path: str) -> bool:
         """Whether a path may be one of the targets, ignoring letter case and a final slash."""
@@ -93,24 +95,28 @@ class Claim:
         return any(regex.matches(each.rstrip("/") + end) for each in spellings for end in ("", "/"))
 
 
-def _find_claims(rule: Route, rules: list[PathRewriteRule], *, is_within: bool) -> list[Claim]:
-    """Return the claims of a rule. `is_within` says that it names URLs of the routes with these rewrites."""
-    pattern, spares = rule.path or "/", False
-    if refuses(rule) and pattern[0] == "~":
-        written = pattern[1:].removeprefix("(?i)")
-        anchored = "^" + written.removeprefix("^")
-        start = common_start("~" + anchored)
-        # An expression for a name anywhere, such as `/[.]git/`, is matched with the target itself instead.
-        if any(each.start != "/" and start.startswith(each.start) for each in rules):
-            pattern, is_within = "~" + anchored, True
-        else:
-            spares = True
-        if (written == anchored or not spares) and not all(target_shapes(rules, pattern).values()):
-            expressions = target_expressions(rules, anchored)
-            if expressions is not None:
-                return [Claim(rule, each) for each in expressions]
-    shapes = target_shapes(rules, pattern) if is_within else {}
-    return [Claim(rule, each, spares_own_routes=spares) for each in shapes if not shapes[each]]
+def _find_claims(rule: Route, rules: list[PathRewriteRule], pattern: str | None) -> list[Claim]:
+    """Return the claims of a rule for all that irreversible rewrites may make of a pattern's paths."""
+    shapes = target_shapes(rules, pattern)
+    return [Claim(rule, each) for each in shapes if not shapes[each]]
+
+
+def _find_expression_claims(rule: Route, rules: list[PathRewriteRule], routes: list[Route]) -> list[Claim]:
+    """Return the claims of a rule that refuses the paths of a regular expression, which `routes` rewrite."""
+    written = (rule.path or "")[1:].removeprefix("(?i)")
+    anchored = "^" + written.removeprefix("^")
+    start = common_start("~" + anchored)
+    names_rewrite = any(each.start != "/" and start.startswith(each.start) for each in rules)
+    if not names_rewrite and _ANCHOR.search(written) is None:
+        return []  # An expression for a name anywhere, such as `/[.]git/`, is matched with the target itself.
+    starts = start + "".join([each.start for each in rules] + [_start_of(each) for each in routes])
+    if (rule.path or "").startswith("~(?i)") and starts != starts.lower():
+        return _find_claims(rule, rules, rule.path)  # The comparisons below are case-sensitive.
+    if not any(may_match_from(anchored, _start_of(each)) for each in routes):
+        return []
+    claims = _find_claims(rule, rules, "~" + anchored)
+    expressions = target_expressions(rules, anchored) if claims else None
+    return claims if expressions is None else [Claim(rule, each) for each in expressions]
 
 
 class Entrance:
@@ -167,7 +173,10 @@ class Entrance:
                 refuses(rule) or missing_checks(rule, None)
             ):
                 self.protecting.append(rule)
-                self.claims += _find_claims(rule, rules, is_within=is_within)
+                if refuses(rule) and (rule.path or "")[:1] == "~":
+                    self.claims += _find_expression_claims(rule, rules, routes)
+                elif is_within:
+                    self.claims += _find_claims(rule, rules, rule.path)
 
 
 class RewriteGuardFactory:
@@ -411,8 +420,6 @@ class _Search:
             rule = claim.conditions.match.route
             if rule is None or not refuses_or_checks(rule, self._route) or not claim.covers(path.url):
                 continue
-            if claim.spares_own_routes and self._route.name in entrance.names:
-                continue
             has_host = not rule.hosts or any(host_matches(each, self._host) for each in rule.hosts)
             if has_host and claim.conditions.matches(self._method, self.values):
                 found.append((rule, Source("", 0, len(claim.start) - path.shift)))
@@ -459,16 +466,7 @@ class _Search:
             for each in peers
         ):
             return False
-        skipped: set[Check] = set()  # A valid route lists in `skip` what it takes from the routes below it.
-        for table in self._tables:
-            for each in table.rules_for_path(target):
-                other = each.match.route
-                if (
-                    other is not None
-                    and other.site == direct.site
-                    and each.matches(self._method, self.values)
-                ):
-                    skipped.update(missing_checks(other, direct))
+        skipped = skipped_checks(self._tables, direct, target, self._method, self.values)
         return skipped.issuperset(missing_checks(rule, self._route))
 
     def _find(self, url: str) -> Match:

@@ -15,16 +15,26 @@ from lb.model import PHP_INDEX, Route
 _REPEATED_SLASHES: Final = re.compile("//+")
 
 
-def front_controller(route: Route) -> str:
-    """Return the name of the script that may show every page: the fallback, or else the top index."""
-    return "" if route.fastcgi is None else route.fastcgi.fallback or PHP_INDEX
+def front_controllers(route: Route) -> list[str]:
+    """Return the names of the scripts that may show every page: the fallback, and then the top index."""
+    settings = route.fastcgi
+    if settings is None:
+        return []
+    if settings.fallback in ("", PHP_INDEX):
+        return [PHP_INDEX]
+    runs_index = (
+        settings.fallback.endswith(".php")
+        and path_matches(route.path, mount_prefix(route.mount_path) + ANY_NAME)
+        and (not settings.scripts or any(path_matches(each, "/" + PHP_INDEX) for each in settings.scripts))
+    )
+    return [settings.fallback, PHP_INDEX] if runs_index else [settings.fallback]
 
 
 def covers_application(route: Route) -> bool:
     """Whether a FastCGI route is for its whole application: it covers the front controller's directory."""
     if route.fastcgi is None or route.methods or route.value_patterns():
         return False
-    name = percent_encode(front_controller(route).encode(errors="surrogateescape"))
+    name = percent_encode(front_controllers(route)[0].encode(errors="surrogateescape"))
     return path_matches(route.path, f"{mount_prefix(route.mount_path)}/{name}".rpartition("/")[0] + ANY_NAME)
 
 

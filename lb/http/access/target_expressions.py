@@ -39,6 +39,8 @@ def _after_rule(rule: PathRewriteRule, expression: str) -> list[str] | None:
         return None if stripped is None else [*stripped, f"^{re.escape(rule.add)}{expression[1:]}"]
     if not may_match_from(rule.pattern.source, common_start("~" + expression) or "/"):
         return []
+    if _are_disjoint(expression, rule.pattern.source):
+        return []
     texts, groups = rule.new_path.texts, rule.new_path.groups
     if texts[-1] or groups[-1:] != [rule.pattern.groups]:
         return None
@@ -51,7 +53,7 @@ def _replace_start(expression: str, match: str, new_start: str) -> list[str] | N
     """Return any expression for the paths in which `new_start` precedes the last group of `match`."""
     dropped, group = split_segments(match)
     segments, rest = split_segments(expression)
-    if not all(_may_overlap(one, other) for one, other in zip(dropped, segments, strict=False)):
+    if _are_disjoint(expression, match):
         return []
     if _REST_GROUP.fullmatch(group) is None:
         return None
@@ -61,6 +63,15 @@ def _replace_start(expression: str, match: str, new_start: str) -> list[str] | N
     if _STARTS_WITH_SLASH.match(kept) is None or (len(segments) < len(dropped) and kept[:3] != "/.*"):
         return None
     return ["^" + (new_start + kept[1:] if group[0] == "/" else new_start.rstrip("/") + kept)]
+
+
+def _are_disjoint(expression: str, match: str) -> bool:
+    """Whether the leading segments of two expressions show that no path matches both."""
+    first, second = split_segments(match)[0], split_segments(expression)[0]
+    names = _NAMES.fullmatch(first[0]) if first and not second else None
+    if names is not None:  # The expression ends within its first segment, as `^/[.]` does.
+        return not any(may_match_from(expression, f"/{each}/") for each in names[1].split("|"))
+    return not all(_may_overlap(one, other) for one, other in zip(first, second, strict=False))
 
 
 def _may_overlap(one: str, other: str) -> bool:

@@ -31,7 +31,7 @@ login = {{ path = "=/login.html", files = "site", plugins = [
     {{ use = "basic_auth", users.a = "{HASH}", exempt = "127.0.0.1" }} ] }}
 staff = {{ path = "/staff/", files = "site/internal", plugins = [
     {{ use = "ip_filter", allow = "10.0.0.0/8" }} ] }}
-token = {{ path = "/token.html", files = "site", plugins = [
+token = {{ path = "=/token.html", files = "site", plugins = [
     {{ use = "jwt", algorithms = "HS256", secret = "{"s" * 40}" }} ] }}
 host = {{ host = "a.example", path = "/host.html", respond.status = 403 }}
 get = {{ method = "GET", path = "/get.html", respond.status = 403 }}

@@ -1,0 +1,58 @@
+"""The URLs that one file has under the routes whose directories contain it."""
+
+from __future__ import annotations
+
+from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden
+from lb.http.routes.match import missing_checks
+from lb.model import Route
+
+
+class FilePlace:
+    """The URL of a file under a route, and the directory in which the route finds it."""
+
+    __slots__ = ("root", "route", "url")
+
+    def __init__(self, route: Route, url: str, root: str) -> None:
+        self.route = route
+        self.url = url
+        self.root = root
+
+
+def partial_mounts(places: list[FilePlace], owner: FilePlace, route: Route) -> list[FilePlace]:
+    """
+    Return the places of a file whose routes name a part of the owner's directory, by `files` or by `path`.
+
+    Only their `skip` counts. A route that mounts all of that directory again would publish every file in it.
+    The result has only routes whose checks a request on `route` has passed.
+    """
+    protected = {each.url for each in places if missing_checks(each.route, route)}
+    public = [each for each in places if not missing_checks(each.route, route)]
+    return [each for each in public if each.url in protected or not owner.root.startswith(each.root)]
+
+
+def means_directory(route: Route, path: str, aliases: list[str]) -> bool:
+    """Whether a route that matches `path` is not meant for the file: "/admin/" is not for admin.html."""
+    return route.path == path + "/" and path + HTML_SUFFIX in aliases
+
+
+def serves_name(route: Route, name: str) -> bool:
+    """Whether a route does not hide a name, such as the `..data` to which a mounted volume's files link."""
+    files = route.files
+    if files is None:
+        return False
+    return (route.path or "").startswith("=") or not is_hidden(name, files.allow_dotfiles)
+
+
+def url_aliases(url: str) -> list[str]:
+    """Return a file's URL and the shorter ones that yield the same content."""
+    found = [url]
+    for _, extension in CODINGS:
+        if url.endswith(extension):
+            found.append(url.removesuffix(extension))
+    plain = found[-1]
+    if plain.endswith(HTML_SUFFIX):
+        found.append(plain.removesuffix(HTML_SUFFIX))
+    if plain.endswith("/" + INDEX):
+        directory = plain.removesuffix(INDEX)
+        found += [directory, directory[:-1] or "/"]
+    return found

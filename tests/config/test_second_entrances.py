@@ -1,0 +1,156 @@
+"""A split, a second mount or a second site is no way around a path rule."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from config.guarded_site import GuardedSite
+from config.harness import ConfigDir
+from lb.registry.splits import Split
+from lb.registry.values import Actor, ChangeStamp
+
+OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'
+STRIP = '{ use = "rewrite", strip_prefix = "/v1" }'
+MOVE = r"{ use = 'rewrite', match = '^/v1(/.*)', to = '\1' }"
+SHOP = '[site.shop]\nhost = "shop.test"\ntls = false\n'
+MIRROR = SHOP.replace("shop", "mirror")
+POOL = 'upstream.php = { backends = "127.0.0.1:9000", protocol = "fastcgi" }\n'
+PHP = 'files = "www"\nupstream = "php"\n'
+LOGIN = f"plugins = {OFFICE}\n"
+ADMIN = f'route.admin = {{ path = "/admin/", plugins = {OFFICE} }}\n'
+DENY = 'deny = "/admin/"\n'
+MOUNT = 'route.wiki = { path = "/wiki/", files = "www", upstream = "php" }\n'
+DISK = {name: name for name in ("index.php", "tool.php", "a.txt", "admin/a.txt")}
+
+
+@pytest.fixture(autouse=True)
+def _directory(workdir: ConfigDir) -> None:
+    workdir.write("", "www/admin/a.txt")
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+@pytest.mark.parametrize(
+    ("upstream", "moved", "destination"),
+    [("blue", "shop", "green"), ("blue", "shop.v1", "green"), ("green", "shop.v1", "copy")],
+)
+def test_a_runtime_split_keeps_the_rules_of_a_target(
+    workdir: ConfigDir, rule: str, upstream: str, moved: str, destination: str
+) -> None:
+    text = f"""{SHOP}{rule}upstream = "blue"
+        route.v1 = {{ path = "/v1/", upstream = "{upstream}", plugins = {STRIP} }}
+        [upstream]
+        blue.backends = "127.0.0.1:8000"
+        copy.backends = "127.0.0.1:8000"
+        green.backends = "127.0.0.1:8001"
+    """
+    split = Split(shares=((destination, 1.0),), changed=ChangeStamp(Actor(), 1, 0.0))
+    site = GuardedSite(workdir, text, splits={moved: split})
+
+    assert site.request("/v1/admin/a").refusal is not None
+    assert site.request("/v1/a").refusal is None
+
+
+def rewriting_site(deny: str, match: str, to: str = r"/\1") -> str:
+    rewrite = f"{{ use = 'rewrite', match = '{match}', to = '{to}' }}"
+    return f"{SHOP}backends = '127.0.0.1:8000'\ndeny = '~{deny}'\nplugins = {rewrite}"
+
+
+@pytest.mark.parametrize(
+    ("deny", "match"),
+    [
+        ("^/api/v1/admin/|^/api/v1/debug/", "^/api/[^/]+/(.*)"),
+        ("^/(api/v1/admin|debug)/", "^/api/[^/]+/(.*)"),
+        ("[.]sql$|^/api/v1/admin/", "^/api/[^/]+/(.*)"),
+        (r"\A/api/v1/admin/", "^/api/[^/]+/(.*)"),
+        ("(?i)^/api/v1/admin/", "^/API/[^/]+/(.*)"),
+        ("^/(en|fr)/admin/", "^/(?:en|de)/(.*?)/?$"),
+    ],
+)
+def test_an_anchored_deny_that_cannot_be_followed_is_an_error(
+    workdir: ConfigDir, deny: str, match: str
+) -> None:
+    [error] = workdir.errors(rewriting_site(deny, match))
+
+    assert "cannot be reversed" in error.message
+
+
+@pytest.mark.parametrize("deny", ["^/(tmp|logs)/", "^/[.]", "(^|/)[.]git", "/[^/]+[.]sql$"])
+def test_a_deny_for_other_paths_leaves_a_rewrite_alone(workdir: ConfigDir, deny: str) -> None:
+    site = GuardedSite(workdir, rewriting_site(deny, "^/item/([0-9]+)-.*", r"/items/\1/view"))
+
+    assert site.request("/item/7-hat").refusal is None
+
+
+@pytest.mark.parametrize(
+    ("rules", "keys"),
+    [
+        (f'files = "www"\n{ADMIN}', ""),
+        (f'files = "www"\n{DENY}', ""),
+        (f'files = "www"\n{ADMIN}' + LOGIN.replace("10.", "11."), 'skip = "ip_filter"\n'),
+        (f'route.admin = {{ path = "/admin/", files = "www/admin", plugins = {OFFICE} }}\n', ""),
+        (f'route.admin = {{ path = "/all/", files = "www", plugins = {OFFICE} }}\n', ""),
+    ],
+)
+def test_a_second_mount_of_protected_files_needs_exposes(workdir: ConfigDir, rules: str, keys: str) -> None:
+    text = f'{SHOP}{rules}[site.shop.route.b]\npath = "/b/"\nfiles = "www/admin"\n{keys}'
+    [warning] = workdir.load(text).warnings
+    [line] = re.findall(r'exposes = "[^"]*"', warning)
+
+    assert GuardedSite(workdir, text, DISK).request("/b/a.txt").refusal is not None
+    assert GuardedSite(workdir, text + line, DISK).request("/b/a.txt").refusal is None
+    assert not workdir.load(text + line).warnings
+
+
+@pytest.mark.parametrize("owner", ['files = "www"', 'route.app = { path = "/app/", files = "www" }'])
+def test_a_mount_of_a_subdirectory_needs_only_skip(workdir: ConfigDir, owner: str) -> None:
+    text = f'{SHOP}{LOGIN}{owner}\nroute.b = {{ path = "/b/", files = "www/admin", skip = "ip_filter" }}'
+
+    assert GuardedSite(workdir, text, DISK).request("/b/a.txt").refusal is None
+    assert not workdir.load(text).warnings
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+@pytest.mark.parametrize(
+    ("path", "url"), [("/b/", "/b/tool.php"), ("/b/", "/b/page"), ("=/tool.php", "/tool.php")]
+)
+def test_a_second_mount_runs_no_protected_script(workdir: ConfigDir, rule: str, path: str, url: str) -> None:
+    route = f'route.b = {{ path = "{path}", files = "www/admin", upstream = "php" }}'
+
+    assert GuardedSite(workdir, POOL + SHOP + PHP + rule + route, DISK).request(url).refusal is not None
+
+
+def test_a_route_for_the_url_of_the_fallback_does_not_open_it(workdir: ConfigDir) -> None:
+    routes = """route.scripts = { path = "~[.]php$", body_max = "1MiB" }
+        route.hooks = { path = ["=/missing.php", "=/tool.php"], skip = "ip_filter" }"""
+    site = GuardedSite(workdir, POOL + SHOP + PHP + LOGIN + routes, DISK)
+
+    assert site.request("/missing.php").refusal is not None
+    assert site.request("/tool.php").refusal is None
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (PHP + ADMIN, f'route.a = {{ path = "~^/v1/", files = "www", upstream = "php", plugins = {MOVE} }}'),
+        (MOUNT + 'deny = "/wiki/admin/"\n', PHP),
+        (PHP + DENY, MOUNT + DENY),
+        (PHP + LOGIN + DENY, PHP + LOGIN),
+        (PHP + LOGIN + 'fallback = "/404.php"\n', PHP + 'fastcgi.scripts = "=/index.php"'),
+    ],
+)
+def test_a_second_site_must_repeat_the_rules_of_a_script(workdir: ConfigDir, first: str, second: str) -> None:
+    [error] = workdir.errors(POOL + SHOP + first + MIRROR + second)
+
+    assert re.match(r"site\.mirror\S* runs /index.php without", error.message)
+    assert not workdir.load(POOL + SHOP + first + MIRROR + first).warnings
+
+
+@pytest.mark.parametrize("host", ["*", "*.test"])
+def test_the_mounts_of_a_wildcard_site_count_only_within_it(workdir: ConfigDir, host: str) -> None:
+    wildcard = MIRROR.replace("mirror.test", host) + 'files = "www"\n'
+    rules = DENY + 'route.b = { path = "/b/", files = "www/admin" }'
+
+    assert GuardedSite(workdir, wildcard + rules, DISK).request("/b/a.txt").refusal is not None
+    assert GuardedSite(workdir, wildcard + SHOP + rules, DISK).request("/b/a.txt").refusal is None
