@@ -851,7 +851,7 @@ class Exchange(FilterExchange):
             self._is_set_aside = True
             self._upstream.record_tunnel(self._endpoint, self._attempt_started, now)
         if self._upstream.deploy is not None and self._endpoint is not None:  # A tunnel can outlast a deploy.
-            is_sticky = self._preferred is not None
+            is_sticky = _is_sticky(self._preferred, self._client)
             self._key = self._upstream.deploy.record(
                 self._key, self._endpoint, _SUCCESS, head.status, seconds, now, is_sticky=is_sticky
             )
@@ -1140,7 +1140,7 @@ class Exchange(FilterExchange):
         elif waited_s > 0 and self._endpoint is not None and self._upstream.deploy is not None:
             queue_s = 0.0 if self.delays is None else self.delays.queue_s
             if queue_s + waited_s > ABANDONED_S:
-                is_sticky = self._preferred is not None
+                is_sticky = _is_sticky(self._preferred, self._client)
                 self._key = self._upstream.deploy.record(
                     self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now, is_sticky=is_sticky
                 )
@@ -1290,8 +1290,9 @@ class Exchange(FilterExchange):
             seconds = self.delays.without_upload(seconds, self._attempt_started, self.connect_s)
         if self._upstream.deploy is not None:
             status = self.effective_status if fault is _SUCCESS else 0
+            is_sticky = _is_sticky(self._preferred, self._client)
             self._key = self._upstream.deploy.record(
-                self._key, endpoint, fault, status, seconds or 0.0, now, is_sticky=self._preferred is not None
+                self._key, endpoint, fault, status, seconds or 0.0, now, is_sticky=is_sticky
             )
         started = self._attempt_started
         if self._is_set_aside:
@@ -1617,6 +1618,15 @@ def _send_probe(
     exchange.script = script
     exchange.response_timeout = timeout_s
     exchange.send_to(endpoint, on_result)
+
+
+def _is_sticky(preferred: LiveEndpoint | None, client: Client) -> bool:
+    """
+    Whether a deploy treats an attempt as part of a sticky session, which it may leave out of its counts.
+
+    A pinned connection is not such a session, or a deploy would count only the 401 responses of each login.
+    """
+    return preferred is not None and client.pinned is None
 
 
 def _record_unserved(upstream: LiveUpstream, entry: QueuedRequest | None) -> None:

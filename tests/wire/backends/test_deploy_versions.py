@@ -7,13 +7,14 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from time import monotonic
 
 import pytest
 
 from harness.wire.cache import MINUTE, ROUTE, ask, body, install_builtin
 from harness.wire.proxy import Connection, Origin, Proxy, read_response, response, response_script, until
-from lb.balance.canary_analysis import GROUPS
+from lb.balance.canary_analysis import GROUPS, Analysis, analyze
 from lb.balance.outlier import Ejection
 from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.worker_messages import DrainingBackends
@@ -21,6 +22,7 @@ from lb.model import Drain, Endpoint, State, Upstream, UpstreamLimits
 from lb.proxy import exchange
 from lb.proxy.sockets.deadlines import NEVER
 
+NTLM = "Authorization: NTLM aGVsbG8=\r\n"
 EVENTS = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
 SWITCH = b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n"
 UPGRADE = "Upgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -36,6 +38,8 @@ def release(name: bytes) -> Origin:
             if "/hangs" in text:
                 continue
             page = response(status=b"500 X") if "/broken" in text else response(name, MINUTE)
+            if "/challenge" in text:
+                page = response(status=b"401 X")
             connection.send(EVENTS if "/events" in text else SWITCH if "/socket" in text else page)
 
     return Origin(script)
@@ -254,3 +258,47 @@ def test_a_full_backend_does_not_keep_requests_from_a_failing_release() -> None:
         occupy(proxy, 0)
 
         assert {ask(proxy, "/broken")[:12] for _ in range(8)} == {b"HTTP/1.1 500"}
+
+
+def send_as(sock: socket.socket, user: int, fields: str = "", path: str = "/") -> None:
+    sock.sendall(f"POST {path} HTTP/1.1\r\nHost: a\r\nX-User: {user}\r\n{fields}\r\n".encode())
+
+
+def log_in_and_browse(proxy: Proxy, user: int) -> None:
+    with proxy.connect() as sock:
+        for fields, path in [("", "/challenge"), (NTLM, "/challenge"), (NTLM, "/"), *[("", "/")] * 3]:
+            send_as(sock, user, fields, path)
+            read_response(sock)
+
+
+def test_a_good_release_passes_although_every_ntlm_login_starts_with_401() -> None:
+    with versions() as (proxy, old, new):
+        proxy.install(endpoints=(old, new))
+        for step, new_groups in enumerate([0, GROUPS // 2, 3 * GROUPS // 4]):
+            plan = DeployPlan(DEPLOY, step, new_groups, ("new",), "header:x-user", 60.0, 0.0)
+            proxy.call(partial(proxy.server.set_deploys, {"app": plan}, {"app": 0}))
+            for user in range(30):
+                log_in_and_browse(proxy, user)
+        deploy = proxy.server.config.upstreams["app"].deploy
+
+        assert deploy is not None
+        assert analyze(deploy.counts, deploy.plan.new_groups, is_step_over=True) is Analysis.PASSED
+
+
+@pytest.mark.parametrize("event", ["drain", "ejection"])
+def test_a_queued_ntlm_request_leaves_a_backend_that_is_out_of_service(event: str) -> None:
+    with versions(limited()) as (proxy, old, new), proxy.connect() as sock:
+        send_as(sock, 0, NTLM)
+        read_response(sock)
+        publish(proxy, old, new)
+        upstream = proxy.server.config.upstreams["app"]
+        occupy(proxy, 0)
+        send_as(sock, 0)
+        until(lambda: len(upstream.dispatcher.queue), "the queued request")
+        if event == "drain":
+            publish(proxy, replace(old, state=State.DRAINING), new)
+        else:
+            ejections = {proxy.backends[0].id: Ejection(0.0, NEVER, 1, "tls", 0)}
+            proxy.call(lambda: upstream.set_ejections(ejections))
+
+        assert read_response(sock)[1] == b"new"
