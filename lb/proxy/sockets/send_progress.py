@@ -18,7 +18,9 @@ from lb.support.linux import kernel_unacked_bytes
 UNKNOWN: Final = -1  # no count of unacknowledged bytes has been taken yet
 FIRST_CHECK_S: Final = 0.5  # delay before the first check; later checks use the peer's timeout
 QUICKACK_BODY_MAX: Final = 16 * 1024  # a smaller body may be waiting for the ACK of its headers
-UNANSWERED_MIN: Final = 2  # The answer to a single packet may still be on its way.
+# Window probes are up to two minutes apart, so silence alone proves little. A live peer may have lost two
+# packets, while its answer to a third is still on its way.
+UNANSWERED_MIN: Final = 4
 # `tcpi_retransmits`, `tcpi_probes`, `tcpi_last_data_recv` and `tcpi_last_ack_recv` of `struct tcp_info`.
 _TCP_INFO: Final = struct.Struct("2xBB48xII")
 

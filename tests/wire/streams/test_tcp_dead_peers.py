@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 
 import pytest
 
+from harness.wire.proxy import until
 from harness.wire.tcp import ending, logged, read_to_end, receive
-from lb.proxy.sockets import deadlines
+from lb.proxy.sockets import deadlines, send_progress
 from lb.proxy.tcp import relay
 from wire.streams.test_tcp import fill, relayed
 
@@ -39,3 +41,20 @@ def test_peer_that_only_stops_reading_keeps_its_connection() -> None:
         proxy.await_ticks(50)  # The kernel sends two window probes in this time.
 
         assert len(receive(client, sent)) == sent
+
+
+def test_paused_peer_may_lose_a_window_probe() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        sock = socket.create_connection(server.getsockname())
+        peer, _ = server.accept()
+
+    def unanswered() -> int:
+        _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+        return max(retransmits, probes)
+
+    with sock, peer:
+        sock.send(bytes(1 << 24), socket.MSG_DONTWAIT)
+        peer.setsockopt(socket.IPPROTO_IP, IP_MINTTL, 255)
+        until(lambda: unanswered() >= 2, "the packet after the lost one")
+
+        assert send_progress.unreachable_s(asyncio.Transport({"socket": sock})) == 0
