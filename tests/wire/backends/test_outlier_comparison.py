@@ -205,6 +205,19 @@ def test_common_stall_that_ends_during_a_probe_ejects_nobody() -> None:
         assert not ejected(proxy)
 
 
+@pytest.mark.parametrize(("statuses", "expected"), [((500, 503), ["a"]), ((500,), [])])
+def test_operator_can_exempt_the_status_of_a_busy_backend(
+    statuses: tuple[int, ...], expected: list[str]
+) -> None:
+    busy = backend_with(lambda request: 500 if b" /broken" in request else 503)
+    with pool(busy, backend(200), policy=replace(POLICY, outlier=Outlier(statuses=statuses))) as proxy:
+        for _ in range(6):
+            proxy.talk(request("/broken", pinned=True))
+        wait_for_probes(proxy)
+
+        assert ejected(proxy) == expected
+
+
 def test_probe_waits_for_a_full_witness() -> None:
     policy = replace(POLICY, limits=UpstreamLimits(1))
     with pool(backend(500), backend(200), policy=policy) as proxy:
