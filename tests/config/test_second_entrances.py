@@ -65,6 +65,7 @@ def rewriting_site(deny: str, match: str, to: str = r"/\1") -> str:
         ("[.]sql$|^/api/v1/admin/", "^/api/[^/]+/(.*)"),
         (r"\A/api/v1/admin/", "^/api/[^/]+/(.*)"),
         ("(?i)^/api/v1/admin/", "^/API/[^/]+/(.*)"),
+        ("(?i)^/EN/admin/", "^/(?:EN|DE)/(.*)"),
         ("^/(en|fr)/admin/", "^/(?:en|de)/(.*?)/?$"),
     ],
 )
@@ -74,9 +75,17 @@ def test_an_anchored_deny_that_cannot_be_followed_is_an_error(
     [error] = workdir.errors(rewriting_site(deny, match))
 
     assert "cannot be reversed" in error.message
+    assert f"replace '~{deny}' in deny" in error.hint
 
 
-@pytest.mark.parametrize("deny", ["^/(tmp|logs)/", "^/[.]", "(^|/)[.]git", "/[^/]+[.]sql$"])
+def test_a_deny_that_ignores_case_follows_a_rewrite(workdir: ConfigDir) -> None:
+    site = GuardedSite(workdir, rewriting_site("(?i)^/API/v1/Admin/", "^/api/[^/]+/(.*)"))
+
+    assert site.request("/api/v2/Admin/a").refusal is not None
+    assert site.request("/api/v2/a").refusal is None
+
+
+@pytest.mark.parametrize("deny", ["^/(tmp|logs)/", "^/[.]", "(^|/)[.]git", "/[^/]+[.]sql$", "(?i)^/WEB-INF/"])
 def test_a_deny_for_other_paths_leaves_a_rewrite_alone(workdir: ConfigDir, deny: str) -> None:
     site = GuardedSite(workdir, rewriting_site(deny, "^/item/([0-9]+)-.*", r"/items/\1/view"))
 
@@ -136,6 +145,7 @@ def test_a_route_for_the_url_of_the_fallback_does_not_open_it(workdir: ConfigDir
         (PHP + ADMIN, f'route.a = {{ path = "~^/v1/", files = "www", upstream = "php", plugins = {MOVE} }}'),
         (MOUNT + 'deny = "/wiki/admin/"\n', PHP),
         (PHP + DENY, MOUNT + DENY),
+        (PHP + ADMIN, 'respond.status = 403\nroute.a = { method = "GET", files = "www", upstream = "php" }'),
         (PHP + LOGIN + DENY, PHP + LOGIN),
         (PHP + LOGIN + 'fallback = "/404.php"\n', PHP + 'fastcgi.scripts = "=/index.php"'),
     ],
@@ -145,6 +155,24 @@ def test_a_second_site_must_repeat_the_rules_of_a_script(workdir: ConfigDir, fir
 
     assert re.match(r"site\.mirror\S* runs /index.php without", error.message)
     assert not workdir.load(POOL + SHOP + first + MIRROR + first).warnings
+
+
+def test_the_error_for_a_second_site_names_the_rule_and_the_url(workdir: ConfigDir) -> None:
+    [error] = workdir.errors(POOL + SHOP + PHP + DENY + MIRROR + MOUNT + DENY)
+
+    assert "for '/admin/' and serve the script at the same URL (/index.php)" in error.hint
+
+
+@pytest.mark.parametrize("protected", ["www", "current"])
+@pytest.mark.parametrize("public", ["www", "current", "www/admin", "current/admin"])
+def test_skip_opens_only_a_part_of_a_linked_directory(
+    workdir: ConfigDir, protected: str, public: str
+) -> None:
+    (workdir.path / "current").symlink_to("www")
+    route = f'route.b = {{ path = "/b/", files = "{public}", skip = "ip_filter" }}'
+    site = GuardedSite(workdir, f'{SHOP}{LOGIN}files = "{protected}"\n{route}', DISK)
+
+    assert (site.request("/b/a.txt").refusal is None) == public.endswith("/admin")
 
 
 @pytest.mark.parametrize("host", ["*", "*.test"])

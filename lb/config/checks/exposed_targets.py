@@ -78,7 +78,7 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
         errors += [*site.find_unchecked_rewrites(), *site.find_unused_entries()]
         for url, refusal in site.find_refusals():
             problem = _describe(url, refusal)
-            hint = f"give these requests the same protection, or deny them; {refusal.remedy()}"
+            hint = f"{_safe_remedy(refusal)}; {refusal.remedy()}"
             if refusal.url or not refusal.route.name:
                 where = model.route_key_path(refusal.route.name, refusal.route.site)
                 warnings[f"{where if refusal.route.name else 'the default upstream'}: {problem}; {hint}"] = (
@@ -233,6 +233,16 @@ def _describe(url: str, refusal: TargetRefusal) -> str:
     if url != refusal.target:
         return f"{start} after their rewrite, because {refusal.problem()}"
     return f"{start}, because {refusal.problem()}" + (", which is rewritten to it" if refusal.url else "")
+
+
+def _safe_remedy(refusal: TargetRefusal) -> str:
+    pattern = refusal.rule.path or ""
+    if refusal.rule.refusal == model.DENIED and pattern[:1] == "~" and not refusal.url:
+        return (
+            f"replace '{pattern}' in deny with prefixes, or with an expression without ^ that also matches"
+            " the rewritten paths"
+        )
+    return "give these requests the same protection, or deny them"
 
 
 def _check_default_upstreams(config: Config, listeners: list[model.Listener]) -> Iterator[ConfigErrorAtKey]:

@@ -53,15 +53,14 @@ def find_shared_script_errors(
             for file in files[bisect(files, root + "/") : bisect(files, root + "0")]:  # "0" follows "/".
                 script = file[len(root) :]
                 siblings = sites[route.site]
-                rules = [
-                    each.rule
-                    for each in protected[file].values()
-                    if _avoids(route, each, siblings, root, script)
+                avoided = [
+                    each for each in protected[file].values() if _avoids(route, each, siblings, root, script)
                 ]
+                rules = [each.rule for each in avoided]
                 names = (script, mount_prefix(route.mount_path) + script)
                 is_named = any(is_exposed(route, each, None) for each in names)
                 if rules and not is_named and _runs(route, script, rules, siblings, listeners):
-                    yield _error(route, rules[0], script)
+                    yield _error(route, avoided[0], script)
 
 
 def _rules_of(owner: Route, siblings: list[Route]) -> list[Route]:
@@ -111,9 +110,20 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
         _conditions(each) in ((), _conditions(rule))
         and is_below(rule.path or "/", each.path or "/")
         and _enforces(each, found)
+        and not _yields_to(each, route, rule)
         for each in own
     )
     return not (has_same_url and is_repeated)
+
+
+def _yields_to(copy: Route, route: Route, rule: Route) -> bool:
+    """Whether `route` takes some of a rule's paths from a wider error response, which needs no `skip`."""
+    return (
+        refuses(copy)
+        and copy.path != rule.path
+        and path_precedence(route) < path_precedence(copy)
+        and paths_overlap(route.path, rule.path)
+    )
 
 
 def _enforces(route: Route, found: _ScriptRule) -> bool:
@@ -175,13 +185,19 @@ def _is_overridden(route: Route, pattern: str, siblings: list[Route]) -> bool:
     )
 
 
-def _error(route: Route, rule: Route, script: str) -> ConfigErrorAtKey:
+def _error(route: Route, found: _ScriptRule, script: str) -> ConfigErrorAtKey:
+    rule = found.rule
     checks = ", ".join(dict.fromkeys(name for name, _ in missing_checks(rule, route))) or "protection"
     directory = (route.files.directory if route.files else "LOCAL_COPY") + mount_prefix(route.path)
     if route.path is None or not route.inherits_destination:
+        repeat = "add the same protection here"
+        if rule.path and not covers_application(rule) and not _is_same_site(rule, route):
+            repeat += f" for '{rule.path}'"
+            if mount_prefix(route.mount_path) + script != found.url:
+                repeat += f" and serve the script at the same URL ({found.url})"
         safe = (
-            "add the same protection here, use a directory that does not contain this script, or leave it out"
-            " of both fallback and fastcgi.scripts"
+            f"{repeat}, use a directory that does not contain this script, or leave it out of both fallback"
+            " and fastcgi.scripts"
         )
     elif route.path.endswith(".php") and not route.path.endswith(script):
         safe = "to run another script, make sure that fastcgi.scripts lists it"

@@ -483,7 +483,7 @@ class FileAccessChecker:
 
     def _places(self, host: str, file: str, mounts: list[_DirectoryUrl]) -> list[FilePlace]:
         return [
-            FilePlace(route, prefix + _percent_encode(path[len(root) - 1 :]), root)
+            FilePlace(route, prefix + _percent_encode(path[len(root) - 1 :]), path[len(root) :])
             for route, prefix, root in mounts
             if route.site == self._route.site and _serves_host(route, host)
             for path in self._full_paths(file)

@@ -8,14 +8,14 @@ from lb.model import Route
 
 
 class FilePlace:
-    """The URL of a file under a route, and the directory in which the route finds it."""
+    """The URL of a file under a route, and its name relative to that route's directory."""
 
-    __slots__ = ("root", "route", "url")
+    __slots__ = ("name", "route", "url")
 
-    def __init__(self, route: Route, url: str, root: str) -> None:
+    def __init__(self, route: Route, url: str, name: str) -> None:
         self.route = route
         self.url = url
-        self.root = root
+        self.name = name
 
 
 def partial_mounts(places: list[FilePlace], owner: FilePlace, route: Route) -> list[FilePlace]:
@@ -27,7 +27,8 @@ def partial_mounts(places: list[FilePlace], owner: FilePlace, route: Route) -> l
     """
     protected = {each.url for each in places if missing_checks(each.route, route)}
     public = [each for each in places if not missing_checks(each.route, route)]
-    return [each for each in public if each.url in protected or not owner.root.startswith(each.root)]
+    # The paths of the directories prove nothing, because a symlink gives one directory two of them.
+    return [each for each in public if each.url in protected or owner.name.endswith("/" + each.name)]
 
 
 def means_directory(route: Route, path: str, aliases: list[str]) -> bool:

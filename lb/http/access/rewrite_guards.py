@@ -105,12 +105,17 @@ def _find_expression_claims(rule: Route, rules: list[PathRewriteRule], routes: l
     """Return the claims of a rule that refuses the paths of a regular expression, which `routes` rewrite."""
     written = (rule.path or "")[1:].removeprefix("(?i)")
     anchored = "^" + written.removeprefix("^")
+    ignores_case = (rule.path or "").startswith("~(?i)")
+    patterns = "".join([each.start if each.pattern is None else each.pattern.source for each in rules])
+    if ignores_case and patterns == patterns.lower():  # Follow the spelling that the rewrites expect.
+        literal = common_start("~" + anchored)
+        anchored = anchored.replace("^" + literal, "^" + literal.lower(), 1)
     start = common_start("~" + anchored)
     names_rewrite = any(each.start != "/" and start.startswith(each.start) for each in rules)
     if not names_rewrite and _ANCHOR.search(written) is None:
         return []  # An expression for a name anywhere, such as `/[.]git/`, is matched with the target itself.
     starts = start + "".join([each.start for each in rules] + [_start_of(each) for each in routes])
-    if (rule.path or "").startswith("~(?i)") and starts != starts.lower():
+    if ignores_case and starts != starts.lower():
         return _find_claims(rule, rules, rule.path)  # The comparisons below are case-sensitive.
     if not any(may_match_from(anchored, _start_of(each)) for each in routes):
         return []
