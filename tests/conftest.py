@@ -150,7 +150,7 @@ def open_resources(*, with_orphans: bool = False) -> set[str]:
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
     """Record the open resources before a file's first fixture."""
-    if item.path != _file.path:
+    if item.path != _file.path and tracks_leaks(item):
         _file.begin(item.path)
     yield
 
@@ -182,10 +182,16 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     try:
         yield
     finally:
-        _file.record_test(item.nodeid)
-        if nextitem is None or nextitem.path != item.path:
-            for test, what in _file.leaked().items():
-                item.user_properties.append((LEFT_BEHIND, f"{test}: {what}"))
+        if tracks_leaks(item):
+            _file.record_test(item.nodeid)
+            if nextitem is None or nextitem.path != item.path:
+                for test, what in _file.leaked().items():
+                    item.user_properties.append((LEFT_BEHIND, f"{test}: {what}"))
+
+
+def tracks_leaks(item: pytest.Item) -> bool:
+    """Whether `-p no:leaks` is absent. Mutation tests switch files too often to pay for the search."""
+    return not item.config.pluginmanager.is_blocked("leaks")
 
 
 @pytest.hookimpl(wrapper=True)

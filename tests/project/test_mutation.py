@@ -69,6 +69,10 @@ def refuse(count):
     assert keys(source) == []
 
 
+def test_a_charge_is_removed_but_its_amount_is_not_changed() -> None:
+    assert keys("def scan(path): charge(3 * len(path))") == ["gate.py scan: charge(3 * len(path)) => pass"]
+
+
 @pytest.mark.parametrize("area", AREAS)
 def test_areas_name_existing_files(area: str) -> None:
     paths = [each for each in AREAS[area]["modules"] + AREAS[area]["tests"] if not each.startswith("-")]

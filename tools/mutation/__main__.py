@@ -22,6 +22,7 @@ PYTEST_OPTIONS = [
     "--timeout=0",
     "--assert=plain",
     "-pno:cacheprovider",
+    "-pno:leaks",
     "-mnot long and not slow and not needs",
 ]
 

@@ -49,7 +49,11 @@ class Mutant:
     def compile(self, header: list[ast.stmt], filename: str) -> CodeType:
         """Compile the changed definition, after the module's imports in `header`."""
         new = ast.fix_missing_locations(ast.copy_location(self.new, self.old))
-        changed = copy.deepcopy(self.definition, {id(self.old): new})
+        definition = copy.copy(self.definition)
+        if isinstance(definition, ast.ClassDef):  # Copying all methods takes longer than most tests.
+            member = self.name.split(".")[1]
+            definition.body = [each for each in definition.body if getattr(each, "name", "") == member]
+        changed = copy.deepcopy(definition, {id(self.old): new})
         for node in ast.walk(changed):
             # A method must keep its closure, even if the change removes its only use of `super`.
             if isinstance(node, Function) and _uses_super(self.old) and node.name == self.name.split(".")[-1]:
@@ -91,7 +95,13 @@ def _walk(parent: ast.AST, statement: ast.stmt) -> Iterator[tuple[ast.AST, ast.A
             if isinstance(node, ast.AST) and field not in SKIPPED_FIELDS and not _is_exempt(node):
                 inner = node if isinstance(node, ast.stmt) else statement
                 yield node, parent, inner
-                yield from _walk(node, inner)
+                if not _is_charge(node):
+                    yield from _walk(node, inner)
+
+
+def _is_charge(node: ast.AST) -> bool:
+    """Return whether a node charges the work budget. Benchmarks calibrate the amounts, and tests do not."""
+    return isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "charge"
 
 
 def _is_exempt(node: ast.AST) -> bool:

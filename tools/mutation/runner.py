@@ -7,6 +7,7 @@ import gc
 import os
 import pickle
 import resource
+import shutil
 import signal
 import sys
 import tempfile
@@ -51,6 +52,7 @@ class Runner:
         self._caches: list[Any] = []
         self._filenames: dict[str, str] = {}
         self._imports: dict[str, list[ast.stmt]] = {}
+        self._temporary: Any = None  # Pytest's factory of temporary directories.
         self._exit_on_failure = False
 
     def pytest_sessionstart(self) -> None:
@@ -107,7 +109,8 @@ class Runner:
                 own = vars(each).get("_hypothesis_internal_use_settings")
                 if own and own.max_examples > EXAMPLES_MAX:
                     vars(each)["_hypothesis_internal_use_settings"] = settings(own, max_examples=EXAMPLES_MAX)
-        config._tmp_path_factory.getbasetemp()
+        self._temporary = config._tmp_path_factory
+        self._temporary.getbasetemp()
         given(strategies.text())(lambda _text: None)()  # The first run of Hypothesis reads all modules.
         gc.freeze()
 
@@ -119,7 +122,10 @@ class Runner:
             if os.waitpid(pid, 0)[1]:
                 pytest.exit("the tests fail without a mutant; fix them first")
             results.seek(0)
-            self._measured = pickle.load(results)
+            self._measured, imported = pickle.load(results)
+        for name in imported:  # Each child would otherwise repeat the imports that Accord defers.
+            import_module(name)
+        gc.freeze()
         seconds = sum(seconds for seconds, _ in self._measured.values())
         print(f"{len(self._mutants)} mutants, and {len(self._measured)} tests that take {seconds:.1f} s")
 
@@ -148,7 +154,7 @@ class Runner:
                 measured[index] = process_time() - started, set(lines)
             lines.clear()
         with open(results, "wb") as file:
-            pickle.dump(measured, file)
+            pickle.dump((measured, [name for name in sys.modules if name.startswith("lb.")]), file)
 
     def _run(self, test: int, following: int | None) -> list[pytest.TestReport]:
         for cache in self._caches:
@@ -168,6 +174,9 @@ class Runner:
         filename = self._filenames[mutant.path]
         install(mutant.compile(self._imports[mutant.path], filename), self._functions[filename])
         self._exit_on_failure = True
+        # Pytest lists this directory for each `tmp_path`, so a shared one would slow down every later mutant.
+        self._temporary._basetemp = self._directory_of(os.getpid())
+        self._temporary._basetemp.mkdir()
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
         for test, following in zip(tests, [*tests[1:], None], strict=True):
             os.pwrite(progress, test.to_bytes(4), 0)
@@ -177,11 +186,15 @@ class Runner:
             signal.alarm(BLOCKED_SECONDS_MAX)
             self._run(test, following)
 
+    def _directory_of(self, pid: int) -> Path:
+        return Path(self._temporary.getbasetemp(), f"mutant-{pid}")
+
     def _wait(self, running: dict[int, tuple[Mutant, int]]) -> None:
         pid, status = os.wait()
         mutant, progress = running.pop(pid)
         last_test = int.from_bytes(os.pread(progress, 4, 0))
         os.close(progress)
+        shutil.rmtree(self._directory_of(pid), ignore_errors=True)
         code = os.waitstatus_to_exitcode(status)
         if code not in (SURVIVED, KILLED, -signal.SIGPROF, -signal.SIGALRM):
             pytest.exit(f"the process for this mutant ended with status {code}: {mutant.key}")
