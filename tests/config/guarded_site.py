@@ -12,6 +12,7 @@ from lb.http.access.ambiguity import route_request
 from lb.http.access.exposes import TargetRefusal, Verdict
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.access.rewrite_guards import RewriteGuardFactory
+from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount
 from lb.http.paths import normalise_path
 from lb.http.rewriting import path_rewrite_rules, rewritten_target
@@ -31,6 +32,7 @@ class Outcome:
     target: str
     refusal: TargetRefusal | None = None
     rate_limits: list[str] = field(default_factory=list)  # The config paths of other routes' limits.
+    script: ScriptCall | None = None
 
     def add(self, verdict: Verdict) -> None:
         self.refusal = self.refusal or verdict.refusal
@@ -69,7 +71,7 @@ class GuardedSite:
         received, target = url.partition("?")[0].encode(), outcome.target.partition("?")[0].encode()
         if route.fastcgi is not None:
             finder = ScriptFinder(route.fastcgi, route.files, mount)
-            script = finder.find(
+            outcome.script = script = finder.find(
                 *finder.split_target(received, target), "/", lambda name: self._disk.get(name, "")
             ).script
             if script and (checker := self._file_guards.for_scripts(self.listener.name, route)):

@@ -201,6 +201,12 @@ class FileAccessChecker:
             and any(check != MAINTENANCE for check, _ in missing_checks(each, route))
             and covers_application(each)
         ]
+        self._front_controllers = {  # These show pages even if this route has another fallback, or none.
+            name
+            for each, _, root in self._mounts
+            if root in roots and has_same_disk(each, route) and covers_application(each)
+            for name in front_controllers(each)
+        }
         self._optional_directory = ""  # See `optional_fallback_directory`.
         self._long_prefixes: list[tuple[Route, str, str]] = []  # See `note_page_rules`.
 
@@ -320,13 +326,15 @@ class FileAccessChecker:
         self, request: RoutingInputs, script: ScriptCall, info: str, *, is_fallback: bool
     ) -> TargetRefusal | None:
         """Check the routes that protect one of a script's URLs, or the page that the path `info` names."""
+        fronts = self._front_controllers
+        has_pages = is_fallback or script.name in fronts or script.real in fronts
         for url, base_url in self._file_urls(request.host, script.name, script.real).items():
             for each in script_urls(url, info, is_fallback=is_fallback):
                 # A rate limit for `/index.php` is not meant for all pages.
                 refusal = self._check_url(request, each, base_url, script.real, is_limited=not is_fallback)
                 if refusal is not None:
                     return refusal
-            for each in page_urls([base_url, url.rpartition("/")[0]], info) if is_fallback and info else []:
+            for each in page_urls([base_url, url.rpartition("/")[0]], info) if has_pages and info else []:
                 is_limited = not self._has_path_below(url)
                 refusal = self._check_url(request, each, base_url, "", is_limited=is_limited)
                 if refusal is not None:

@@ -132,7 +132,7 @@ class Entrance:
         root: The upstream or directory, as `target_roots` gives it.
         prefix: The part of a path that is not looked up in the directory.
         rules: The rewrites of the routes.
-        routes: The routes, one for each of their paths.
+        names: The names of the routes.
         protecting: Those routes, and the routes that refuse some of their URLs.
         claims: The targets that these may protect through an irreversible rewrite.
         escaped: The segments with escapes that the rewrites produce, by their decoded and folded text.
@@ -147,7 +147,6 @@ class Entrance:
         "protecting",
         "reversals",
         "root",
-        "routes",
         "rules",
         "scripts",
     )
@@ -158,7 +157,6 @@ class Entrance:
         self.root = root
         self.prefix = prefix
         self.rules = rules
-        self.routes = routes
         self.reversals = [Reversal(each) for each in rules]
         self.names = {each.name for each in routes}
         self.protecting: list[Route] = []
@@ -544,7 +542,7 @@ def _aliases(path: Source, scripts: list[str], *, on_disk: bool) -> list[Source]
         ]
     page = split_at_script(url, PHP_INDEX)[1] or url
     pages = [page]
-    for script in [] if on_disk else scripts:  # `file_guards` knows the pages of Accord's own scripts.
+    for script in scripts:
         start = script.rpartition("/")[0]
         if is_below(page.lower(), start.lower()):
             pages.append(script + page[len(start) :])
