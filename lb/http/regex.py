@@ -99,7 +99,7 @@ class RegexSet:
         self._sources = sources
         is_small = len(sources) <= _PREFILTERED_SOURCES_MAX
         self._required: list[str] = [required_text(each) for each in sources] if is_small else [""]
-        self._match: Any = combined.Match
+        self._match: Any = None
         translated = ["".join(translate(each)) for each in sources]
         self._overlaps = [each for each in map(overlap_work, translated) if each.repetitions]
         try:
@@ -109,7 +109,8 @@ class RegexSet:
             combined.Add("^")
             combined.Compile()
         except re2.error:  # Together, the expressions need too much memory.
-            self._match = None
+            return
+        self._match = combined.Match
 
     def matching(self, text: str) -> list[int]:
         """
