@@ -127,8 +127,11 @@ def normalise_path(target_path: str) -> str:
 
 
 def scan_work(path: str) -> int:
-    """Return the work of one pass over a path with `re`, which stops at each escape, slash or dot."""
-    return STEP_WORK // 4 + len(path) + _STOP_WORK * (path.count("%") + path.count("/") + path.count("."))
+    """Return the work of one pass over a path with `re`, which stops at each escape, separator or dot."""
+    stops = path.count("%") + path.count("/") + path.count(".")
+    if "\\" in path:
+        stops += path.count("\\")
+    return STEP_WORK // 4 + len(path) + _STOP_WORK * stops
 
 
 def _normalising_work(path: str) -> int:
@@ -246,9 +249,9 @@ def percent_decode(text: str) -> bytes:
 def percent_encode(text: str | bytes, safe: str = PATH_LITERALS) -> str:
     """Encode all but the unreserved and the `safe` characters, and charge that to the request's budget."""
     data = text.encode() if isinstance(text, str) else text
-    encoded = quote(data, safe=safe)
-    charge(STEP_WORK + (3 if len(encoded) == len(data) else _STOP_WORK) * len(data))
-    return encoded
+    unsafe = data.translate(None, (_UNRESERVED + safe).encode())
+    charge(STEP_WORK + (_STOP_WORK if unsafe else 1) * len(data))
+    return quote(data, safe=safe) if unsafe else data.decode()
 
 
 def _decode_escapes(data: bytes) -> bytes:
@@ -398,6 +401,7 @@ def fold_case(text: str) -> str:
     """Return the same text for all spellings that some server or file system treats as differing in case."""
     if text.isascii():
         return text.lower()
+    charge(8 * len(text))
     # Windows compares in upper case, which merges the dotless i with `i`. Java does so with the dotted I.
     return text.upper().casefold().replace("i\N{COMBINING DOT ABOVE}", "i")
 
