@@ -84,7 +84,7 @@ def test_the_text_that_every_match_contains(source: str, expected: str) -> None:
         ("(?i)" + TURKISH_I[0], "i", "a"),
         ("(?s)i" + TURKISH_I[0], "i" + TURKISH_I[0], "ii"),
         (r"a(?!b\.|c)", "abx", "ab."),
-        ("a(?!b|bc)", "a", "abd"),
+        ("a(?!b|bc)", "a", "abx"),
         ("a(?!b).*", "ac", "ab"),
         ("a.b", "a\nb", "ab"),
         ("a" + TURKISH_I[0], "a" + TURKISH_I[0], TURKISH_I[0]),
