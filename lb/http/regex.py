@@ -15,7 +15,7 @@ from lb.http.regex_syntax import TURKISH_I, required_text, translate
 from lb.http.regex_work import OverlapWork
 from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, active_budget, charge
 
-REGEX_SIZE_MAX: Final = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
+REGEX_SIZE_MAX = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
 REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
 REGEXES_CACHED_MAX: Final = 2048
 SETS_CACHED_MAX: Final = 64

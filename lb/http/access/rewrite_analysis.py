@@ -28,7 +28,7 @@ from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.http.work_budget import STEP_WORK, charge
 
 WILDCARD: Final = ANY_NAME[1:]
-SHAPES_MAX: Final = 256  # Each rule can double the shapes. Beyond this number, any target counts as possible.
+SHAPES_MAX = 256  # Each rule can double the shapes. Beyond this number, any target counts as possible.
 _ANY_TEXT: Final = r"/?(?:\.|\[\^\?\])[*+]"
 # An expression that spells out the whole path, except for at most one group.
 _WHOLE_PATH: Final = re.compile(rf"\^({LITERAL}*)(?:\({_ANY_TEXT}\)|\((?!\?)[^()]*\)({LITERAL}*)\$|\$)")
