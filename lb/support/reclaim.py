@@ -1,9 +1,10 @@
 """
 Periodically frees the memory that a long-running process no longer needs.
 
-Two kinds of memory are not freed by reference counting. Reference cycles wait for the garbage collector,
+Three kinds of memory are not freed by reference counting. Reference cycles wait for the garbage collector,
 which rarely runs in a process that allocates little. Caches that are large enough for thousands of
-backends keep the entries of removed backends until they are full.
+backends keep the entries of removed backends until they are full. And malloc keeps the pages of a large
+temporary buffer, such as that for a snapshot or the change history, if they lie inside its heap.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from time import thread_time
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.linux import malloc_trim
 
 RECLAIM_INTERVAL_S: Final = 60.0
 # The time between collections is at least this multiple of their duration, because they block the process.
@@ -56,7 +58,7 @@ def shrinking_cache(entries_max: int) -> Callable[[Callable[P, R]], Callable[P, 
 
 
 async def reclaim_periodically() -> None:
-    """Shrink the caches and collect garbage, until cancelled."""
+    """Shrink the caches, collect garbage and return free pages to the system, until cancelled."""
     collection_due_in_s = 0.0
     while True:
         await sleep_aligned(RECLAIM_INTERVAL_S)
@@ -67,3 +69,4 @@ async def reclaim_periodically() -> None:
             started = thread_time()
             gc.collect()
             collection_due_in_s = (thread_time() - started) * COLLECTION_SPACING
+        malloc_trim()

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
+import platform
 import weakref
 
 import pytest
+from soak.memory import anonymous_kib
 
 from lb.support import reclaim
 from lb.support.reclaim import SPARE_ENTRIES_MAX, reclaim_periodically, shrinking_cache
@@ -79,3 +82,15 @@ async def test_cache_is_emptied_only_if_its_keys_keep_changing(
 
     remember(0)
     assert computed.count(0) == (2 if is_emptied else 1)
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps such gaps resident")
+async def test_gaps_inside_the_heap_are_returned_to_the_system(intervals: Intervals) -> None:
+    await intervals.end_one()  # The only collection must not be mistaken for the effect.
+    blocks = [bytes([number % 256]) * 65536 for number in range(1024)]
+    del blocks[::2]  # This frees 32 MiB between blocks that are still in use.
+    before = anonymous_kib(os.getpid())
+
+    await intervals.end_one()
+
+    assert before - anonymous_kib(os.getpid()) > 16 * 1024
