@@ -401,7 +401,7 @@ def fold_case(text: str) -> str:
     """Return the same text for all spellings that some server or file system treats as differing in case."""
     if text.isascii():
         return text.lower()
-    charge(8 * len(text))
+    charge(STEP_WORK + 8 * len(text))
     # Windows compares in upper case, which merges the dotless i with `i`. Java does so with the dotted I.
     return text.upper().casefold().replace("i\N{COMBINING DOT ABOVE}", "i")
 

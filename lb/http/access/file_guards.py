@@ -40,7 +40,7 @@ from lb.http.access.exposes import (
 from lb.http.access.file_places import FilePlace, means_directory, partial_mounts, serves_name, url_aliases
 from lb.http.access.file_readings import find_avoided_file_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
-from lb.http.access.rewrite_analysis import Source
+from lb.http.access.rewrite_analysis import Source, target_shapes
 from lb.http.access.script_pages import (
     covers_application,
     front_controllers,
@@ -55,7 +55,7 @@ from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import mount_prefix, target_path
 from lb.http.paths import normalise_path, percent_decode, percent_encode, scan_work
 from lb.http.regex import compile_regex
-from lb.http.rewriting import ANY_NAME
+from lb.http.rewriting import ANY_NAME, path_rewrite_rules
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import Check, Match, missing_checks
 from lb.http.routes.route_patterns import host_matches, path_matches
@@ -201,6 +201,7 @@ class FileAccessChecker:
             and any(check != MAINTENANCE for check, _ in missing_checks(each, route))
             and covers_application(each)
         ]
+        self._owners = _reachable_mounts([each for each in self._mounts if each[0].site == route.site])
         self._front_controllers = {  # These show pages even if this route has another fallback, or none.
             name
             for each, _, root in self._mounts
@@ -253,9 +254,9 @@ class FileAccessChecker:
             if refusal is not None:
                 return refusal
         if self._route.internal_files is not None:  # A backend has chosen the name.
-            return self._check_owners(request, real, "GET", self._mounts) if real[:1] == "/" else None
-        return self._check_owners(request, name, "GET", self._mounts) or (
-            self._check_owners(request, real, "GET", self._mounts) if real != name else None
+            return self._check_owners(request, real, "GET", self._owners) if real[:1] == "/" else None
+        return self._check_owners(request, name, "GET", self._owners) or (
+            self._check_owners(request, real, "GET", self._owners) if real != name else None
         )
 
     def check_script(
@@ -371,7 +372,7 @@ class FileAccessChecker:
         """Check the routes of other directories that hold a script, and with `is_moved` those of this one."""
         mounts = [
             (each, prefix, root)
-            for each, prefix, root in self._mounts
+            for each, prefix, root in self._owners
             if (is_moved or root not in self._roots)
             and (each.fastcgi is None or has_same_disk(each, self._route))
         ]
@@ -631,6 +632,25 @@ def _directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[_Directo
         for url, below in urls
         for root in _root_paths(route.files)
     ]
+
+
+def _reachable_mounts(mounts: list[_DirectoryUrl]) -> list[_DirectoryUrl]:
+    """Leave out a route's own directory if its rewrites lead every URL below its prefix to a subdirectory."""
+    moved = {
+        (route.name, prefix)
+        for route, prefix, root in mounts
+        if not _is_own_directory(route, root)
+        and prefix + ANY_NAME not in target_shapes(path_rewrite_rules(route.plugins), prefix or "/")
+    }
+    return [
+        (route, prefix, root)
+        for route, prefix, root in mounts
+        if (route.name, prefix) not in moved or not _is_own_directory(route, root)
+    ]
+
+
+def _is_own_directory(route: Route, root: str) -> bool:
+    return route.files is not None and root in _root_paths(route.files)
 
 
 def _root_paths(files: Files) -> list[str]:

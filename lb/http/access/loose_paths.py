@@ -28,7 +28,7 @@ AMBIGUOUS_SPELLING: Final = (
     "the path is ambiguous: it differs from a protected path only in letter case, encoding, a final slash,"
     " the name of an index file or the text after a file's name"
 )
-_PRECEDENCE_WORK: Final = 6 * STEP_WORK  # For comparing the checks and the patterns of two routes.
+_PRECEDENCE_WORK: Final = 10 * STEP_WORK  # For comparing the checks and the patterns of two routes.
 
 
 def find_avoided_routes(

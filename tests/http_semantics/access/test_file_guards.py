@@ -494,3 +494,21 @@ def test_only_an_exact_route_serves_a_hidden_name(route: Route, expected: bool) 
 
 def test_a_limit_for_the_top_of_a_mount_is_not_one_for_every_page() -> None:
     assert not verdict([php(), NEWS, php("=/news", LIMIT)], "/a", "index.php").rate_limits
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_reached"),
+    [
+        (prefixes("/s", "/d"), False),
+        (rewrite("^/s/(.*)", r"/d/\1"), False),
+        (rewrite("^/s/([^/]+)$", r"/d/\1"), True),
+        (prefixes("/s", ""), True),
+    ],
+)
+def test_a_rewriting_route_protects_only_the_files_that_it_can_reach(
+    rule: PluginUse, is_reached: bool
+) -> None:
+    routes = [static(), static("/s/", LOGIN, rule, mount="/www")]
+
+    assert is_withheld(routes, "/d/a", "d/a")
+    assert is_withheld(routes, "/e/a", "e/a") == is_reached
