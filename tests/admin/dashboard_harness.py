@@ -60,10 +60,10 @@ class View:
         place = self.tab.locator(where) if isinstance(where, str) else where
         expect(place).to_contain_text(text, timeout=WAIT_TIMEOUT_MS)
 
-    def is_wider_than_the_screen(self) -> bool:
-        """Whether the page needs horizontal scrolling."""
-        root = "document.documentElement"
-        return bool(self.tab.evaluate(f"{root}.scrollWidth > {root}.clientWidth"))
+    def fits_the_screen(self) -> bool:
+        """Whether the page needs no horizontal scrolling, and cuts off no column's heading."""
+        all_fit = "all => all.every(each => each.scrollWidth <= each.clientWidth)"
+        return bool(self.tab.locator("html, th").evaluate_all(all_fit))
 
 
 @contextlib.contextmanager

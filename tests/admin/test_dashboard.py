@@ -124,7 +124,7 @@ def test_rejected_action_is_shown_and_can_be_forced(
         view.click(f"Drain {first}")
         view.expect_text("#notes", "App would be left without an active backend")
         view.expect_text(view.row(first), "active")
-        assert not view.is_wider_than_the_screen()
+        assert view.fits_the_screen()
 
         view.click(f"Edit {first}")
         view.tab.get_by_role("dialog").get_by_label("State").select_option("draining")
@@ -191,7 +191,7 @@ def test_host_names_are_searched_and_added(browser: Browser, tmp_path: Path) -> 
         view.expect_text(view.row("shop.example.org"), "ready")
         assert daemon.ask(fields={"Host": "shop.example.org"}).status == 204
         view.tab.set_viewport_size({"width": 390, "height": 900})
-        assert not view.is_wider_than_the_screen()
+        assert view.fits_the_screen()
 
 
 def test_a_deploy_shows_both_versions_and_can_be_aborted_or_promoted(

@@ -74,7 +74,7 @@ def test_a_site_is_found_among_hundreds(browser: Browser, daemon: Daemon, tmp_pa
         view.expect_text("#sites tbody tr >> nth=0", re.compile("zoo.*no TLS.*0 of 0 usable"))
         view.expect_text("#certificates-more-text", "Showing 25 of 42 certificates")
         expect(view.tab.locator("#hosts-section")).to_be_hidden()
-        assert not view.is_wider_than_the_screen()
+        assert view.fits_the_screen()
         view.tab.screenshot(path=tmp_path / "sites.png")
         view.click("Go to certificates")
         expect(view.tab.locator("#certificates-title")).to_be_in_viewport()
@@ -98,7 +98,7 @@ def test_a_site_is_found_among_hundreds(browser: Browser, daemon: Daemon, tmp_pa
             assert daemon.ask("/assets/a.css", fields={"Host": "shop.localhost"}).status == 200
         view.expect_text(view.row("path /assets/").locator('[data-title="Cache hits"]'), re.compile("[1-9]"))
         view.expect_text("#site-traffic", re.compile(r"p50\s\d"))
-        assert not view.is_wider_than_the_screen()
+        assert view.fits_the_screen()
         view.tab.screenshot(path=tmp_path / "site.png", full_page=True)
 
         view.open("sites/removed")

@@ -29,7 +29,6 @@ from lb.support.json_types import JsonDict
 
 # Screenshot directory; `make -f tools/Makefile pictures` sets docs/pictures.
 PICTURES = os.environ.get("LB_PICTURES", "")
-CLIPPED_TEXTS = "all => all.filter(each => each.scrollWidth > each.clientWidth).map(each => each.textContent)"
 SIZES = {"wide": 1280, "narrow": 390}
 
 pytestmark = pytest.mark.needs("chromium")
@@ -89,8 +88,7 @@ def test_every_view_fits_and_is_rendered(
         }.items():
             view.open(name)
             view.expect_text(f"#view-{name}", shows)
-            assert not view.is_wider_than_the_screen()
-            assert view.tab.locator("th").evaluate_all(CLIPPED_TEXTS) == []
+            assert view.fits_the_screen()
             assert view.tab.evaluate("scrollY") == 0, "its top is to be seen"
             if name in ("overview", "upstreams") or (
                 name in ("sites", "traffic") and (size, scheme) == ("wide", "light")
