@@ -59,11 +59,13 @@ from lb.http.routes.route_patterns import applies_to_listener, host_matches, nor
 from lb.http.routes.route_tables import RouteConditions
 from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
-from lb.http.work_budget import RULE_WORK, charge
+from lb.http.work_budget import RULE_WORK, STEP_WORK, charge
 from lb.model import PHP_INDEX, Listener, PluginUse, Route
 
 # How many of a URL's leading directories are searched for the route that would serve it.
 DIRECTORIES_MAX: Final = 16
+# A search with other values finds most lookups already paid for, but still visits each reading of the path.
+_REPEATED_READING_WORK: Final = 12 * STEP_WORK
 # This ties a part of an expression to the start of the path, unlike the `^` in `[^/]` and `(^|/)`.
 _ANCHOR: Final = re.compile(r"(?<![\[\\])\^(?![|)])|\\A")
 
@@ -321,6 +323,7 @@ class RewriteGuard:
         refusal = search.run(readings, is_rewritten=received != target)
         if refusal is None and values.was_queried:
             for other in values.alternative_interpretations():
+                charge(_REPEATED_READING_WORK * (len(readings) - 1))
                 search.values = other
                 refusal = search.run(readings, is_rewritten=received != target)
                 if refusal is not None:
