@@ -74,7 +74,9 @@ def send(port: int, request: bytes, source: str = "127.0.0.1", timeout: float = 
     try:
         with socket.create_connection(("127.0.0.1", port), timeout, (source, 0)) as sock:
             sock.sendall(request)
-            return int(sock.recv(65536)[9:12] or 0)
+            response = sock.recv(65536)
+            # Until Accord listens, a socket can connect to itself, and then reads its own request.
+            return int(response[9:12]) if response.startswith(b"HTTP/") else 0
     except OSError:
         return 0
 
