@@ -15,6 +15,7 @@ from importlib import metadata
 from lb.control import parser_process
 from lb.ipc import child_runtime
 from lb.support.lazy_import import defer_package_init
+from lb.support.linux import limit_malloc_arenas
 from lb.telemetry import daemon_log
 
 SWITCH_INTERVAL_S = 0.0005  # Python's default is 0.005.
@@ -29,6 +30,8 @@ def defer_http_client() -> None:
 def main() -> int:
     """Run the controller."""
     args = child_runtime.parse_args(fd=int, config=str)
+    # Threads encode the snapshots, and `malloc_trim` cannot free the end of a thread's own arena.
+    limit_malloc_arenas(1)
     parser = parser_process.fork_parser()
     parser_process.send_parse_request(parser.stdin, parser_process.ParseRequest(args.config, at_start=True))
     gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.

@@ -231,7 +231,7 @@ def child_environment() -> dict[str, str]:
     By default, `-m` would search the working directory first.
     """
     env = {
-        # Otherwise glibc keeps one arena per thread, as large as any registry encoded there.
+        # Otherwise glibc keeps one arena per thread, as large as any buffer that the thread has used.
         "MALLOC_ARENA_MAX": "2",
         # Otherwise pydantic scans all installed packages for validation plugins.
         "PYDANTIC_DISABLE_PLUGINS": "__all__",

@@ -219,6 +219,7 @@ class FastCgiConnection(BackendStream):
             release()
             return
         self._release_place = release
+        # `deadline` cannot limit this wait, because it is not watched while an orphaned body is sent.
         self._place_timer = self._endpoint.worker.loop.call_later(self._response_s, self._on_place_expired)
 
     def _on_place_expired(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -394,3 +395,20 @@ def test_a_unix_listener_is_shared_by_all_workers(
     one.send(signal.SIGTERM)
     one.wait()
     assert not path.exists()
+
+
+def thread_heaps(pid: int) -> list[str]:
+    """Return the address ranges of glibc's heaps for threads, which are aligned to their size of 64 MiB."""
+    mappings = [line.split() for line in Path(f"/proc/{pid}/maps").read_text().splitlines()]
+    return [
+        used[0]
+        for used, reserved in itertools.pairwise(mappings)
+        if (used[1], reserved[1]) == ("rw-p", "---p") and int(used[0].split("-")[0], 16) % (64 << 20) == 0
+    ]
+
+
+def test_controller_threads_use_the_heap_that_can_be_trimmed(daemon: Make, plain: str) -> None:
+    # The variable selects a new interpreter, which inherits no heap from the harness's fork server.
+    controller = daemon(plain, workers=1, environ={"PYTHONFAULTHANDLER": "1"}).start().controller()
+    until(lambda: len(os.listdir(f"/proc/{controller}/task")) > 1, "the controller has a second thread")
+    assert thread_heaps(controller) == []
