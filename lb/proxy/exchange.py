@@ -289,7 +289,8 @@ class Exchange(FilterExchange):
         self._backend = None
         self._state = _CONNECTING
         guard, cache = self._route.rewrite_guard, self._route.cache
-        refusal = None if guard is None else guard.reply_for(self)
+        # After a wait for the cache, a second check would count the request twice in a rate limit.
+        refusal = None if guard is None or self.cache else guard.reply_for(self)
         if refusal is not None:
             self.respond(refusal)
         elif cache is None or not cache(self, now):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
+from typing import Final
 
 from lb.http.access.file_guards import FileGuardFactory
 from lb.http.access.rewrite_guards import RewriteGuardFactory
@@ -18,6 +19,8 @@ from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
 from lb.model import Listener, Respond, Route, Upstream, WorkerConfig
 from lb.net.cidr import is_network
 from lb.proxy.sockets.certificate_index import CertificateIndex
+
+_LISTENER_REMOVED: Final = Respond(421, body="421 Misdirected Request: this listener was removed\n")
 
 
 class PreparedConfig:
@@ -97,7 +100,12 @@ class PreparedConfig:
         everywhere = {each.name for each in self.config.routes if not each.listeners}
         for route in chain(previous.config.routes, previous._refusals):
             lost = tuple(each for each in route.listeners if each in removed)
-            if lost and route.name not in everywhere and _may_protect(route):
+            if not lost or route.name in everywhere:
+                continue
+            if any(use.plugin == "rewrite" for use in route.plugins):
+                # Without the rewrite, no guard knows which other paths were protected as its targets.
+                yield Route("", listeners=lost, hosts=route.hosts, respond=_LISTENER_REMOVED)
+            if _may_protect(route):
                 yield Route(
                     "",  # Its requests are counted like those that match no route.
                     listeners=lost,
@@ -107,7 +115,7 @@ class PreparedConfig:
                     headers=route.headers,
                     cookies=route.cookies,
                     query=route.query,
-                    respond=Respond(421, body="421 Misdirected Request: this listener was removed\n"),
+                    respond=_LISTENER_REMOVED,
                 )
 
     def _has_same_routing(self, other: PreparedConfig) -> bool:

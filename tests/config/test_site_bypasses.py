@@ -76,7 +76,7 @@ def test_an_unusual_host_cannot_be_combined_with_an_ambiguous_parameter(workdir:
     """
     router = router_of(workdir, text)
 
-    assert outcome(router, "a.test,x", "/?do=view") == "app"
+    assert outcome(router, "a.test", "/?do=view") == "app"
     assert outcome(router, "b.test", "/?DO=delete") == "app"
     for query in ("do=delete", "DO=delete", "do[]=delete", "do=view&DO=delete"):
         assert outcome(router, "a.test,x", f"/?{query}") == 400, query
@@ -167,6 +167,23 @@ def test_clients_of_a_removed_listener_do_not_fall_through_to_its_default(workdi
         assert outcome(tables.router, "b.test", listener="old") == "shop"
         assert outcome(tables.router, "shop.test", listener="new") == "shop"
     assert outcome(prepare(before, tables).router, "shop.test", listener="old") == "shop"
+
+
+def test_clients_of_a_removed_listener_do_not_reach_the_target_of_a_lost_rewrite(workdir: ConfigDir) -> None:
+    common = 'listener.new.address = ":81"\n'
+    old = f"""
+        listener.old = {{ address = ":80", upstream = "shop" }}
+        route.a = {{ listener = "old", host = "b.test", path = "/a/", upstream = "shop", plugins = [
+            {OFFICE}, {{ use = "rewrite", add_prefix = "/internal" }} ] }}
+    """
+    before = worker_config(workdir, common + old + SHOP)
+    [removed] = [each for each in before.listeners if each.name == "old"]
+    tables = prepare(before, None)
+
+    for _ in range(2):  # The connection may outlive several reloads.
+        tables = prepare(worker_config(workdir, common + SHOP), tables, removed)
+        assert outcome(tables.router, "b.test", "/internal/a/b", listener="old") == 421
+        assert outcome(tables.router, "c.test", "/internal/a/b", listener="old") == "shop"
 
 
 def test_a_stored_split_cannot_make_an_internal_route_forward(workdir: ConfigDir) -> None:

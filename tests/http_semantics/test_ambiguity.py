@@ -74,7 +74,8 @@ def test_readings_of_the_host_are_combined_with_those_of_the_path_and_values() -
     router = router_for(OPEN, view, replace(view, hosts=("two",)), replace(STAFF, hosts=("two",)))
 
     assert selected(router, "/a%2Fb?do=view&do=list", host="one,three") == "view"
-    assert selected(router, "/?do=view", host="one,two") == "view"
+    assert selected(router, "/?do=view", host="one,three") == "view"
+    assert selected(router, "/?do=view", host="one,two") == REJECTED  # A rewrite could change the target.
     assert selected(router, "/?do=view&do=list", host="one,two") == REJECTED
 
 

@@ -110,7 +110,11 @@ def route_request(
             return match
         for other_host in other_hosts:
             other = PathReadings(router, listener, other_host, method, values.get).route(path)
-            if other.site not in ("", match.site) or router.maintenance.bypasses(match, other):
+            if (
+                other.site not in ("", match.site)
+                or router.maintenance.bypasses(match, other)
+                or _has_other_protection(router, listener, host, other_host)
+            ):
                 raise ClientError(400, AMBIGUOUS_HOST)
         if values.was_queried and router.has_protection:
             for reading in values.alternative_interpretations():
@@ -120,6 +124,18 @@ def route_request(
                 if any(router.maintenance.bypasses(match, each.route(path)) for each in others):
                     raise ClientError(400, AMBIGUOUS_VALUE)
         return match
+
+
+def _has_other_protection(router: Router, listener: str, host: str, other_host: str) -> bool:
+    """
+    Whether `other_host` has other routes than `host`, and protects any of its paths.
+
+    The request's path cannot settle this. A rewrite or a file may lead to any target, and their guards look
+    only at the rules of `host`.
+    """
+    tables = router.tables_for_host(listener, other_host)
+    is_protected = any(each.has_protected_routes for each in tables)
+    return is_protected and tables != router.tables_for_host(listener, host)
 
 
 def _is_plain(head: RequestHead, path: str) -> bool:
