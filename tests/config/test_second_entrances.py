@@ -182,3 +182,66 @@ def test_the_mounts_of_a_wildcard_site_count_only_within_it(workdir: ConfigDir, 
 
     assert GuardedSite(workdir, wildcard + rules, DISK).request("/b/a.txt").refusal is not None
     assert GuardedSite(workdir, wildcard + SHOP + rules, DISK).request("/b/a.txt").refusal is None
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+@pytest.mark.parametrize(
+    ("first", "second", "start"),
+    [
+        ('files = "www"\nfastcgi.env.APP_ENV = "prod"', 'files = "www"', "/b"),
+        ('files = "www"\nfallback = "/public/index.php"', 'files = "www/public"', "/b"),
+        ('files = "www"\nfallback = "/public/index.php"', 'files = "www/public"', "/b/index.php"),
+        ('files = "www/public"', 'files = "www", exposes = "/public/index.php"', "/b/public/index.php"),
+    ],
+)
+def test_a_page_keeps_its_rules_wherever_its_script_runs(
+    workdir: ConfigDir, rule: str, first: str, second: str, start: str
+) -> None:
+    workdir.write("", "www/public/index.php")
+    text = f"""{POOL}{SHOP}{rule}{first}
+        upstream = "php"
+        route.b = {{ path = "/b/", upstream = "php", {second} }}"""
+    site = GuardedSite(workdir, text, DISK | {"public/index.php": "public/index.php"})
+
+    assert site.request(start + "/admin/users").refusal is not None
+    assert site.request(start + "/news").refusal is None
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+def test_a_rule_ignores_letter_case_on_a_second_mount(workdir: ConfigDir, rule: str) -> None:
+    site = GuardedSite(workdir, f'{SHOP}{rule}files = "www"\nroute.b = {{ path = "/b/", files = "www" }}')
+
+    assert site.request("/b/Admin/a.txt").refusal is not None
+    assert site.request("/b/Other/a.txt").refusal is None
+
+
+@pytest.mark.parametrize(("path", "name"), [("=/", "index.html"), ("=/report", "report.html")])
+def test_a_route_protects_a_file_that_it_serves_by_a_short_url(
+    workdir: ConfigDir, path: str, name: str
+) -> None:
+    route = f'route.a = {{ path = "{path}", files = "www/admin", plugins = {OFFICE} }}'
+    site = GuardedSite(workdir, f'{SHOP}files = "www"\n{route}')
+
+    assert site.request("/admin/" + name).refusal is not None
+    assert site.request("/admin/a.txt").refusal is None
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+@pytest.mark.parametrize(
+    ("default", "keys"), [("respond.status = 404\n", ""), ('files = "www"\n' + LOGIN, 'skip = "ip_filter"')]
+)
+def test_an_exception_to_a_wider_rule_does_not_repeat_a_rule(
+    workdir: ConfigDir, rule: str, default: str, keys: str
+) -> None:
+    route = f'[site.mirror.route.app]\npath = "~^/index[.]php"\n{PHP}{keys}'
+    [error] = workdir.errors(POOL + SHOP + PHP + rule + MIRROR + default + route)
+
+    assert "site.mirror.route.app runs /index.php without" in error.message
+
+
+def test_a_block_list_does_not_replace_the_deny_of_another_site(workdir: ConfigDir) -> None:
+    sites = POOL + SHOP + PHP + DENY + MIRROR + PHP
+    errors = workdir.errors(sites + ADMIN.replace("allow", "deny"))
+
+    assert any("site.mirror runs /index.php without" in each.message for each in errors)
+    assert not workdir.load(sites + ADMIN).warnings

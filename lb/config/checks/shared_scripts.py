@@ -7,9 +7,10 @@ does not look at the application, because its files can change after the config 
 
 from __future__ import annotations
 
+import json
 from bisect import bisect
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import is_below, paths_overlap
@@ -19,10 +20,12 @@ from lb.http.access.rewrite_guards import target_roots
 from lb.http.access.script_pages import covers_application, front_controllers
 from lb.http.files.static_paths import mount_prefix
 from lb.http.rewriting import path_rewrite_rules
-from lb.http.routes.match import missing_checks
+from lb.http.routes.match import CLIENT_AUTH, Check, missing_checks
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.model import DENIED, PHP_INDEX, Listener, Route, route_key_path
+
+_IDENTITY_CHECKS: Final = ("authorize", "basic_auth", "forward_auth", "jwt", "oidc", CLIENT_AUTH)
 
 
 class _ScriptRule(NamedTuple):
@@ -117,22 +120,31 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
 
 
 def _yields_to(copy: Route, route: Route, rule: Route) -> bool:
-    """Whether `route` takes some of a rule's paths from a wider error response, which needs no `skip`."""
+    """
+    Whether `route` is an exception to a `copy` that is wider than the rule.
+
+    The workers do not apply such a copy to the route's requests, whichever page these finally reach.
+    """
     return (
-        refuses(copy)
-        and copy.path != rule.path
+        copy.path != rule.path
         and path_precedence(route) < path_precedence(copy)
-        and paths_overlap(route.path, rule.path)
+        and paths_overlap(route.path, copy.path)
     )
 
 
 def _enforces(route: Route, found: _ScriptRule) -> bool:
-    """Whether a route is as strict as a rule. A check that the owner lacks may replace a refusal."""
+    """Whether a route is as strict as a rule. A further login or allow list may replace a refusal."""
     if refuses(route):
         return True
     if missing_checks(found.rule, route):
         return False
-    return not refuses(found.rule) or bool(missing_checks(route, found.owner))
+    return not refuses(found.rule) or any(map(_excludes_strangers, missing_checks(route, found.owner)))
+
+
+def _excludes_strangers(check: Check) -> bool:
+    """Whether a check is known to admit only certain clients, unlike a block list."""
+    name, settings = check
+    return bool(json.loads(settings).get("allow")) if name == "ip_filter" else name in _IDENTITY_CHECKS
 
 
 def _runs(

@@ -27,6 +27,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from urllib.parse import urlsplit
 
+from lb.http.access.directory_urls import (
+    DirectoryUrl,
+    canonical_path,
+    directory_urls,
+    page_mounts_by_script,
+    reachable_mounts,
+    root_paths,
+)
 from lb.http.access.exposes import (
     TargetRefusal,
     Verdict,
@@ -37,11 +45,19 @@ from lb.http.access.exposes import (
     refuses_or_checks,
     skipped_checks,
 )
-from lb.http.access.file_places import FilePlace, means_directory, partial_mounts, serves_name, url_aliases
+from lb.http.access.file_places import (
+    FilePlace,
+    means_directory,
+    partial_mounts,
+    served_url,
+    serves_name,
+    url_aliases,
+)
 from lb.http.access.file_readings import find_avoided_file_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
-from lb.http.access.rewrite_analysis import Source, target_shapes
+from lb.http.access.rewrite_analysis import Source
 from lb.http.access.script_pages import (
+    PageMount,
     covers_application,
     front_controllers,
     has_same_disk,
@@ -51,22 +67,17 @@ from lb.http.access.script_pages import (
     script_urls,
 )
 from lb.http.files.script_call import ScriptCall
-from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import mount_prefix, target_path
-from lb.http.paths import normalise_path, percent_decode, percent_encode, scan_work
+from lb.http.paths import normalise_path, percent_encode
 from lb.http.regex import compile_regex
-from lb.http.rewriting import ANY_NAME, path_rewrite_rules
+from lb.http.rewriting import ANY_NAME
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import Check, Match, missing_checks
 from lb.http.routes.route_patterns import host_matches, path_matches
 from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.http.target import split_absolute_target
-from lb.http.work_budget import charge
 from lb.model import DENIED, MAINTENANCE, Files, Listener, PluginUse, Route, WorkerConfig
-
-# A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
-_DirectoryUrl = tuple[Route, str, str]
 
 
 class RoutingInputs:
@@ -78,7 +89,7 @@ class RoutingInputs:
         if target[:1] != "/":
             target = split_absolute_target(target.encode())[1].decode()
         self.host = host
-        self.path = _canonical_path(normalise_path(target))
+        self.path = canonical_path(normalise_path(target))
         self.method = method
         self.headers = headers
         self.is_query_rewritten = False  # If so, only the rules for a query remain to be checked.
@@ -95,7 +106,7 @@ class FileGuardFactory:
         self._routes: list[Route] = []
         self._router = Router((), listeners, ())
         self._plugins = {each.name: (*plugins, *each.plugins) for each in listeners}
-        self._mounts: dict[str, list[_DirectoryUrl]] = {}  # The mounts, keyed by listener.
+        self._mounts: dict[str, list[DirectoryUrl]] = {}  # The mounts, keyed by listener.
         for route in routes:
             self.add(route)
 
@@ -138,7 +149,7 @@ class FileGuardFactory:
             found
             for each in routes
             if each.fastcgi is not None and each.fastcgi.root
-            for found in _directory_urls(_with_backend_directory(each), self.plugins_of(listener, each))
+            for found in directory_urls(_with_backend_directory(each), self.plugins_of(listener, each))
         ]
         own = with_canonical_path(route if route.files else _with_backend_directory(route))
         checker = FileAccessChecker(self._router, listener, own, [*self._mounts_on(listener), *mounts])
@@ -153,18 +164,18 @@ class FileGuardFactory:
             plugins=self._with_maintenance_check(source).plugins,
             requires_client_cert=source.requires_client_cert,
         )
-        mounts = [*_directory_urls(route, ()), *self._mounts_on(listener)]
+        mounts = [*directory_urls(route, ()), *self._mounts_on(listener)]
         return FileAccessChecker(self._router, listener, route, mounts)
 
     def _routes_on(self, listener: str) -> list[Route]:
         return [each for each in self._routes if listener in (each.listeners or (listener,))]
 
-    def _mounts_on(self, listener: str) -> list[_DirectoryUrl]:
+    def _mounts_on(self, listener: str) -> list[DirectoryUrl]:
         if listener not in self._mounts:
             self._mounts[listener] = [
                 found
                 for route in self._routes_on(listener)
-                for found in _directory_urls(route, self.plugins_of(listener, route))
+                for found in directory_urls(route, self.plugins_of(listener, route))
             ]
         return self._mounts[listener]
 
@@ -172,13 +183,13 @@ class FileGuardFactory:
 class FileAccessChecker:
     """Decides which files one route on one listener must withhold."""
 
-    def __init__(self, router: Router, listener: str, route: Route, mounts: Sequence[_DirectoryUrl]) -> None:
+    def __init__(self, router: Router, listener: str, route: Route, mounts: Sequence[DirectoryUrl]) -> None:
         files = route.files
         assert files is not None, "internal error: the route serves no files"
         self._router = router
         self._listener = listener
         self._route = route
-        roots = self._roots = _root_paths(files)
+        roots = self._roots = root_paths(files)
         if route.fastcgi is not None and route.fastcgi.root:
             roots[:] = dict.fromkeys([*roots, route.fastcgi.root.rstrip("/") + "/"])
         self._mounts = [  # Keep the mounts that may serve the same files.
@@ -186,14 +197,8 @@ class FileAccessChecker:
             for each, prefix, root in mounts
             if files.external_symlinks or any(own.startswith(root) or root.startswith(own) for own in roots)
         ]
-        self._prefix = _canonical_path(mount_prefix(route.mount_path))
-        self._other_mounts = [  # These show the same pages below another prefix.
-            (each, prefix)
-            for each, prefix, root in self._mounts
-            if root in roots
-            and has_same_pages(each, route)
-            and self._prefix != prefix == _canonical_path(mount_prefix(each.mount_path))
-        ]
+        self._prefix = canonical_path(mount_prefix(route.mount_path))
+        self._page_mounts = page_mounts_by_script(route, roots, self._mounts)
         self._applications = [  # These protect a whole application with a check that this route lacks.
             (each, prefix, root)
             for each, prefix, root in self._mounts
@@ -201,11 +206,11 @@ class FileAccessChecker:
             and any(check != MAINTENANCE for check, _ in missing_checks(each, route))
             and covers_application(each)
         ]
-        self._owners = _reachable_mounts([each for each in self._mounts if each[0].site == route.site])
+        self._owners = reachable_mounts([each for each in self._mounts if each[0].site == route.site])
         self._front_controllers = {  # These show pages even if this route has another fallback, or none.
-            name
+            root + name
             for each, _, root in self._mounts
-            if root in roots and has_same_disk(each, route) and covers_application(each)
+            if has_same_disk(each, route) and covers_application(each)
             for name in front_controllers(each)
         }
         self._optional_directory = ""  # See `optional_fallback_directory`.
@@ -224,12 +229,12 @@ class FileAccessChecker:
         self._optional_directory = _percent_encode(optional_fallback_directory(route, routes))
         if not fallback.endswith(".php"):
             return
-        names = [name for name in (_percent_encode(fallback), self._optional_directory) if name]
+        own = (self._route, self._prefix, _percent_encode(fallback))
         self._long_prefixes = [
             (mount, prefix, f"{prefix}/{name}")
-            for mount, prefix in [(self._route, self._prefix), *self._other_mounts]
-            for name in names
-            if any(names_page_below(each, f"{prefix}/{name}") for each in routes)
+            for mount, prefix, script in [own, *self._other_mounts(fallback)]
+            for name in (script, self._optional_directory)
+            if name and any(names_page_below(each, f"{prefix}/{name}") for each in routes)
         ]
 
     def check_file(self, request: RoutingInputs, name: str, real: str, suffix: str) -> TargetRefusal | None:
@@ -305,14 +310,14 @@ class FileAccessChecker:
     ) -> TargetRefusal | None:
         """Check the routes that protect the fallback's URLs, or the page that the path or `info` names."""
         if not info:
-            path = _canonical_path(target_path(rewritten)) if rewritten else request.path
+            path = canonical_path(target_path(rewritten)) if rewritten else request.path
             own = "/" + _percent_encode(script.name)
             if self._misplaces_script(path, own):
                 return TargetRefusal(self._route, self._route, "", "")
             rest = path[len(self._prefix) :] if (path + "/").startswith(self._prefix + "/") else path
             rest = rest.replace("%2F", "/")
             if not rest.startswith(own):
-                refusal = self._check_page(request, rest, is_rewritten=bool(rewritten))
+                refusal = self._check_page(request, script, rest, is_rewritten=bool(rewritten))
                 refusal = refusal or self._check_long_url(request, rest, own)
                 if refusal is not None:
                     return refusal
@@ -327,8 +332,8 @@ class FileAccessChecker:
         self, request: RoutingInputs, script: ScriptCall, info: str, *, is_fallback: bool
     ) -> TargetRefusal | None:
         """Check the routes that protect one of a script's URLs, or the page that the path `info` names."""
-        fronts = self._front_controllers
-        has_pages = is_fallback or script.name in fronts or script.real in fronts
+        paths = self._full_paths(script.name) + self._full_paths(script.real)
+        has_pages = is_fallback or not self._front_controllers.isdisjoint(paths)
         for url, base_url in self._file_urls(request.host, script.name, script.real).items():
             for each in script_urls(url, info, is_fallback=is_fallback):
                 # A rate limit for `/index.php` is not meant for all pages.
@@ -340,12 +345,17 @@ class FileAccessChecker:
                 refusal = self._check_url(request, each, base_url, "", is_limited=is_limited)
                 if refusal is not None:
                     return refusal
-        return None
+        return self._check_page(request, script, info, is_rewritten=False) if has_pages and info else None
 
-    def _check_page(self, request: RoutingInputs, page: str, *, is_rewritten: bool) -> TargetRefusal | None:
-        """Check the routes that protect one of the fallback's pages under a URL that has not been routed."""
+    def _other_mounts(self, script: str) -> list[PageMount]:
+        return [each for path in self._full_paths(script) for each in self._page_mounts.get(path, [])]
+
+    def _check_page(
+        self, request: RoutingInputs, script: ScriptCall, page: str, *, is_rewritten: bool
+    ) -> TargetRefusal | None:
+        """Check the routes that protect one of a script's pages under a URL that has not been routed."""
         prefixes = [self._prefix] if is_rewritten else []
-        for mount, prefix in self._other_mounts:
+        for mount, prefix, _ in self._other_mounts(script.name) + self._other_mounts(script.real):
             if prefix not in prefixes and _serves_host(mount, request.host):
                 prefixes.append(prefix)
         for prefix in prefixes:
@@ -474,13 +484,14 @@ class FileAccessChecker:
         ]
 
     def _check_owners(
-        self, request: RoutingInputs, file: str, method: str, mounts: list[_DirectoryUrl]
+        self, request: RoutingInputs, file: str, method: str, mounts: list[DirectoryUrl]
     ) -> TargetRefusal | None:
         """Apply `deny` and the access control for each URL at which one of `mounts` holds `file`."""
         for owner in self._places(request.host, file, mounts):
-            if not path_matches(owner.route.path, owner.url):
+            url = served_url(owner)
+            if not url:
                 continue
-            for rule in self._other_routes(request, owner.url, method):
+            for rule in self._other_routes(request, url, method, is_loose=url != request.path):
                 checks = set(missing_checks(rule, self._route))
                 if checks and rule.refusal != DENIED:
                     places = self._places(request.host, file, self._mounts)
@@ -490,7 +501,7 @@ class FileAccessChecker:
                     return TargetRefusal(self._route, rule, owner.url, owner.url)
         return None
 
-    def _places(self, host: str, file: str, mounts: list[_DirectoryUrl]) -> list[FilePlace]:
+    def _places(self, host: str, file: str, mounts: list[DirectoryUrl]) -> list[FilePlace]:
         return [
             FilePlace(route, prefix + _percent_encode(path[len(root) - 1 :]), path[len(root) :])
             for route, prefix, root in mounts
@@ -549,12 +560,22 @@ class FileAccessChecker:
                             return TargetRefusal(self._route, other, url, url)
         return None
 
-    def _other_routes(self, request: RoutingInputs, path: str, method: str) -> list[Route]:
-        """Return the route of `path` and those behind a `deny` for it, except for the serving route."""
-        matches = [self._router.find(self._listener, request.host, path, method, request.headers)]
+    def _other_routes(
+        self, request: RoutingInputs, path: str, method: str, *, is_loose: bool = False
+    ) -> list[Route]:
+        """
+        Return the route of `path` and those behind a `deny` for it, except for the serving route.
+
+        With `is_loose`, add the routes that protect it in another spelling, as they would for a request.
+        """
+        router, values = self._router, request.headers
+        matches = [router.find(self._listener, request.host, path, method, values)]
         if matches[0].is_denied:
-            tables = self._router.tables_for_host(self._listener, request.host)
-            matches += matches_behind_deny(tables, path, method, request.headers)
+            tables = router.tables_for_host(self._listener, request.host)
+            matches += matches_behind_deny(tables, path, method, values)
+        elif is_loose:
+            tables = router.tables_for_host(self._listener, request.host)
+            matches += find_avoided_routes(tables, path, method, values, matches[0], router.maintenance)
         return [each.route for each in matches if each.route and each.route.name != self._route.name]
 
     def _find_route(self, request: RoutingInputs, path: str, method: str) -> Route | None:
@@ -599,7 +620,7 @@ def optional_fallback_directory(route: Route, routes: Sequence[Route]) -> str:
     directory = fallback.rpartition("/")[0]
     if not directory or not fallback.endswith(".php"):
         return ""
-    prefix = _canonical_path(mount_prefix(route.mount_path))
+    prefix = canonical_path(mount_prefix(route.mount_path))
     serves_top = any(
         path_matches(with_canonical_path(each).path, prefix + ANY_NAME)
         for each in (route, *routes)
@@ -621,55 +642,10 @@ def _is_redirected(route: Route, path: str) -> bool:
     return any(compile_regex(pattern).matches(path) for pattern in patterns)
 
 
-def _directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[_DirectoryUrl]:
-    """Return the URL prefixes at which a route serves a directory, also through a rewrite."""
-    if route.files is None:
-        return []
-    mount = Mount(route.mount_path, route.files, plugins)
-    urls = dict.fromkeys([(mount.prefix, ""), *mount.directories.items()])
-    return [
-        (route, _canonical_path(url), root + below)
-        for url, below in urls
-        for root in _root_paths(route.files)
-    ]
-
-
-def _reachable_mounts(mounts: list[_DirectoryUrl]) -> list[_DirectoryUrl]:
-    """Leave out a route's own directory if its rewrites lead every URL below its prefix to a subdirectory."""
-    moved = {
-        (route.name, prefix)
-        for route, prefix, root in mounts
-        if not _is_own_directory(route, root)
-        and prefix + ANY_NAME not in target_shapes(path_rewrite_rules(route.plugins), prefix or "/")
-    }
-    return [
-        (route, prefix, root)
-        for route, prefix, root in mounts
-        if (route.name, prefix) not in moved or not _is_own_directory(route, root)
-    ]
-
-
-def _is_own_directory(route: Route, root: str) -> bool:
-    return route.files is not None and root in _root_paths(route.files)
-
-
-def _root_paths(files: Files) -> list[str]:
-    """Return the paths of a directory, as configured and as resolved, with a trailing slash."""
-    paths = (files.directory, files.resolved or files.directory)
-    return list(dict.fromkeys(each.rstrip("/") + "/" for each in paths))
-
-
 def with_canonical_path(route: Route) -> Route:
     """Return a route in whose path exactly those bytes are percent-encoded that have to be."""
     path = route.path
-    return route if path is None or path[0] == "~" else replace(route, path=_canonical_path(path))
-
-
-def _canonical_path(path: str) -> str:
-    """Return a path with exactly those bytes percent-encoded that have to be, and %2F as it is."""
-    charge(3 * scan_work(path))
-    parts = path.replace("%2f", "%2F").split("%2F")
-    return "%2F".join(percent_encode(percent_decode(part)) for part in parts)
+    return route if path is None or path[0] == "~" else replace(route, path=canonical_path(path))
 
 
 def _percent_encode(name: str) -> str:

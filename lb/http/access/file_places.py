@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden
 from lb.http.routes.match import missing_checks
+from lb.http.routes.route_patterns import path_matches
 from lb.model import Route
 
 
@@ -16,6 +17,16 @@ class FilePlace:
         self.route = route
         self.url = url
         self.name = name
+
+
+def served_url(place: FilePlace) -> str:
+    """Return the URL by which the route of a place serves the file, such as `/` for an index, or else ""."""
+    route = place.route
+    aliases = [place.url] if route.inherits_destination else url_aliases(place.url)
+    for alias in aliases:
+        if path_matches(route.path, alias):
+            return alias
+    return ""
 
 
 def partial_mounts(places: list[FilePlace], owner: FilePlace, route: Route) -> list[FilePlace]:

@@ -14,6 +14,9 @@ from lb.model import PHP_INDEX, Route
 
 _REPEATED_SLASHES: Final = re.compile("//+")
 
+# A route, the URL prefix of the pages that it shows, and the URL of their script relative to that prefix.
+PageMount = tuple[Route, str, str]
+
 
 def front_controllers(route: Route) -> list[str]:
     """Return the names of the scripts that may show every page: the fallback, and then the top index."""
@@ -47,11 +50,31 @@ def has_same_disk(other: Route, route: Route) -> bool:
 
 
 def has_same_pages(other: Route, route: Route) -> bool:
-    """Whether two routes for one directory run the same application with the same settings."""
+    """Whether two routes for one directory run the same application."""
     first, second = other.fastcgi, route.fastcgi
     if first is None or second is None:
         return False
-    return (first.fallback, first.env) == (second.fallback, second.env) and has_same_disk(other, route)
+    return first.fallback == second.fallback and has_same_disk(other, route)
+
+
+def page_mounts(route: Route, prefix: str, name: str, *, is_same_root: bool) -> list[PageMount]:
+    """
+    Return where a FastCGI route shows the pages of a front controller that a second route also runs.
+
+    Args:
+        route: The first route.
+        prefix: The URL of its directory.
+        name: The script's name in that directory.
+        is_same_root: Whether both routes have that directory, so that their URLs differ only in the prefix.
+    """
+    encoded = percent_encode(name.encode(errors="surrogateescape"))
+    directory, _, script = encoded.rpartition("/")
+    if is_same_root or not directory:
+        return [(route, prefix, encoded)]
+    found = [(route, f"{prefix}/{directory}", script)]
+    if path_matches(route.path, prefix + ANY_NAME):  # Its URLs may omit the script's directory.
+        found.append((route, prefix, encoded))
+    return found
 
 
 def names_page_below(route: Route, start: str) -> bool:

@@ -220,13 +220,13 @@ def test_a_rewrite_or_a_second_mount_hides_no_page_from_its_rule(
         route.rewrite = {{ path = "/r/", {rewrite("^/r(/.*)")} }}
         route.app = {{ path = "/app/", {mount}, {rewrite("^/app/r(/.*)")} }}
         route.wiki = {{ path = "/wiki/", {mount}, {rewrite("^/wiki/", "/index.php?wiki")} }}
-        route.other = {{ path = "/other/", {mount}, fastcgi.env.TENANT = "b" }}
+        route.other = {{ path = "/other/", {mount}, fastcgi.env.TENANT = "b", exposes = "/settings/" }}
         route.static = {{ path = "/static/", files = "{root}" }}"""
     daemon = shared(site(pool.address, settings))
     prefixes = ("/r", "/app", "/app/r", "/app/r/app")
     pages = ("/settings/a", "/Staff/a", "/logs/a", "/index.php/staff/a", "/index.phpstaff/a")
     refused = [prefix + page for prefix in prefixes for page in pages]
-    refused += ["/logs/a", "/app/r/a/app/index.php/news", "/index.php/settings%3Fa"]
+    refused += ["/logs/a", "/other/staff/a", "/app/r/a/app/index.php/news", "/index.php/settings%3Fa"]
     allowed = [prefix + page for prefix in ("", *prefixes) for page in ("/", "/news/a", "/staff/open/a")]
     allowed += ["/other/settings/a", "/wiki/settings"]
 

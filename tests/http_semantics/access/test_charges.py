@@ -20,7 +20,7 @@ from http_semantics.test_loose_paths import selected
 from lb.http import regex, work_budget
 from lb.http.access import (
     ambiguity,
-    file_guards,
+    directory_urls,
     file_readings,
     loose_paths,
     rewrite_analysis,
@@ -49,7 +49,7 @@ def reverse(path: str) -> list[Source]:
         (ambiguity, ambiguity._segments, "/a", "/" + LONG),
         (file_readings, route, "/a.b", "/a.b" + LONG),
         (file_readings, route, "/a/b.c", "/a.b/c"),
-        (file_guards, file_guards._canonical_path, "/a", "/" + LONG),
+        (directory_urls, directory_urls.canonical_path, "/a", "/" + LONG),
         (rewrite_guards, lambda path: verdict([proxy(), STAFF], path), "/a/b.c", "/a.b/c"),
         (rewrite_analysis, lambda path: has_shape(path, "/a"), "/a", "/" + LONG),
         (rewrite_analysis, lambda paths: [reverse(each) for each in paths.split()], "/c", "/c /d"),

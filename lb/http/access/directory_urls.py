@@ -1,0 +1,79 @@
+"""The URL prefixes at which routes serve directories, and show the pages of the scripts in them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from lb.http.access.rewrite_analysis import target_shapes
+from lb.http.access.script_pages import PageMount, front_controllers, has_same_disk, page_mounts
+from lb.http.files.static_mounts import Mount
+from lb.http.files.static_paths import mount_prefix
+from lb.http.paths import percent_decode, percent_encode, scan_work
+from lb.http.rewriting import ANY_NAME, path_rewrite_rules
+from lb.http.work_budget import charge
+from lb.model import Files, PluginUse, Route
+
+# A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
+DirectoryUrl = tuple[Route, str, str]
+
+
+def directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[DirectoryUrl]:
+    """Return the URL prefixes at which a route serves a directory, also through a rewrite."""
+    if route.files is None:
+        return []
+    mount = Mount(route.mount_path, route.files, plugins)
+    urls = dict.fromkeys([(mount.prefix, ""), *mount.directories.items()])
+    return [
+        (route, canonical_path(url), root + below) for url, below in urls for root in root_paths(route.files)
+    ]
+
+
+def page_mounts_by_script(
+    route: Route, roots: list[str], mounts: list[DirectoryUrl]
+) -> dict[str, list[PageMount]]:
+    """
+    Map the full path of each front controller to the places of its pages outside the prefix of `route`.
+
+    Only the script's file identifies an application, because another directory or other variables may
+    still lead to the same pages. `roots` has the paths of the route's own directory.
+    """
+    own_prefix = canonical_path(mount_prefix(route.mount_path))
+    found: dict[str, list[PageMount]] = {}
+    for other, prefix, root in mounts:
+        if has_same_disk(other, route) and prefix == canonical_path(mount_prefix(other.mount_path)):
+            name = front_controllers(other)[0]
+            places = page_mounts(other, prefix, name, is_same_root=root in roots)
+            found.setdefault(root + name, []).extend([each for each in places if each[1] != own_prefix])
+    return found
+
+
+def reachable_mounts(mounts: list[DirectoryUrl]) -> list[DirectoryUrl]:
+    """Leave out a route's own directory if its rewrites lead every URL below its prefix to a subdirectory."""
+    moved = {
+        (route.name, prefix)
+        for route, prefix, root in mounts
+        if not _is_own_directory(route, root)
+        and prefix + ANY_NAME not in target_shapes(path_rewrite_rules(route.plugins), prefix or "/")
+    }
+    return [
+        (route, prefix, root)
+        for route, prefix, root in mounts
+        if (route.name, prefix) not in moved or not _is_own_directory(route, root)
+    ]
+
+
+def _is_own_directory(route: Route, root: str) -> bool:
+    return route.files is not None and root in root_paths(route.files)
+
+
+def root_paths(files: Files) -> list[str]:
+    """Return the paths of a directory, as configured and as resolved, with a trailing slash."""
+    paths = (files.directory, files.resolved or files.directory)
+    return list(dict.fromkeys(each.rstrip("/") + "/" for each in paths))
+
+
+def canonical_path(path: str) -> str:
+    """Return a path with exactly those bytes percent-encoded that have to be, and %2F as it is."""
+    charge(3 * scan_work(path))
+    parts = path.replace("%2f", "%2F").split("%2F")
+    return "%2F".join(percent_encode(percent_decode(part)) for part in parts)
