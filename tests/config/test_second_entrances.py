@@ -245,3 +245,13 @@ def test_a_block_list_does_not_replace_the_deny_of_another_site(workdir: ConfigD
 
     assert any("site.mirror runs /index.php without" in each.message for each in errors)
     assert not workdir.load(sites + ADMIN).warnings
+
+
+def test_a_symlink_in_the_root_of_a_pool_hides_no_second_site(workdir: ConfigDir) -> None:
+    link = workdir.path / "current"
+    link.symlink_to("www")
+    text = f'{POOL}{SHOP}{PHP}{DENY}{MIRROR}upstream = "php"\nfastcgi.root = "{link}"\n'
+    [error] = workdir.errors(text)
+
+    assert "site.mirror runs /index.php without" in error.message
+    assert not workdir.load(text + DENY).warnings

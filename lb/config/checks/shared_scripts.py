@@ -8,13 +8,14 @@ does not look at the application, because its files can change after the config 
 from __future__ import annotations
 
 import json
+import os
 from bisect import bisect
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import is_below, paths_overlap
-from lb.http.access.exposes import is_exposed, refuses, refuses_or_checks
+from lb.http.access.exposes import is_exposed, refuses, refuses_or_checks, upstream_names
 from lb.http.access.rewrite_analysis import shape_start, target_shapes
 from lb.http.access.rewrite_guards import target_roots
 from lb.http.access.script_pages import covers_application, front_controllers
@@ -48,11 +49,11 @@ def find_shared_script_errors(
             for name in front_controllers(owner):
                 url = f"{mount_prefix(owner.mount_path)}/{name}"
                 key = (url, rule.path, _conditions(rule), covers_application(rule), checks)
-                for root in target_roots(owner, on_disk=True):
+                for root in _script_roots(owner):
                     protected.setdefault(f"{root}/{name}", {}).setdefault(key, _ScriptRule(rule, owner, url))
     files = sorted(protected)
     for route in running:
-        for root in target_roots(route, on_disk=True):
+        for root in _script_roots(route):
             for file in files[bisect(files, root + "/") : bisect(files, root + "0")]:  # "0" follows "/".
                 script = file[len(root) :]
                 siblings = sites[route.site]
@@ -64,6 +65,16 @@ def find_shared_script_errors(
                 is_named = any(is_exposed(route, each, None) for each in names)
                 if rules and not is_named and _runs(route, script, rules, siblings, listeners):
                     yield _error(route, avoided[0], script)
+
+
+def _script_roots(route: Route) -> list[str]:
+    """Return the names of a route's directory, including the one that a pool on this machine resolves."""
+    roots = target_roots(route, on_disk=True)
+    if route.fastcgi is not None:
+        directory = route.fastcgi.root or (route.files.directory if route.files else "/")
+        resolved = os.path.realpath(directory).rstrip("/")
+        roots += [f"{name}:{resolved}" for name in upstream_names(route)]
+    return list(dict.fromkeys(roots))
 
 
 def _rules_of(owner: Route, siblings: list[Route]) -> list[Route]:
@@ -106,8 +117,7 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
     # its routes have, and the copy means the same pages only if the script has the same URL there.
     own = [each for each in siblings if each.hosts == route.hosts]
     has_same_url = any(
-        mount_prefix(each.mount_path) + script == found.url and root in target_roots(each, on_disk=True)
-        for each in own
+        mount_prefix(each.mount_path) + script == found.url and root in _script_roots(each) for each in own
     )
     is_repeated = any(
         _conditions(each) in ((), _conditions(rule))
