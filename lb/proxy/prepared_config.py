@@ -8,7 +8,6 @@ Preparing has no effect on the active config, so the switch to the new one remai
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import chain
 from typing import Final
 
 from lb.http.access.file_guards import FileGuardFactory
@@ -47,13 +46,13 @@ class PreparedConfig:
         self.changed_upstreams: set[str] = set()
         self._listeners = listeners
         self.rewrite_guards = RewriteGuardFactory(self.router, (), ())
-        self._refusals: list[Route] = []  # Only for removed listeners.
+        self._refused_listeners: set[str] = set()
         self._upstreams: dict[str, Upstream] = {each.name: each for each in config.upstreams}
 
     def build(self, previous: PreparedConfig | None) -> Iterator[None]:
         """Build the tables, and yield after each small step. `previous` belongs to the active config."""
         if previous is not None and len(self._listeners) > len(self.config.listeners):
-            self._refusals = list(self._refuse_lost_routes(previous))
+            self._refused_listeners = self._find_refused_listeners(previous)
         if previous is not None and self._has_same_routing(previous):
             self.router, self.guards = previous.router, previous.guards
             self.rewrite_guards = previous.rewrite_guards
@@ -81,45 +80,38 @@ class PreparedConfig:
         self.rewrite_guards = RewriteGuardFactory(router, (), config.plugins)
         if any(route.files or route.internal_files or route.fastcgi for route in config.routes):
             self.guards = FileGuardFactory((), config, self._listeners)
-        for route in chain(config.routes, self._refusals):
+        for route in config.routes:
             router.add(route)
             self.rewrite_guards.add(route)
             if self.guards is not None:
                 self.guards.add(route)
             yield None
+        for listener in self._refused_listeners:
+            router.refuse_all(listener, _LISTENER_REMOVED)
         yield from router.index_patterns()
 
-    def _refuse_lost_routes(self, previous: PreparedConfig) -> Iterator[Route]:
+    def _find_refused_listeners(self, previous: PreparedConfig) -> set[str]:
         """
-        Yield a route that returns 421 in place of each protecting route of a removed listener.
+        Return the removed listeners that have lost a route on which some protection may depend.
 
-        The new routes cannot name that listener. Its remaining clients would otherwise reach its default
-        upstream, or a route for all listeners, without the protection.
+        The new routes cannot name such a listener. Its remaining clients would reach its default upstream, or
+        a route for all listeners, without the protection. Refusing only the lost paths would not do, because
+        other URLs may lead to the same targets.
         """
         removed = {each.name for each in self._listeners} - {each.name for each in self.config.listeners}
         everywhere = {each.name for each in self.config.routes if not each.listeners}
-        for route in chain(previous.config.routes, previous._refusals):
-            lost = tuple(each for each in route.listeners if each in removed)
-            if not lost or route.name in everywhere:
-                continue
-            if any(use.plugin == "rewrite" for use in route.plugins):
-                # Without the rewrite, no guard knows which other paths were protected as its targets.
-                yield Route("", listeners=lost, hosts=route.hosts, respond=_LISTENER_REMOVED)
-            if _may_protect(route):
-                yield Route(
-                    "",  # Its requests are counted like those that match no route.
-                    listeners=lost,
-                    hosts=route.hosts,
-                    path=route.path,
-                    methods=route.methods,
-                    headers=route.headers,
-                    cookies=route.cookies,
-                    query=route.query,
-                    respond=_LISTENER_REMOVED,
-                )
+        affected = set(previous._refused_listeners)
+        for route in previous.config.routes:
+            if route.name not in everywhere and (_may_protect(route) or _maps_paths(route)):
+                if not route.listeners:
+                    return removed
+                affected.update(route.listeners)
+        return removed & affected
 
     def _has_same_routing(self, other: PreparedConfig) -> bool:
         """Whether the routing tables would be the same, as they are after a certificate renewal."""
+        if self._refused_listeners != other._refused_listeners:
+            return False
         return self.config.routes is other.config.routes and self._route_context() == other._route_context()
 
     def _route_context(self) -> object:
@@ -131,3 +123,10 @@ def _may_protect(route: Route) -> bool:
     if route.site or route.requires_client_cert or route.respond is not None:
         return True
     return any(use.plugin not in NON_AUTH_PLUGINS for use in route.plugins)
+
+
+def _maps_paths(route: Route) -> bool:
+    """Whether the guards need a route to tell which targets the rules for its URLs protect."""
+    if route.files is not None or route.fastcgi is not None:
+        return True
+    return any(use.plugin == "rewrite" for use in route.plugins)

@@ -164,26 +164,65 @@ def test_clients_of_a_removed_listener_do_not_fall_through_to_its_default(workdi
         tables = prepare(worker_config(workdir, common + SHOP), tables, removed)
         assert outcome(tables.router, "shop.test", listener="old") == 421
         assert outcome(tables.router, "b.test", "/a/b", listener="old") == 421
-        assert outcome(tables.router, "b.test", listener="old") == "shop"
+        assert outcome(tables.router, "b.test", listener="old") == 421
         assert outcome(tables.router, "shop.test", listener="new") == "shop"
     assert outcome(prepare(before, tables).router, "shop.test", listener="old") == "shop"
 
 
-def test_clients_of_a_removed_listener_do_not_reach_the_target_of_a_lost_rewrite(workdir: ConfigDir) -> None:
-    common = 'listener.new.address = ":81"\n'
-    old = f"""
-        listener.old = {{ address = ":80", upstream = "shop" }}
-        route.a = {{ listener = "old", host = "b.test", path = "/a/", upstream = "shop", plugins = [
-            {OFFICE}, {{ use = "rewrite", add_prefix = "/internal" }} ] }}
-    """
-    before = worker_config(workdir, common + old + SHOP)
+def after_removal(workdir: ConfigDir, kept: str, lost: str) -> Router:
+    """Return the router after the removal of the listener `old` with its route, whose keys are `lost`."""
+    kept = f'listener.new.address = ":81"\nupstream.app = {{}}\n{kept}\n'
+    old = f'listener.old.address = ":80"\nroute.a = {{ listener = "old", path = "/a/", {lost} }}'
+    before = worker_config(workdir, kept + old)
     [removed] = [each for each in before.listeners if each.name == "old"]
-    tables = prepare(before, None)
+    return prepare(worker_config(workdir, kept), prepare(before, None), removed).router
 
-    for _ in range(2):  # The connection may outlive several reloads.
-        tables = prepare(worker_config(workdir, common + SHOP), tables, removed)
-        assert outcome(tables.router, "b.test", "/internal/a/b", listener="old") == 421
-        assert outcome(tables.router, "c.test", "/internal/a/b", listener="old") == "shop"
+
+@pytest.mark.parametrize("condition", ["", 'path = "/",', 'path = "/internal/",'])
+def test_clients_of_a_removed_listener_do_not_reach_the_target_of_a_lost_rewrite(
+    workdir: ConfigDir, condition: str
+) -> None:
+    lost = f'upstream = "app", plugins = [{OFFICE}, {{ use = "rewrite", add_prefix = "/internal" }}]'
+    router = after_removal(workdir, f'route.rest = {{ {condition} upstream = "app" }}', lost)
+
+    assert outcome(router, "b.test", "/internal/a/b", listener="old") == 421
+    assert outcome(router, "b.test", "/internal/a/b", listener="new") == "app"
+
+
+def test_clients_of_a_removed_listener_do_not_reach_the_files_of_a_lost_route(workdir: ConfigDir) -> None:
+    workdir.write("", "www/private/b")
+    router = after_removal(workdir, 'route.rest.files = "www"', f'files = "www/private", plugins = {OFFICE}')
+
+    assert outcome(router, "b.test", "/private/b", listener="old") == 421
+
+
+def test_a_removed_listener_also_loses_a_route_that_was_for_all_listeners(workdir: ConfigDir) -> None:
+    common = f"""
+        listener.new.address = ":81"
+        upstream.app = {{}}
+        [route.a]
+        upstream = "app"
+        path = "/a/"
+        plugins = {OFFICE}
+    """
+    before = worker_config(workdir, 'listener.old = { address = ":80", upstream = "app" }' + common)
+    [removed] = [each for each in before.listeners if each.name == "old"]
+    tables = prepare(worker_config(workdir, common + 'listener = "new"'), prepare(before, None), removed)
+
+    assert outcome(tables.router, "b.test", "/a/b", listener="old") == 421
+
+
+def test_a_removed_listener_that_lost_no_protection_still_serves_its_clients(workdir: ConfigDir) -> None:
+    router = after_removal(workdir, 'route.rest.upstream = "app"', 'upstream = "app"')
+
+    assert outcome(router, "b.test", listener="old") == "app"
+
+
+def test_a_removed_listener_does_not_take_the_only_upstream_from_the_others(workdir: ConfigDir) -> None:
+    router = after_removal(workdir, "", f'upstream = "app", plugins = {OFFICE}')
+
+    assert outcome(router, "b.test", "/a/b", listener="old") == 421
+    assert outcome(router, "b.test", listener="new") == "app"
 
 
 def test_a_stored_split_cannot_make_an_internal_route_forward(workdir: ConfigDir) -> None:

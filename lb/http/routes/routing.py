@@ -37,7 +37,7 @@ from lb.http.routes.route_patterns import (
 from lb.http.routes.route_tables import HostTable, PathTable, RouteConditions
 from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.routes.value_patterns import ValueLookup
-from lb.model import DENIED, TCP, Listener, Route
+from lb.model import DENIED, TCP, Listener, Respond, Route
 
 
 class Router:
@@ -99,6 +99,12 @@ class Router:
             if applies_to_listener(route, listener):
                 for each in rules:
                     table.add(route, each)
+
+    def refuse_all(self, listener: str, response: Respond) -> None:
+        """Replace all routes of an HTTP listener with one response. Call this after the last `add`."""
+        if listener in self._tables:
+            route = Route("", respond=response)  # Its requests are counted like those that match no route.
+            self._tables[listener] = HostTable(Match(MatchKind.RESPOND, route), self._runtime)
 
     def index_patterns(self) -> Iterator[None]:
         """
