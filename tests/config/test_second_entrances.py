@@ -255,3 +255,24 @@ def test_a_symlink_in_the_root_of_a_pool_hides_no_second_site(workdir: ConfigDir
 
     assert "site.mirror runs /index.php without" in error.message
     assert not workdir.load(text + DENY).warnings
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+@pytest.mark.parametrize("is_site_linked", [False, True])
+def test_a_symlink_in_the_root_of_a_pool_hides_no_second_mount(
+    workdir: ConfigDir, rule: str, is_site_linked: bool
+) -> None:
+    link = workdir.path / "current"
+    link.symlink_to("www")
+    direct, linked = 'files = "www"', f'fastcgi.root = "{link}"'
+    first, second = (linked, direct) if is_site_linked else (direct, linked)
+    text = f"""{POOL}{SHOP}{rule}{first}
+        upstream = "php"
+        route.b = {{ path = "/b/", upstream = "php", {second} }}"""
+    [error] = workdir.errors(text)
+    corrected = GuardedSite(workdir, text.replace(direct, 'files = "current"'), DISK)
+
+    assert "site.shop.route.b runs /index.php without" in error.message
+    assert "use the same path for both directories" in str(error.hint)
+    assert corrected.request("/b/admin/users").refusal is not None
+    assert corrected.request("/b/news").refusal is None

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import is_below, paths_overlap
+from lb.http.access.directory_urls import root_paths
 from lb.http.access.exposes import is_exposed, refuses, refuses_or_checks, upstream_names
 from lb.http.access.rewrite_analysis import shape_start, target_shapes
 from lb.http.access.rewrite_guards import target_roots
@@ -44,12 +45,13 @@ def find_shared_script_errors(
     running = [each for routes in sites.values() for each in routes if each.fastcgi is not None]
     protected: dict[str, dict[object, _ScriptRule]] = {}  # By script. Many sites may have the same rule.
     for owner in running:
+        roots = _script_roots(owner)
         for rule in _rules_of(owner, sites[owner.site]):
             checks = (tuple(missing_checks(rule, None)), tuple(missing_checks(owner, None)))
             for name in front_controllers(owner):
                 url = f"{mount_prefix(owner.mount_path)}/{name}"
                 key = (url, rule.path, _conditions(rule), covers_application(rule), checks)
-                for root in _script_roots(owner):
+                for root in roots:
                     protected.setdefault(f"{root}/{name}", {}).setdefault(key, _ScriptRule(rule, owner, url))
     files = sorted(protected)
     for route in running:
@@ -75,6 +77,22 @@ def _script_roots(route: Route) -> list[str]:
         resolved = os.path.realpath(directory).rstrip("/")
         roots += [f"{name}:{resolved}" for name in upstream_names(route)]
     return list(dict.fromkeys(roots))
+
+
+def _is_hidden_by_symlink(route: Route, owner: Route) -> bool:
+    """Whether the workers cannot see that two routes share a script. They do not resolve `fastcgi.root`."""
+    return not any(
+        own.startswith(other) or other.startswith(own)
+        for own in _roots_known_to_workers(route)
+        for other in _roots_known_to_workers(owner)
+    )
+
+
+def _roots_known_to_workers(route: Route) -> list[str]:
+    roots = root_paths(route.files) if route.files else []
+    if route.fastcgi is not None and route.fastcgi.root:
+        roots.append(route.fastcgi.root.rstrip("/") + "/")
+    return roots or ["/"]
 
 
 def _rules_of(owner: Route, siblings: list[Route]) -> list[Route]:
@@ -108,6 +126,8 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
     if covers_application(rule):
         return True
     if _is_same_site(rule, route):
+        if _is_hidden_by_symlink(route, found.owner):
+            return True
         # A rule for some pages of a public application protects only their paths.
         is_public = any(
             covers_application(each) and script[1:] in front_controllers(each) for each in siblings
@@ -211,7 +231,10 @@ def _error(route: Route, found: _ScriptRule, script: str) -> ConfigErrorAtKey:
     rule = found.rule
     checks = ", ".join(dict.fromkeys(name for name, _ in missing_checks(rule, route))) or "protection"
     directory = (route.files.directory if route.files else "LOCAL_COPY") + mount_prefix(route.path)
-    if route.path is None or not route.inherits_destination:
+    is_path_rule = _is_same_site(rule, route) and not covers_application(rule)
+    if is_path_rule and _is_hidden_by_symlink(route, found.owner):
+        safe = "use the same path for both directories, because rules do not follow a symlink in fastcgi.root"
+    elif route.path is None or not route.inherits_destination:
         repeat = "add the same protection here"
         if rule.path and not covers_application(rule) and not _is_same_site(rule, route):
             repeat += f" for '{rule.path}'"
