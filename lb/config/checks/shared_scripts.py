@@ -38,10 +38,28 @@ class _ScriptRule(NamedTuple):
     url: str
 
 
+class _Mount(NamedTuple):
+    """A route with the paths of its directory: those that the workers know, and all that it really has."""
+
+    route: Route
+    known: set[str]
+    real: set[str]
+
+    @classmethod
+    def of(cls, route: Route) -> _Mount:
+        known = set(root_paths(route.files) if route.files else ())
+        if route.fastcgi is None or not route.fastcgi.root:
+            return cls(route, known, known)
+        known.add(route.fastcgi.root.rstrip("/") + "/")
+        return cls(route, known, known | {os.path.realpath(route.fastcgi.root).rstrip("/") + "/"})
+
+
 def find_shared_script_errors(
     sites: Mapping[str, list[Route]], listeners: list[Listener]
 ) -> Iterator[ConfigErrorAtKey]:
-    """Yield an error for each route that needs `exposes` for a script. `sites` has the routes by site."""
+    """Yield an error for each route that avoids the rules for a script. `sites` has the routes by site."""
+    for siblings in sites.values():
+        yield from _find_hidden_overlaps(siblings)
     running = [each for routes in sites.values() for each in routes if each.fastcgi is not None]
     protected: dict[str, dict[object, _ScriptRule]] = {}  # By script. Many sites may have the same rule.
     for owner in running:
@@ -79,20 +97,40 @@ def _script_roots(route: Route) -> list[str]:
     return list(dict.fromkeys(roots))
 
 
-def _is_hidden_by_symlink(route: Route, owner: Route) -> bool:
-    """Whether the workers cannot see that two routes share a script. They do not resolve `fastcgi.root`."""
-    return not any(
-        own.startswith(other) or other.startswith(own)
-        for own in _roots_known_to_workers(route)
-        for other in _roots_known_to_workers(owner)
+def _find_hidden_overlaps(siblings: list[Route]) -> Iterator[ConfigErrorAtKey]:
+    """
+    Yield an error for each route that shares protected files only through a symlink in `fastcgi.root`.
+
+    The workers do not resolve that path, so they would take the two directories for unrelated ones.
+    """
+    mounts = [_Mount.of(each) for each in siblings if each.files or each.fastcgi]
+    linked = [each for each in mounts if each.real != each.known]
+    for mount in mounts:
+        route = mount.route
+        for other in linked if mount.real == mount.known else mounts:
+            owner = other.route
+            if not _is_same_site(owner, route) or _overlap(mount.known, other.known):
+                continue
+            if _overlap(mount.real, other.real) and not all(
+                _enforces(route, _ScriptRule(rule, owner, "")) for rule in _rules_of(owner, siblings)
+            ):
+                yield _symlink_error(route, owner)
+                break
+
+
+def _overlap(first: set[str], second: set[str]) -> bool:
+    return any(one.startswith(other) or other.startswith(one) for one in first for other in second)
+
+
+def _symlink_error(route: Route, owner: Route) -> ConfigErrorAtKey:
+    name, other = (route_key_path(each.name, each.site) for each in (route, owner))
+    return ConfigErrorAtKey(
+        ("route", route.name),
+        f"{name} shares files with {other} through a symlink in fastcgi.root, "
+        "so it would serve them without their path rules",
+        "use the same path for both directories",
+        at_key=True,
     )
-
-
-def _roots_known_to_workers(route: Route) -> list[str]:
-    roots = root_paths(route.files) if route.files else []
-    if route.fastcgi is not None and route.fastcgi.root:
-        roots.append(route.fastcgi.root.rstrip("/") + "/")
-    return roots or ["/"]
 
 
 def _rules_of(owner: Route, siblings: list[Route]) -> list[Route]:
@@ -126,8 +164,6 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
     if covers_application(rule):
         return True
     if _is_same_site(rule, route):
-        if _is_hidden_by_symlink(route, found.owner):
-            return True
         # A rule for some pages of a public application protects only their paths.
         is_public = any(
             covers_application(each) and script[1:] in front_controllers(each) for each in siblings
@@ -231,10 +267,7 @@ def _error(route: Route, found: _ScriptRule, script: str) -> ConfigErrorAtKey:
     rule = found.rule
     checks = ", ".join(dict.fromkeys(name for name, _ in missing_checks(rule, route))) or "protection"
     directory = (route.files.directory if route.files else "LOCAL_COPY") + mount_prefix(route.path)
-    is_path_rule = _is_same_site(rule, route) and not covers_application(rule)
-    if is_path_rule and _is_hidden_by_symlink(route, found.owner):
-        safe = "use the same path for both directories, because rules do not follow a symlink in fastcgi.root"
-    elif route.path is None or not route.inherits_destination:
+    if route.path is None or not route.inherits_destination:
         repeat = "add the same protection here"
         if rule.path and not covers_application(rule) and not _is_same_site(rule, route):
             repeat += f" for '{rule.path}'"
