@@ -272,7 +272,36 @@ def test_a_symlink_in_the_root_of_a_pool_hides_no_second_mount(
     [error] = workdir.errors(text)
     corrected = GuardedSite(workdir, text.replace(direct, 'files = "current"'), DISK)
 
-    assert "site.shop.route.b runs /index.php without" in error.message
+    assert "site.shop.route.b shares files with site.shop" in error.message
     assert "use the same path for both directories" in str(error.hint)
     assert corrected.request("/b/admin/users").refusal is not None
     assert corrected.request("/b/news").refusal is None
+
+
+@pytest.mark.parametrize("destination", ['upstream = "php", files = "www/tools"', 'files = "www/tools"'])
+def test_a_symlink_in_the_root_of_a_pool_hides_no_mount_of_a_subdirectory(
+    workdir: ConfigDir, destination: str
+) -> None:
+    (workdir.path / "www/tools").mkdir(exist_ok=True)
+    (workdir.path / "current").symlink_to("www")
+    text = f"""{POOL}{SHOP}upstream = "php"
+        fastcgi.root = "{workdir.path}/current"
+        route.b = {{ path = "/b/", {destination} }}
+        """
+    protected = text + 'deny = "/tools/private/"'
+    [error] = workdir.errors(protected)
+
+    assert "site.shop.route.b shares files with site.shop through a symlink" in error.message
+    workdir.load(text)
+    workdir.load(protected.replace("www/tools", "current/tools"))
+
+
+def test_a_second_mount_respects_the_pages_of_an_index_that_is_not_the_fallback(workdir: ConfigDir) -> None:
+    text = f"""{POOL}{SHOP}{DENY}upstream = "php"
+        files = "www"
+        fallback = "/other.php"
+        route.b = {{ path = "/b/", upstream = "php", files = "www", fallback = "/index.php" }}"""
+    site = GuardedSite(workdir, text, DISK)
+
+    assert site.request("/b/admin/users").refusal is not None
+    assert site.request("/b/news").refusal is None

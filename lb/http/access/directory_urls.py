@@ -41,9 +41,9 @@ def page_mounts_by_script(
     found: dict[str, list[PageMount]] = {}
     for other, prefix, root in mounts:
         if has_same_disk(other, route) and prefix == canonical_path(mount_prefix(other.mount_path)):
-            name = front_controllers(other)[0]
-            places = page_mounts(other, prefix, name, is_same_root=root in roots)
-            found.setdefault(root + name, []).extend([each for each in places if each[1] != own_prefix])
+            for name in front_controllers(other):
+                places = page_mounts(other, prefix, name, is_same_root=root in roots)
+                found.setdefault(root + name, []).extend([each for each in places if each[1] != own_prefix])
     return found
 
 

@@ -310,6 +310,8 @@ def test_a_file_that_a_backend_names(routes: list[Route], real: str, expected: b
         ([php(), php("/a", LOGIN), php("/a", query=DO)], "/index.php/a?do=x&do=y", "index.php"),
         ([php(), php("/a", LOGIN), php("/a", query=DO)], "/index.php/a?do=y&do=x", "index.php"),
         ([php("/p/", mount="/www/d"), static(), deny("/d/")], "/p/a.php", "a.php"),
+        ([NEWS, php(fallback="b.php"), deny("/a/")], "/news/a", "index.php"),
+        ([NEWS, php(fallback="b.php"), deny("/index.php/a/")], "/news/a", "index.php"),
     ],
 )
 def test_a_protected_script_or_page_is_refused(routes: list[Route], url: str, file: str) -> None:
@@ -331,7 +333,6 @@ def test_a_protected_script_or_page_is_refused(routes: list[Route], url: str, fi
         ([php(exposes=("=/a.php",)), deny("/a.php")], "/b.php/x", "b.php>a.php"),
         ([NEWS, deny("/a/")], "/news/b>/index.php", "index.php"),
         ([NEWS, deny("/a/")], "/news/b/index.php", "index.php"),
-        ([NEWS, php(fallback="b.php"), deny("/a/")], "/news/a", "index.php"),
         ([NEWS, php(hosts=ELSEWHERE), deny("/a/")], "/news/a", "index.php"),
         ([NEWS, php(hosts=ELSEWHERE), deny("/index.php/a/")], "/news/a", "index.php"),
         ([php("/news/", mount="/www/d"), php(), deny("/a/")], "/news/a", "index.php"),
