@@ -93,7 +93,9 @@ def test_a_good_release_takes_over_and_a_bad_one_is_rolled_back(
     assert result.exit_code == exit_code, result.output
     assert bool(load.failures) == (exit_code is ExitCode.ROLLED_BACK)
     assert "could not compare" not in result.output
-    assert "sends 50% of the requests" in result.output
+    assert re.search(r"^50% +new ", result.output, re.MULTILINE), result.output
+    if exit_code is ExitCode.OK:  # A rollback can end the step between two of the command's polls.
+        assert "sends 50% of the requests" in result.output
     rejected_by = re.findall(r"^\d+% +(\w+) +\d+ +0 of (\d+) failed, \2 got 4xx", result.output, re.MULTILINE)
     assert [version for version, _ in rejected_by] == (["new"] if status.startswith("404") else [])
     assert serving(instance) == {remaining}
