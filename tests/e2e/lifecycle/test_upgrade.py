@@ -19,6 +19,7 @@ from websockets.sync.server import ServerConnection, serve
 
 from e2e.conftest import Make, MakeGroup, config_of
 from harness.daemons.daemon import (
+    HOLD_S_MAX,
     WAIT_TIMEOUT_S,
     Backend,
     Daemon,
@@ -74,7 +75,7 @@ def counted(daemon: Daemon) -> int:
 def requests_in_flight(daemon: Daemon, backends: list[Backend]) -> Iterator[list[HttpResponse]]:
     """Keep a request in flight for the duration of the block."""
     got: list[HttpResponse] = []
-    client = threading.Thread(target=lambda: got.append(daemon.ask("/hold", timeout=3 * WAIT_TIMEOUT_S)))
+    client = threading.Thread(target=lambda: got.append(daemon.ask("/hold", timeout=HOLD_S_MAX)))
     client.start()
     try:
         until(lambda: any(each.holding.is_set() for each in backends), "the request is in flight")

@@ -31,6 +31,7 @@ from lb.proxy.sockets.deadlines import TICK_S
 ROOT = Path(__file__).resolve().parents[3]
 TOKEN = "a-token-of-the-tests-0123456789"
 WAIT_TIMEOUT_S = 60.0  # Timeout in seconds, generous enough for a slow, busy machine.
+HOLD_S_MAX = 3 * WAIT_TIMEOUT_S  # A test waits for several things while a backend holds a request.
 BREATH = 0.01  # Seconds between the requests of a load client.
 PORTS = range(10_000, 32_000)  # Below the kernel's ephemeral port range.
 TRUST_LOCAL_USERS = "trust_local_users = true\n"  # Most tests use the admin API over TCP without a token.
@@ -458,7 +459,7 @@ class Backend:
             status = f"{path[1:].decode()} As asked"
         if path == b"/hold":
             self.holding.set()
-            self.hold.wait(WAIT_TIMEOUT_S)
+            self.hold.wait(HOLD_S_MAX)
         body = self.name.encode()
         head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n"
         handler.wfile.write(head.encode() + body)
