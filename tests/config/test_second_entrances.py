@@ -305,3 +305,18 @@ def test_a_second_mount_respects_the_pages_of_an_index_that_is_not_the_fallback(
 
     assert site.request("/b/admin/users").refusal is not None
     assert site.request("/b/news").refusal is None
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+@pytest.mark.parametrize("path", ["/blog/admin/", "/blog/index.php/admin/"])
+def test_a_mount_of_a_subdirectory_respects_the_pages_of_its_script(
+    workdir: ConfigDir, rule: str, path: str
+) -> None:
+    workdir.write("", "www/blog/index.php")
+    mount = MOUNT.replace('"www"', '"www/blog"')
+    site = GuardedSite(workdir, POOL + SHOP + PHP + mount + rule.replace("/admin/", path), DISK)
+    unrelated = GuardedSite(workdir, POOL + SHOP + PHP + mount + rule, DISK)
+
+    assert site.request("/wiki/admin/users").refusal is not None
+    assert site.request("/wiki/news").refusal is None
+    assert unrelated.request("/wiki/admin/users").refusal is None

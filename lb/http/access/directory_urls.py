@@ -44,7 +44,21 @@ def page_mounts_by_script(
             for name in front_controllers(other):
                 places = page_mounts(other, prefix, name, is_same_root=root in roots)
                 found.setdefault(root + name, []).extend([each for each in places if each[1] != own_prefix])
+            for name in _nested_fallbacks(route, roots, root):
+                # The other route runs this script only for URLs that include its directory.
+                place = page_mounts(other, prefix, name, is_same_root=root in roots)[0]
+                if place[1] != own_prefix and name not in front_controllers(other):
+                    found.setdefault(root + name, []).append(place)
     return found
+
+
+def _nested_fallbacks(route: Route, roots: list[str], parent: str) -> list[str]:
+    """Return the names, relative to `parent`, that a route's PHP fallback has in its subdirectories."""
+    if route.fastcgi is None or not route.fastcgi.fallback.endswith(".php"):
+        return []
+    paths = [root + route.fastcgi.fallback for root in roots]
+    names = [each[len(parent) :] for each in paths if each.startswith(parent)]
+    return [each for each in names if "/" in each]
 
 
 def reachable_mounts(mounts: list[DirectoryUrl]) -> list[DirectoryUrl]:
