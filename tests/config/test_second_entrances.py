@@ -320,3 +320,16 @@ def test_a_mount_of_a_subdirectory_respects_the_pages_of_its_script(
     assert site.request("/wiki/admin/users").refusal is not None
     assert site.request("/wiki/news").refusal is None
     assert unrelated.request("/wiki/admin/users").refusal is None
+
+
+@pytest.mark.parametrize(
+    "top", ['files = "www"\n', PHP + 'fallback = "/tool.php"\nfastcgi.scripts = "=/tool.php"\n']
+)
+def test_a_repeated_rule_counts_only_where_the_script_runs(workdir: ConfigDir, top: str) -> None:
+    pools = POOL + POOL.replace("php", "second").replace("9000", "9001")
+    mount = 'route.b = { path = "/b/", files = "www", upstream = "second", fallback = "/index.php" }\n'
+    text = pools + SHOP + PHP + DENY + MIRROR + DENY + mount
+    [error] = workdir.errors(text + top)
+
+    assert "site.mirror.route.b runs /index.php without" in error.message
+    workdir.load(text + PHP)

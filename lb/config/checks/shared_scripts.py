@@ -19,7 +19,7 @@ from lb.http.access.directory_urls import root_paths
 from lb.http.access.exposes import is_exposed, refuses, refuses_or_checks, upstream_names
 from lb.http.access.rewrite_analysis import shape_start, target_shapes
 from lb.http.access.rewrite_guards import target_roots
-from lb.http.access.script_pages import covers_application, front_controllers
+from lb.http.access.script_pages import covers_application, front_controllers, has_same_disk
 from lb.http.files.static_paths import mount_prefix
 from lb.http.rewriting import path_rewrite_rules
 from lb.http.routes.match import CLIENT_AUTH, Check, missing_checks
@@ -173,7 +173,10 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
     # its routes have, and the copy means the same pages only if the script has the same URL there.
     own = [each for each in siblings if each.hosts == route.hosts]
     has_same_url = any(
-        mount_prefix(each.mount_path) + script == found.url and root in _script_roots(each) for each in own
+        mount_prefix(each.mount_path) + script == found.url
+        and root in _script_roots(each)
+        and _shares_page_rules(each, route, script)
+        for each in own
     )
     is_repeated = any(
         _conditions(each) in ((), _conditions(rule))
@@ -183,6 +186,11 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
         for each in own
     )
     return not (has_same_url and is_repeated)
+
+
+def _shares_page_rules(other: Route, route: Route, script: str) -> bool:
+    """Whether the workers apply the rules for a script's pages below `other` to the requests of `route`."""
+    return other is route or (has_same_disk(other, route) and script[1:] in front_controllers(other))
 
 
 def _yields_to(copy: Route, route: Route, rule: Route) -> bool:
