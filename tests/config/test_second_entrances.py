@@ -333,3 +333,14 @@ def test_a_repeated_rule_counts_only_where_the_script_runs(workdir: ConfigDir, t
 
     assert "site.mirror.route.b runs /index.php without" in error.message
     workdir.load(text + PHP)
+
+
+def test_a_symlink_within_the_directory_of_a_site_hides_no_mount(workdir: ConfigDir) -> None:
+    workdir.write("", "www/v1/private/tool.php")
+    (workdir.path / "www/current").symlink_to("v1")
+    text = f"""{POOL}{SHOP}{PHP}deny = "/v1/private/"
+        route.b = {{ path = "/b/", upstream = "php", fastcgi.root = "{workdir.path}/www/current" }}"""
+    [error] = workdir.errors(text)
+
+    assert "site.shop.route.b shares files with site.shop through a symlink" in error.message
+    workdir.load(text.replace("www/current", "www/v1"))

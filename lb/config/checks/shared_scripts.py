@@ -101,7 +101,7 @@ def _find_hidden_overlaps(siblings: list[Route]) -> Iterator[ConfigErrorAtKey]:
     """
     Yield an error for each route that shares protected files only through a symlink in `fastcgi.root`.
 
-    The workers do not resolve that path, so they would take the two directories for unrelated ones.
+    The workers do not resolve that path, so they would miss the URLs that the files have without it.
     """
     mounts = [_Mount.of(each) for each in siblings if each.files or each.fastcgi]
     linked = [each for each in mounts if each.real != each.known]
@@ -109,17 +109,24 @@ def _find_hidden_overlaps(siblings: list[Route]) -> Iterator[ConfigErrorAtKey]:
         route = mount.route
         for other in linked if mount.real == mount.known else mounts:
             owner = other.route
-            if not _is_same_site(owner, route) or _overlap(mount.known, other.known):
+            if not _is_same_site(owner, route):
                 continue
-            if _overlap(mount.real, other.real) and not all(
+            hidden = _overlaps(mount.real, other.real) - _overlaps(mount.known, other.known)
+            if hidden and not all(
                 _enforces(route, _ScriptRule(rule, owner, "")) for rule in _rules_of(owner, siblings)
             ):
                 yield _symlink_error(route, owner)
                 break
 
 
-def _overlap(first: set[str], second: set[str]) -> bool:
-    return any(one.startswith(other) or other.startswith(one) for one in first for other in second)
+def _overlaps(first: set[str], second: set[str]) -> set[tuple[str, str]]:
+    """Return each way in which two directories are nested, as the path of each one within the other."""
+    return {
+        (one[len(other) :], other[len(one) :])
+        for one in first
+        for other in second
+        if one.startswith(other) or other.startswith(one)
+    }
 
 
 def _symlink_error(route: Route, owner: Route) -> ConfigErrorAtKey:
