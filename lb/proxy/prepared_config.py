@@ -13,7 +13,7 @@ from typing import Final
 from lb.http.access.file_guards import FileGuardFactory
 from lb.http.access.rewrite_guards import RewriteGuardFactory
 from lb.http.routes.match import NON_AUTH_PLUGINS
-from lb.http.routes.routing import Router
+from lb.http.routes.routing import Router, implicit_upstream
 from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
 from lb.model import Listener, Respond, Route, Upstream, WorkerConfig
 from lb.net.cidr import is_network
@@ -92,21 +92,25 @@ class PreparedConfig:
 
     def _find_refused_listeners(self, previous: PreparedConfig) -> set[str]:
         """
-        Return the removed listeners that have lost a route on which some protection may depend.
+        Return the removed listeners that may have lost protection, such as a route of their own.
 
         The new routes cannot name such a listener. Its remaining clients would reach its default upstream, or
         a route for all listeners, without the protection. Refusing only the lost paths would not do, because
         other URLs may lead to the same targets.
         """
         removed = {each.name for each in self._listeners} - {each.name for each in self.config.listeners}
-        everywhere = {each.name for each in self.config.routes if not each.listeners}
+        if self._shared_routing() != previous._shared_routing():
+            return removed  # The new settings may rely on checks that only the remaining listeners have.
         affected = set(previous._refused_listeners)
         for route in previous.config.routes:
-            if route.name not in everywhere and (_may_protect(route) or _maps_paths(route)):
-                if not route.listeners:
-                    return removed
+            if _may_protect(route) or _maps_paths(route):
                 affected.update(route.listeners)
         return removed & affected
+
+    def _shared_routing(self) -> object:
+        """Return the settings that apply to every listener, and thus also to a removed one."""
+        routes = [each for each in self.config.routes if not each.listeners]
+        return routes, self.config.plugins, implicit_upstream(self.config.routes, self._upstreams)
 
     def _has_same_routing(self, other: PreparedConfig) -> bool:
         """Whether the routing tables would be the same, as they are after a certificate renewal."""

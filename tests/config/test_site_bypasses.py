@@ -212,6 +212,31 @@ def test_a_removed_listener_also_loses_a_route_that_was_for_all_listeners(workdi
     assert outcome(tables.router, "b.test", "/a/b", listener="old") == 421
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (f'route.a = {{ upstream = "app", plugins = {OFFICE} }}', 'route.a.upstream = "app"'),
+        (f"plugins.use = [{OFFICE}]", ""),
+        ('route.a = { upstream = "app", listener = "new" }', 'route.a.upstream = "app"'),
+        ('route.a = { upstream = "app", listener = "new" }', ""),
+    ],
+)
+def test_a_removed_listener_gains_nothing_if_a_check_moves_to_the_remaining_one(
+    workdir: ConfigDir, before: str, after: str
+) -> None:
+    common = 'listener.new.address = ":81"\nupstream.app = {}\n'
+    public = (
+        'route.b = { listener = "old", path = "/b/", upstream = "app" }\n' if "listener" in before else ""
+    )
+    first = worker_config(workdir, f'{common}listener.old.address = ":80"\n{public}{before}')
+    second = worker_config(workdir, f"{common}listener.new.plugins = {OFFICE}\n{after}")
+    [removed] = [each for each in first.listeners if each.name == "old"]
+    router = prepare(second, prepare(first, None), removed).router
+
+    assert outcome(router, "b.test", listener="old") == 421
+    assert outcome(router, "b.test", listener="new") == "app"
+
+
 def test_a_removed_listener_that_lost_no_protection_still_serves_its_clients(workdir: ConfigDir) -> None:
     router = after_removal(workdir, 'route.rest.upstream = "app"', 'upstream = "app"')
 
