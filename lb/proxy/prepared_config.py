@@ -12,10 +12,9 @@ from typing import Final
 
 from lb.http.access.file_guards import FileGuardFactory
 from lb.http.access.rewrite_guards import RewriteGuardFactory
-from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.routing import Router, implicit_upstream
 from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
-from lb.model import Listener, Respond, Route, Upstream, WorkerConfig
+from lb.model import Listener, Respond, Upstream, WorkerConfig
 from lb.net.cidr import is_network
 from lb.proxy.sockets.certificate_index import CertificateIndex
 
@@ -92,20 +91,16 @@ class PreparedConfig:
 
     def _find_refused_listeners(self, previous: PreparedConfig) -> set[str]:
         """
-        Return the removed listeners that may have lost protection, such as a route of their own.
+        Return the removed listeners whose routing has changed in any way.
 
-        The new routes cannot name such a listener. Its remaining clients would reach its default upstream, or
-        a route for all listeners, without the protection. Refusing only the lost paths would not do, because
-        other URLs may lead to the same targets.
+        No config describes such a listener with the new routes, so nothing has checked that combination. Its
+        clients could miss a lost route's protection, or a check that has moved to the remaining listeners.
         """
         removed = {each.name for each in self._listeners} - {each.name for each in self.config.listeners}
         if self._shared_routing() != previous._shared_routing():
-            return removed  # The new settings may rely on checks that only the remaining listeners have.
-        affected = set(previous._refused_listeners)
-        for route in previous.config.routes:
-            if _may_protect(route) or _maps_paths(route):
-                affected.update(route.listeners)
-        return removed & affected
+            return removed
+        with_own_routes = {name for route in previous.config.routes for name in route.listeners}
+        return removed & (with_own_routes | previous._refused_listeners)
 
     def _shared_routing(self) -> object:
         """Return the settings that apply to every listener, and thus also to a removed one."""
@@ -121,16 +116,3 @@ class PreparedConfig:
     def _route_context(self) -> object:
         listeners = [(each.name, each.protocol, each.upstream, each.plugins) for each in self._listeners]
         return listeners, self.config.plugins, self.config.maintenance, list(self._upstreams)
-
-
-def _may_protect(route: Route) -> bool:
-    if route.site or route.requires_client_cert or route.respond is not None:
-        return True
-    return any(use.plugin not in NON_AUTH_PLUGINS for use in route.plugins)
-
-
-def _maps_paths(route: Route) -> bool:
-    """Whether the guards need a route to tell which targets the rules for its URLs protect."""
-    if route.files is not None or route.fastcgi is not None:
-        return True
-    return any(use.plugin == "rewrite" for use in route.plugins)

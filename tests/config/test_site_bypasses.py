@@ -237,8 +237,17 @@ def test_a_removed_listener_gains_nothing_if_a_check_moves_to_the_remaining_one(
     assert outcome(router, "b.test", listener="new") == "app"
 
 
-def test_a_removed_listener_that_lost_no_protection_still_serves_its_clients(workdir: ConfigDir) -> None:
+def test_a_removed_listener_is_refused_even_if_its_lost_route_has_no_plugin(workdir: ConfigDir) -> None:
     router = after_removal(workdir, 'route.rest.upstream = "app"', 'upstream = "app"')
+
+    assert outcome(router, "b.test", listener="old") == 421
+
+
+def test_a_removed_listener_with_unchanged_routes_still_serves_its_clients(workdir: ConfigDir) -> None:
+    kept = 'listener.new.address = ":81"\nupstream.app = {}\nroute.rest.upstream = "app"\n'
+    before = worker_config(workdir, kept + 'listener.old.address = ":80"')
+    [removed] = [each for each in before.listeners if each.name == "old"]
+    router = prepare(worker_config(workdir, kept), prepare(before, None), removed).router
 
     assert outcome(router, "b.test", listener="old") == "app"
 
