@@ -344,3 +344,19 @@ def test_a_symlink_within_the_directory_of_a_site_hides_no_mount(workdir: Config
 
     assert "site.shop.route.b shares files with site.shop through a symlink" in error.message
     workdir.load(text.replace("www/current", "www/v1"))
+
+
+@pytest.mark.parametrize(
+    ("text", "is_suggested"),
+    [
+        (ADMIN + MIRROR + PHP, False),
+        (LOGIN + MOUNT.replace(" }", ', skip = "ip_filter" }'), False),
+        (LOGIN + 'route.hook = { path = "/hook/", skip = "ip_filter" }', True),
+    ],
+)
+def test_the_hint_relies_on_paths_only_for_a_route_that_limits_them(
+    workdir: ConfigDir, text: str, is_suggested: bool
+) -> None:
+    [error] = workdir.errors(POOL + SHOP + PHP + text)
+
+    assert ("selects pages only by their path" in str(error.hint)) == is_suggested

@@ -292,6 +292,8 @@ def _error(route: Route, found: _ScriptRule, script: str) -> ConfigErrorAtKey:
             f"{repeat}, use a directory that does not contain this script, or leave it out of both fallback"
             " and fastcgi.scripts"
         )
+        if rule.site and not _is_same_site(rule, route):
+            safe += "; for a further name of the same site, add it to that site's host instead"
     elif route.path.endswith(".php") and not route.path.endswith(script):
         safe = "to run another script, make sure that fastcgi.scripts lists it"
     else:
@@ -299,12 +301,15 @@ def _error(route: Route, found: _ScriptRule, script: str) -> ConfigErrorAtKey:
             f'for static files, give this path its own route with files = "{directory}"; for a webhook, set'
             " the route's fallback to a script that handles nothing else"
         )
+    condition = "the application checks access itself"
+    # A route for the whole application, or on another site, also reaches the paths of the protected pages.
+    if _is_same_site(rule, route) and not covers_application(route):
+        condition += " or selects pages only by their path"
     return ConfigErrorAtKey(
         ("route", route.name),
         f"{route_key_path(route.name, route.site)} runs {script} without the {checks} of"
         f" {route_key_path(rule.name, rule.site)}; some applications, such as WordPress, then show every"
         " page, because a parameter can select it",
-        f"{safe}; if the application checks access itself or selects pages only by their path, set exposes ="
-        f' "{script}" here',
+        f'{safe}; if {condition}, set exposes = "{script}" here',
         at_key=True,
     )
