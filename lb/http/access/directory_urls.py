@@ -15,6 +15,8 @@ from lb.model import Files, PluginUse, Route
 
 # A route, a URL prefix, and the directory that the route serves there, with a trailing slash.
 DirectoryUrl = tuple[Route, str, str]
+# The same three values, and the name of a script in that directory.
+ScriptUrl = tuple[Route, str, str, str]
 
 
 def directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[DirectoryUrl]:
@@ -28,37 +30,37 @@ def directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[Directory
     ]
 
 
-def page_mounts_by_script(
-    route: Route, roots: list[str], mounts: list[DirectoryUrl]
-) -> dict[str, list[PageMount]]:
+def front_controller_urls(route: Route, roots: list[str], mounts: list[DirectoryUrl]) -> list[ScriptUrl]:
     """
-    Map the full path of each front controller to the places of its pages outside the prefix of `route`.
+    Return the front controllers in each FastCGI route's directory: its own, and the fallback of `route`.
 
-    Only the script's file identifies an application, because another directory or other variables may
-    still lead to the same pages. `roots` has the paths of the route's own directory.
+    Only the script's file identifies an application, because another directory, fallback or set of variables
+    may still lead to the same pages. `roots` has the paths of the directory of `route`.
     """
     own_prefix = canonical_path(mount_prefix(route.mount_path))
-    found: dict[str, list[PageMount]] = {}
+    fallback = "" if route.fastcgi is None else route.fastcgi.fallback
+    fallbacks = [root + fallback for root in roots if fallback.endswith(".php")]
+    found: dict[tuple[str, str, str, str], ScriptUrl] = {}
     for other, prefix, root in mounts:
-        if has_same_disk(other, route) and prefix == canonical_path(mount_prefix(other.mount_path)):
-            for name in front_controllers(other):
-                places = page_mounts(other, prefix, name, is_same_root=root in roots)
-                found.setdefault(root + name, []).extend([each for each in places if each[1] != own_prefix])
-            for name in _nested_fallbacks(route, roots, root):
-                # The other route runs this script only for URLs that include its directory.
-                place = page_mounts(other, prefix, name, is_same_root=root in roots)[0]
-                if place[1] != own_prefix and name not in front_controllers(other):
-                    found.setdefault(root + name, []).append(place)
+        if not has_same_disk(other, route) or prefix != canonical_path(mount_prefix(other.mount_path)):
+            continue
+        # Thousands of sites may mount the directory as this route does, and they add no URL.
+        mount = route if prefix == own_prefix and root in roots else other
+        held = [each[len(root) :] for each in fallbacks if each.startswith(root)]
+        for name in front_controllers(other) + held:
+            found[mount.name, prefix, root, name] = (mount, prefix, root, name)
+    return list(found.values())
+
+
+def page_mounts_by_script(
+    scripts: list[ScriptUrl], own_prefix: str, roots: list[str]
+) -> dict[str, list[PageMount]]:
+    """Map each script's full path to the places of its pages, except the serving route's `own_prefix`."""
+    found: dict[str, list[PageMount]] = {}
+    for mount, prefix, root, name in scripts:
+        places = page_mounts(mount, prefix, name, is_same_root=root in roots)
+        found.setdefault(root + name, []).extend([each for each in places if each[1] != own_prefix])
     return found
-
-
-def _nested_fallbacks(route: Route, roots: list[str], parent: str) -> list[str]:
-    """Return the names, relative to `parent`, that a route's PHP fallback has in its subdirectories."""
-    if route.fastcgi is None or not route.fastcgi.fallback.endswith(".php"):
-        return []
-    paths = [root + route.fastcgi.fallback for root in roots]
-    names = [each[len(parent) :] for each in paths if each.startswith(parent)]
-    return [each for each in names if "/" in each]
 
 
 def reachable_mounts(mounts: list[DirectoryUrl]) -> list[DirectoryUrl]:

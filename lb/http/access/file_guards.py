@@ -31,6 +31,7 @@ from lb.http.access.directory_urls import (
     DirectoryUrl,
     canonical_path,
     directory_urls,
+    front_controller_urls,
     page_mounts_by_script,
     reachable_mounts,
     root_paths,
@@ -198,7 +199,8 @@ class FileAccessChecker:
             if files.external_symlinks or any(own.startswith(root) or root.startswith(own) for own in roots)
         ]
         self._prefix = canonical_path(mount_prefix(route.mount_path))
-        self._page_mounts = page_mounts_by_script(route, roots, self._mounts)
+        self._scripts = front_controller_urls(route, roots, self._mounts)
+        self._page_mounts = page_mounts_by_script(self._scripts, self._prefix, roots)
         self._applications = [  # These protect a whole application with a check that this route lacks.
             (each, prefix, root)
             for each, prefix, root in self._mounts
@@ -214,7 +216,8 @@ class FileAccessChecker:
             for name in front_controllers(each)
         }
         self._optional_directory = ""  # See `optional_fallback_directory`.
-        self._long_prefixes: list[tuple[Route, str, str]] = []  # See `note_page_rules`.
+        # The keys are the full paths of scripts; see `note_page_rules`.
+        self._long_prefixes: dict[str, list[tuple[Route, str, str]]] = {}
 
     def note_page_rules(self, route: Route, routes: Sequence[Route]) -> None:
         """
@@ -229,13 +232,14 @@ class FileAccessChecker:
         self._optional_directory = _percent_encode(optional_fallback_directory(route, routes))
         if not fallback.endswith(".php"):
             return
-        own = (self._route, self._prefix, _percent_encode(fallback))
-        self._long_prefixes = [
-            (mount, prefix, f"{prefix}/{name}")
-            for mount, prefix, script in [own, *self._other_mounts(fallback)]
-            for name in (script, self._optional_directory)
-            if name and any(names_page_below(each, f"{prefix}/{name}") for each in routes)
-        ]
+        has_rules: dict[str, bool] = {}  # Many sites may have the same URL.
+        for mount, prefix, root, script in self._scripts:
+            names = (_percent_encode(script), self._optional_directory)
+            for start in [f"{prefix}/{name}" for name in names if name]:
+                if start not in has_rules:
+                    has_rules[start] = any(names_page_below(each, start) for each in routes)
+                if has_rules[start]:
+                    self._long_prefixes.setdefault(root + script, []).append((mount, prefix, start))
 
     def check_file(self, request: RoutingInputs, name: str, real: str, suffix: str) -> TargetRefusal | None:
         """
@@ -318,7 +322,7 @@ class FileAccessChecker:
             rest = rest.replace("%2F", "/")
             if not rest.startswith(own):
                 refusal = self._check_page(request, script, rest, is_rewritten=bool(rewritten))
-                refusal = refusal or self._check_long_url(request, rest, own)
+                refusal = refusal or self._check_long_url(request, script, rest)
                 if refusal is not None:
                     return refusal
                 directory = self._optional_directory
@@ -355,7 +359,7 @@ class FileAccessChecker:
     ) -> TargetRefusal | None:
         """Check the routes that protect one of a script's pages under a URL that has not been routed."""
         prefixes = [self._prefix] if is_rewritten else []
-        for mount, prefix, _ in self._other_mounts(script.name) + self._other_mounts(script.real):
+        for mount, prefix in self._other_mounts(script.name) + self._other_mounts(script.real):
             if prefix not in prefixes and _serves_host(mount, request.host):
                 prefixes.append(prefix)
         for prefix in prefixes:
@@ -365,11 +369,14 @@ class FileAccessChecker:
                     return refusal
         return None
 
-    def _check_long_url(self, request: RoutingInputs, rest: str, script_path: str) -> TargetRefusal | None:
+    def _check_long_url(self, request: RoutingInputs, script: ScriptCall, rest: str) -> TargetRefusal | None:
         """Check the routes that protect the page at `rest` by a URL with the fallback or its directory."""
-        directory = script_path.rpartition("/")[0]
+        if not self._long_prefixes:
+            return None
+        directory = _percent_encode("/" + script.name).rpartition("/")[0]
         page = rest[len(directory) :] if rest.startswith(directory + "/") else rest
-        for mount, prefix, start in self._long_prefixes:
+        paths = dict.fromkeys(self._full_paths(script.name) + self._full_paths(script.real))
+        for mount, prefix, start in [each for path in paths for each in self._long_prefixes.get(path, [])]:
             for url in page_urls([start], page) if _serves_host(mount, request.host) else []:
                 for other in self._routes_of_readings(request, url, prefix):
                     if names_page_below(other, start) and self._is_bound_by(other, url):

@@ -14,8 +14,8 @@ from lb.model import PHP_INDEX, Route
 
 _REPEATED_SLASHES: Final = re.compile("//+")
 
-# A route, the URL prefix of the pages that it shows, and the URL of their script relative to that prefix.
-PageMount = tuple[Route, str, str]
+# A route, and the URL prefix below which it shows the pages of a script.
+PageMount = tuple[Route, str]
 
 
 def front_controllers(route: Route) -> list[str]:
@@ -59,21 +59,23 @@ def has_same_pages(other: Route, route: Route) -> bool:
 
 def page_mounts(route: Route, prefix: str, name: str, *, is_same_root: bool) -> list[PageMount]:
     """
-    Return where a FastCGI route shows the pages of a front controller that a second route also runs.
+    Return where a FastCGI route shows the pages of a script, in URLs without the script's name.
 
     Args:
-        route: The first route.
+        route: The route whose directory holds the script.
         prefix: The URL of its directory.
         name: The script's name in that directory.
-        is_same_root: Whether both routes have that directory, so that their URLs differ only in the prefix.
+        is_same_root: Whether the serving route has that directory too, so that only the prefixes differ.
     """
-    encoded = percent_encode(name.encode(errors="surrogateescape"))
-    directory, _, script = encoded.rpartition("/")
-    if is_same_root or not directory:
-        return [(route, prefix, encoded)]
-    found = [(route, f"{prefix}/{directory}", script)]
-    if path_matches(route.path, prefix + ANY_NAME):  # Its URLs may omit the script's directory.
-        found.append((route, prefix, encoded))
+    directory = percent_encode(name.encode(errors="surrogateescape")).rpartition("/")[0]
+    is_front_controller = name in front_controllers(route)
+    if not directory:  # The paths below the prefix may belong to another script.
+        return [(route, prefix)] if is_front_controller else []
+    if is_same_root:
+        return [(route, prefix)]
+    found = [(route, f"{prefix}/{directory}")]
+    if is_front_controller and path_matches(route.path, prefix + ANY_NAME):
+        found.append((route, prefix))  # Its URLs may omit the script's directory.
     return found
 
 
