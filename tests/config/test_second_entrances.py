@@ -8,6 +8,7 @@ import pytest
 
 from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
+from lb.http.work_budget import WorkBudget
 from lb.registry.splits import Split
 from lb.registry.values import Actor, ChangeStamp
 
@@ -360,3 +361,30 @@ def test_the_hint_relies_on_paths_only_for_a_route_that_limits_them(
     [error] = workdir.errors(POOL + SHOP + PHP + text)
 
     assert ("selects pages only by their path" in str(error.hint)) == is_suggested
+
+
+@pytest.mark.parametrize("rule", [ADMIN, DENY])
+@pytest.mark.parametrize("real", ["app.php", "blog/index.php"])
+def test_a_fallback_that_is_a_symlink_respects_the_pages_of_its_target(
+    workdir: ConfigDir, rule: str, real: str
+) -> None:
+    text = POOL + SHOP + PHP + MOUNT + rule.replace("/admin/", f"/{real}/admin/")
+    site = GuardedSite(workdir, text, {"index.php": real, real: real})
+
+    for prefix in "", "/wiki":
+        assert site.request(f"{prefix}/admin/users").refusal is not None
+        assert site.request(f"{prefix}/news").refusal is None
+
+
+def test_routes_that_inherit_a_directory_do_not_repeat_the_check_of_a_page(workdir: ConfigDir) -> None:
+    workdir.write("", "www/blog/index.php")
+    text = POOL + SHOP + PHP + MOUNT.replace('"www"', '"www/blog"')
+    text += "".join(ADMIN.replace("admin", f"team{number}") for number in range(30))
+    work = []
+    for denied in "/blog/admin/", "/blog/index.php/admin/":
+        site = GuardedSite(workdir, text + DENY.replace("/admin/", denied), DISK)
+        with WorkBudget() as budget:
+            assert site.request("/wiki/News.html").refusal is None
+        work.append(budget.spent)
+
+    assert work[1] < 1.1 * work[0]

@@ -232,12 +232,13 @@ class FileAccessChecker:
         self._optional_directory = _percent_encode(optional_fallback_directory(route, routes))
         if not fallback.endswith(".php"):
             return
-        has_rules: dict[str, bool] = {}  # Many sites may have the same URL.
+        has_rules: dict[str, bool] = {}  # Many sites may have the same URL or rule.
+        rules = list({each.path: each for each in routes}.values())
         for mount, prefix, root, script in self._scripts:
             names = (_percent_encode(script), self._optional_directory)
             for start in [f"{prefix}/{name}" for name in names if name]:
                 if start not in has_rules:
-                    has_rules[start] = any(names_page_below(each, start) for each in routes)
+                    has_rules[start] = any(names_page_below(each, start) for each in rules)
                 if has_rules[start]:
                     self._long_prefixes.setdefault(root + script, []).append((mount, prefix, start))
 
@@ -371,13 +372,17 @@ class FileAccessChecker:
 
     def _check_long_url(self, request: RoutingInputs, script: ScriptCall, rest: str) -> TargetRefusal | None:
         """Check the routes that protect the page at `rest` by a URL with the fallback or its directory."""
-        if not self._long_prefixes:
+        if not self._long_prefixes and script.real == script.name:
             return None
         directory = _percent_encode("/" + script.name).rpartition("/")[0]
         page = rest[len(directory) :] if rest.startswith(directory + "/") else rest
         paths = dict.fromkeys(self._full_paths(script.name) + self._full_paths(script.real))
-        for mount, prefix, start in [each for path in paths for each in self._long_prefixes.get(path, [])]:
-            for url in page_urls([start], page) if _serves_host(mount, request.host) else []:
+        known = [each for path in paths for each in self._long_prefixes.get(path, [])]
+        starts = [(start, prefix) for mount, prefix, start in known if _serves_host(mount, request.host)]
+        if script.real != script.name:  # The config does not show where a symlink leads.
+            starts.extend(self._file_urls(request.host, script.real, script.real).items())
+        for start, prefix in dict.fromkeys(starts):
+            for url in page_urls([start], page):
                 for other in self._routes_of_readings(request, url, prefix):
                     if names_page_below(other, start) and self._is_bound_by(other, url):
                         return TargetRefusal(self._route, other, url, url)
