@@ -388,3 +388,11 @@ def test_routes_that_inherit_a_directory_do_not_repeat_the_check_of_a_page(workd
         work.append(budget.spent)
 
     assert work[1] < 1.1 * work[0]
+
+
+def test_a_mount_respects_a_rule_that_names_its_fallback(workdir: ConfigDir) -> None:
+    mount = MOUNT.replace(" }", ', fallback = "/tool.php" }')
+    site = GuardedSite(workdir, POOL + SHOP + PHP + mount + 'deny = ["/tool.php/admin/", "/news/"]', DISK)
+
+    assert site.request("/wiki/admin/users").refusal is not None
+    assert site.request("/wiki/news/today").refusal is None  # That rule is for a page of index.php.

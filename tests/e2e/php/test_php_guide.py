@@ -30,6 +30,13 @@ pytestmark = [
 GUIDE = (ROOT / "docs/guides/php.md").read_text()
 RECIPES = {name: text for text, name in re.findall(r"^```toml\n(\[site\.(\w+)\].*?)^```", GUIDE, re.M | re.S)}
 RECIPES["installer"] = RECIPES["wiki"].replace("scripts = [", 'scripts = ["/mw-config/", ')
+RECIPES["network"] = (
+    RECIPES["guarded"]
+    .replace('"/wp-login.php"', '"/wp-login.php", "/news/wp-admin/", "/news/wp-login.php"')
+    .replace('"=/wp-admin/admin-ajax.php"', '["=/wp-admin/admin-ajax.php", "=/news/wp-admin/admin-ajax.php"]')
+)
+PRINT_FILE = "<?php echo __FILE__;"
+AS_ALICE = "Authorization: Basic " + base64.b64encode(f"alice:{PASSWORD}".encode()).decode()
 SYMFONY_DOWNLOAD = r"""<?php
 require '/usr/share/php/Symfony/Component/HttpFoundation/autoload.php';
 use Symfony\Component\HttpFoundation\{BinaryFileResponse, JsonResponse, Request};
@@ -64,7 +71,7 @@ def visit(host: PhpHost, daemon: Make, tmp_path: Path) -> Iterator[Visit]:
     """Run a recipe on a port other than 443, and return a browser for it: `visit("blog", version="2")`."""
 
     def start(name: str, more: str = "", version: str = "2") -> Browser:
-        domain = find(r'host = "(.*)"', RECIPES[name])
+        domain = find(r'host = \[?"(.*?)"', RECIPES[name])
         pem = write_certificate(tmp_path / "site.pem", domain)
         site = RECIPES[name].replace("\n", f'\ntls = {{ cert = "{pem}", key = "{pem}" }}\n', 1)
         http3 = str(version == "3").lower()
@@ -84,6 +91,12 @@ def find(pattern: str, text: str) -> str:
     found = re.search(pattern, text)
     assert found, text
     return found[1]
+
+
+def write_password_file(tmp_path: Path, recipe: str) -> None:
+    """Create the file that a recipe names, with the user `alice`, next to the daemon's config."""
+    hashed = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()
+    write_tree(tmp_path / "one", {find(r'file = "(.*?)"', RECIPES[recipe]): f"alice:{hashed}\n"})
 
 
 def noisy_png(side: int) -> bytes:
@@ -262,12 +275,35 @@ def test_symfony(host: PhpHost, visit: Visit) -> None:
     assert browser.get("/protected/2026/a%20b.pdf").status == 404
 
 
+def test_login_beside_a_second_application(host: PhpHost, visit: Visit, tmp_path: Path) -> None:
+    write_tree(host.path("/srv"), {"company/public/index.php": PRINT_FILE, "blog/index.php": PRINT_FILE})
+    write_password_file(tmp_path, "company")
+    browser = visit("company")
+
+    assert browser.get("/admin/users").status == 401
+    assert browser.get("/admin/users", [AS_ALICE]).text == "/srv/company/public/index.php"
+    assert browser.get("/blog/admin/users").text == "/srv/blog/index.php"
+
+
+def test_protected_admin_area_below_a_symlink(host: PhpHost, visit: Visit, tmp_path: Path) -> None:
+    root = "/var/www/wordpress"
+    host.shell(f"rm -rf {root}; mkdir {root}; ln -s . {root}/news")
+    scripts = ("index.php", "wp-admin/index.php", "wp-admin/admin-ajax.php")
+    write_tree(host.path(root), dict.fromkeys(scripts, PRINT_FILE))
+    write_password_file(tmp_path, "network")
+    browser = visit("network")
+
+    assert browser.get("/news/wp-admin/").status == 401
+    assert browser.get("/news/news/wp-admin/").status == 403
+    assert browser.get("/news/wp-admin/", [AS_ALICE]).text == f"{root}/wp-admin/index.php"
+    assert browser.get("/news/wp-admin/admin-ajax.php").text == f"{root}/wp-admin/admin-ajax.php"
+
+
 @pytest.mark.needs("git", "fcgiwrap")
 def test_git_through_fcgiwrap(host: PhpHost, visit: Visit, tmp_path: Path) -> None:
     host.shell("git init --quiet --bare --initial-branch=main /srv/git/a.git")
     host.start("/run/fcgiwrap.socket", program("fcgiwrap"), "-f", "-s", "unix:/run/fcgiwrap.socket")
-    hashed = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()
-    write_tree(tmp_path / "one", {find(r'file = "(.*?)"', RECIPES["git"]): f"alice:{hashed}\n"})
+    write_password_file(tmp_path, "git")
     browser = visit("git")
     url = browser.origin.replace("//", f"//alice:{PASSWORD}@") + "/a.git"
     settings = {
