@@ -70,13 +70,15 @@ def _tree(workdir: ConfigDir) -> None:
     (workdir.path / "current").symlink_to("www")
 
 
-def site_toml(name: str, top: PhpMount, second: PhpMount | None = None, deny: str = "") -> str:
+def site_toml(name: str, top: PhpMount, second: PhpMount | None = None) -> str:
     text = f'[site.{name}]\nhost = "{name}.test"\ntls = false\n{top.toml()}'
-    if deny:
-        text += f'deny = "{deny}"\n'
     if second is not None:
         text += f'[site.{name}.route.second]\npath = "{SECOND_PREFIX}/"\n{second.toml()}'
     return text
+
+
+def with_deny(site: str, path: str) -> str:
+    return site.replace("\n", f'\ndeny = "{path}"\n', 1)
 
 
 def served_pages(workdir: ConfigDir, text: str, urls: list[str]) -> dict[str, Page]:
@@ -92,7 +94,7 @@ def served_pages(workdir: ConfigDir, text: str, urls: list[str]) -> dict[str, Pa
         if script is None or route.fastcgi is None or outcome.refusal is not None:
             continue
         directory = route.files.directory if route.files else route.fastcgi.root
-        below_mount = url.removeprefix(SECOND_PREFIX) if route.path else url
+        below_mount = url.removeprefix(SECOND_PREFIX) if route.mount_path else url
         # Without path info, a framework removes the script's directory from the start of the path.
         path = script.path_info.decode() or below_mount.removeprefix(f"/{script.name}".rpartition("/")[0])
         pages[url] = Page(Path(directory, script.name).resolve(), path)
@@ -108,16 +110,32 @@ def refused_count(workdir: ConfigDir, text: str, urls: list[str]) -> int:
     return 0
 
 
+def refused_aliases(workdir: ConfigDir, text: str, urls: list[str]) -> int:
+    """Deny each URL of one site in turn, and return the sum of `refused_count` for the page's other URLs."""
+    pages = served_pages(workdir, text, urls)
+    refused = 0
+    for denied, page in pages.items():
+        aliases = [url for url, other in pages.items() if other == page and url != denied]
+        refused += refused_count(workdir, with_deny(text, denied), aliases)
+    return refused
+
+
 @pytest.mark.parametrize("top", MOUNTS, ids=" ".join)
 def test_no_second_mount_shows_a_denied_page(workdir: ConfigDir, top: PhpMount) -> None:
-    refused = 0
-    for second in MOUNTS:
-        pages = served_pages(workdir, site_toml("shop", top, second), PAGE_URLS)
-        for denied, page in pages.items():
-            aliases = [url for url, other in pages.items() if other == page and url != denied]
-            refused += refused_count(workdir, site_toml("shop", top, second, denied), aliases)
+    refused = [refused_aliases(workdir, site_toml("shop", top, second), PAGE_URLS) for second in MOUNTS]
 
-    assert refused > len(MOUNTS)
+    assert sum(refused) > len(MOUNTS)
+
+
+@pytest.mark.long("it loads thousands of configs")
+@pytest.mark.parametrize("path", ["/api/", "/blog/"])
+@pytest.mark.parametrize("fallback", SCRIPTS)
+def test_no_route_with_its_own_fallback_opens_a_page(workdir: ConfigDir, path: str, fallback: str) -> None:
+    route = f'[site.shop.route.third]\npath = "{path}"\nfallback = "/{fallback}"\n'
+    urls = PAGE_URLS + [each.replace("/admin/", "/api/admin/") for each in PAGE_URLS]
+    sites = [site_toml("shop", top, second) for top, second in product(MOUNTS, [None, *MOUNTS])]
+
+    assert sum(refused_aliases(workdir, each + route, urls) for each in sites) > len(sites)
 
 
 @pytest.mark.long("it loads thousands of configs")
@@ -129,11 +147,12 @@ def test_no_second_site_shows_a_denied_page(workdir: ConfigDir, first: PhpMount)
     protected = {url: page for url, page in pages.items() if page.file in promised}
     refused = 0
     for top, second in product(MOUNTS, [None, *MOUNTS]):
-        reachable = served_pages(workdir, site_toml("shop", top, second), PAGE_URLS)
+        shop = site_toml("shop", top, second)
+        reachable = served_pages(workdir, shop, PAGE_URLS)
         for denied, page in protected.items():
             aliases = [url for url, other in reachable.items() if other == page]
-            for repeated_rule in "", denied:
-                text = site_toml("first", first, deny=denied) + site_toml("shop", top, second, repeated_rule)
+            for second_site in shop, with_deny(shop, denied):
+                text = with_deny(site_toml("first", first), denied) + second_site
                 refused += refused_count(workdir, text, aliases)
 
     assert refused > 0

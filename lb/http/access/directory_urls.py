@@ -58,7 +58,7 @@ def page_mounts_by_script(
     """Map each script's full path to the places of its pages, except the serving route's `own_prefix`."""
     found: dict[str, list[PageMount]] = {}
     for mount, prefix, root, name in scripts:
-        places = page_mounts(mount, prefix, name, is_same_root=root in roots)
+        places = [] if prefix == own_prefix and root in roots else page_mounts(mount, prefix, name)
         found.setdefault(root + name, []).extend([each for each in places if each[1] != own_prefix])
     return found
 

@@ -66,6 +66,7 @@ from lb.http.access.script_pages import (
     names_page_below,
     page_urls,
     script_urls,
+    without_script_directory,
 )
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_paths import mount_prefix, target_path
@@ -209,12 +210,6 @@ class FileAccessChecker:
             and covers_application(each)
         ]
         self._owners = reachable_mounts([each for each in self._mounts if each[0].site == route.site])
-        self._front_controllers = {  # These show pages even if this route has another fallback, or none.
-            root + name
-            for each, _, root in self._mounts
-            if has_same_disk(each, route) and covers_application(each)
-            for name in front_controllers(each)
-        }
         self._optional_directory = ""  # See `optional_fallback_directory`.
         # The keys are the full paths of scripts; see `note_page_rules`.
         self._long_prefixes: dict[str, list[tuple[Route, str, str]]] = {}
@@ -323,12 +318,14 @@ class FileAccessChecker:
             rest = rest.replace("%2F", "/")
             if not rest.startswith(own):
                 refusal = self._check_page(request, script, rest, is_rewritten=bool(rewritten))
-                refusal = refusal or self._check_long_url(request, script, rest)
+                page = without_script_directory(rest, own)
+                if refusal is None and page != rest:
+                    refusal = self._check_page(request, script, page, is_rewritten=False)
+                refusal = refusal or self._check_long_url(request, script, page)
                 if refusal is not None:
                     return refusal
-                directory = self._optional_directory
-                if directory and rest.startswith(f"/{directory}/"):
-                    info = rest[len(directory) + 1 :]
+                if self._optional_directory and page != rest:
+                    info = page
             elif rest != own:  # Frameworks need no slash to split the path after the script's name.
                 info = "/" + rest[len(own) :].lstrip("/")
         return self._check_script_urls(request, script, info, is_fallback=True)
@@ -338,7 +335,8 @@ class FileAccessChecker:
     ) -> TargetRefusal | None:
         """Check the routes that protect one of a script's URLs, or the page that the path `info` names."""
         paths = self._full_paths(script.name) + self._full_paths(script.real)
-        has_pages = is_fallback or not self._front_controllers.isdisjoint(paths)
+        # Another route's front controller shows pages even if this route has another fallback, or none.
+        has_pages = is_fallback or any(each in self._page_mounts for each in paths)
         for url, base_url in self._file_urls(request.host, script.name, script.real).items():
             for each in script_urls(url, info, is_fallback=is_fallback):
                 # A rate limit for `/index.php` is not meant for all pages.
@@ -370,12 +368,10 @@ class FileAccessChecker:
                     return refusal
         return None
 
-    def _check_long_url(self, request: RoutingInputs, script: ScriptCall, rest: str) -> TargetRefusal | None:
-        """Check the routes that protect the page at `rest` by a URL with the fallback or its directory."""
+    def _check_long_url(self, request: RoutingInputs, script: ScriptCall, page: str) -> TargetRefusal | None:
+        """Check the routes that protect a page by a URL with the fallback or its directory."""
         if not self._long_prefixes and script.real == script.name:
             return None
-        directory = _percent_encode("/" + script.name).rpartition("/")[0]
-        page = rest[len(directory) :] if rest.startswith(directory + "/") else rest
         paths = dict.fromkeys(self._full_paths(script.name) + self._full_paths(script.real))
         known = [each for path in paths for each in self._long_prefixes.get(path, [])]
         starts = [(start, prefix) for mount, prefix, start in known if _serves_host(mount, request.host)]

@@ -57,26 +57,28 @@ def has_same_pages(other: Route, route: Route) -> bool:
     return first.fallback == second.fallback and has_same_disk(other, route)
 
 
-def page_mounts(route: Route, prefix: str, name: str, *, is_same_root: bool) -> list[PageMount]:
+def page_mounts(route: Route, prefix: str, name: str) -> list[PageMount]:
     """
     Return where a FastCGI route shows the pages of a script, in URLs without the script's name.
 
     Args:
         route: The route whose directory holds the script.
-        prefix: The URL of its directory.
+        prefix: The URL of that directory.
         name: The script's name in that directory.
-        is_same_root: Whether the serving route has that directory too, so that only the prefixes differ.
     """
     directory = percent_encode(name.encode(errors="surrogateescape")).rpartition("/")[0]
-    is_front_controller = name in front_controllers(route)
-    if not directory:  # The paths below the prefix may belong to another script.
-        return [(route, prefix)] if is_front_controller else []
-    if is_same_root:
-        return [(route, prefix)]
-    found = [(route, f"{prefix}/{directory}")]
-    if is_front_controller and path_matches(route.path, prefix + ANY_NAME):
-        found.append((route, prefix))  # Its URLs may omit the script's directory.
+    found = [(route, f"{prefix}/{directory}")] if directory else []
+    path = (route.path or "").removeprefix("=").removesuffix("/") + "/"
+    # The paths outside the script's subdirectory may belong to another application.
+    if name in front_controllers(route) and not path.startswith(f"{prefix}/{directory}/"):
+        found.append((route, prefix))
     return found
+
+
+def without_script_directory(path: str, script_path: str) -> str:
+    """Return the page that a framework selects: `/admin` for `/public/admin` and `/public/index.php`."""
+    directory = script_path.rpartition("/")[0]
+    return path[len(directory) :] if path.startswith(directory + "/") else path
 
 
 def names_page_below(route: Route, start: str) -> bool:

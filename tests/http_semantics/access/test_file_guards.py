@@ -312,6 +312,7 @@ def test_a_file_that_a_backend_names(routes: list[Route], real: str, expected: b
         ([php("/p/", mount="/www/d"), static(), deny("/d/")], "/p/a.php", "a.php"),
         ([NEWS, php(fallback="b.php"), deny("/a/")], "/news/a", "index.php"),
         ([NEWS, php(fallback="b.php"), deny("/index.php/a/")], "/news/a", "index.php"),
+        ([php(), php("/h/", fallback="h.php"), deny("/a/")], "/h.php/a", "h.php"),
     ],
 )
 def test_a_protected_script_or_page_is_refused(routes: list[Route], url: str, file: str) -> None:
@@ -326,7 +327,7 @@ def test_a_protected_script_or_page_is_refused(routes: list[Route], url: str, fi
         ([php(), deny("~^/index.php/.")], "/b", "index.php"),
         ([php(), php("/index.php/a/"), deny("/b")], "/a", "index.php"),
         ([php(), deny("/index.php/a/"), deny("~^/index.php/.")], "/b", "index.php"),
-        ([php(), php("/h/", fallback="h.php"), deny("/a/")], "/h.php/a", "h.php"),
+        ([php(), php("/h/", fallback="h.php"), deny("/a/")], "/h.php/b", "h.php"),
         ([php(), php("/h/", fallback="h.php", mount="/www/d"), deny("/a/")], "/h.php/a", "h.php"),
         ([php(fallback="run.cgi"), deny("/run.cgi/a/")], "/a", "run.cgi"),
         ([php(exposes=("/a/",)), deny("/a/")], "/b>/a", "index.php"),
