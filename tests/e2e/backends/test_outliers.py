@@ -66,9 +66,13 @@ def test_connect_errors_eject_and_cost_no_request(backends: list[Backend], share
     """Faults 3 and 4: nothing was sent, so any method can be retried."""
     config = config_of(backends, rule("1h"))
     one = shared(config.replace(backends[0].address, REFUSING))
-    for _ in range(20):
+
+    def is_ejected_after_a_request() -> bool:
         assert one.ask(method="POST").text == "b"
-    assert until(lambda: ejected(one, REFUSING), "the ejection")
+        return ejected(one, REFUSING)
+
+    # `auto` avoids a backend that has just failed, so no fixed number of requests gives it three errors.
+    until(is_ejected_after_a_request, "the ejection")
     assert "connections to it fail" in one.log()
 
 
