@@ -409,7 +409,8 @@ def test_upgrade_signals_a_service_whose_admin_api_is_down(
 ) -> None:
     """Only systemd knows the service's data directory, which has the supervisor's PID."""
     monkeypatch.setitem(service_unit.MANAGED_DIRECTORIES, "State", str(workdir))
-    monkeypatch.setattr(upgrade, "READY_TIMEOUT_S", 0.0)
+    waits_s: list[float] = []
+    monkeypatch.setattr(upgrade, "poll_until", lambda _, timeout_s: waits_s.append(timeout_s))
     unit(workdir, "StateDirectory=data")
     (workdir / "lb.toml").write_text(f'[admin]\naddress = "unix:{workdir}/admin"')
     command = ["sh", "-c", "echo; read line", "/usr/bin/lb", "run"]
@@ -421,3 +422,4 @@ def test_upgrade_signals_a_service_whose_admin_api_is_down(
         run("upgrade", "-c", str(workdir / "lb.toml"))
 
     assert supervisor.returncode == -signal.SIGUSR2
+    assert sum(waits_s) > upgrade.UPGRADE_TIMEOUT_S, "it waits as long as for an upgrade through the API"

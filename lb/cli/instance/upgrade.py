@@ -89,7 +89,9 @@ def _wait_for_upgrade(instance: AdminClient, pid: int, previous: api.UpgradeStat
         found.append(data)
         return True
 
-    if not poll_until(is_finished, READY_TIMEOUT_S):
+    # The API responds when the new workers serve, but after a signal the whole upgrade is still to come.
+    timeout_s = READY_TIMEOUT_S if pid else UPGRADE_TIMEOUT_S + READY_TIMEOUT_S
+    if not poll_until(is_finished, timeout_s):
         raise UnknownOutcomeError("the admin API has not reported the result of the upgrade; see the log")
     return found[0]
 
