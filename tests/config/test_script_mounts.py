@@ -115,3 +115,12 @@ def test_a_route_for_a_subdirectory_respects_the_rules_of_its_mount(workdir: Con
 
     assert site.request("/blog/a/1").refusal is not None
     assert site.request("/blog/news/1").refusal is None
+
+
+@pytest.mark.parametrize(("own_root", "places"), [("/www/", []), ("/www/public/", [(TOP, "/public")])])
+def test_a_mount_at_the_same_prefix_adds_urls_only_with_another_directory(
+    own_root: str, places: list[tuple[Route, str]]
+) -> None:
+    scripts = [(TOP, "", "/www/", "public/index.php")]
+
+    assert page_mounts_by_script(scripts, "", [own_root]) == {"/www/public/index.php": places}

@@ -312,6 +312,7 @@ def test_a_file_that_a_backend_names(routes: list[Route], real: str, expected: b
         ([php("/p/", mount="/www/d"), static(), deny("/d/")], "/p/a.php", "a.php"),
         ([NEWS, php(fallback="b.php"), deny("/a/")], "/news/a", "index.php"),
         ([NEWS, php(fallback="b.php"), deny("/index.php/a/")], "/news/a", "index.php"),
+        ([NESTED, deny("~^/[a-z]+/a$")], "/b>/public/a", "public/index.php"),
         ([php(), php("/h/", fallback="h.php"), deny("/a/")], "/h.php/a", "h.php"),
     ],
 )
