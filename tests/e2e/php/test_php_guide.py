@@ -285,6 +285,23 @@ def test_login_beside_a_second_application(host: PhpHost, visit: Visit, tmp_path
     assert browser.get("/blog/admin/users").text == "/srv/blog/index.php"
 
 
+@pytest.mark.parametrize(("network", "status"), [("192.0.2.0/24", 403), ("127.0.0.0/8", 200)])
+def test_admin_pages_under_a_separate_name(host: PhpHost, daemon: Make, network: str, status: int) -> None:
+    write_tree(host.path("/srv/store/public"), {"index.php": PRINT_FILE})
+    sites = RECIPES["store"].replace("shop/current", "store").replace("192.0.2.0/24", network)
+    sites = sites.replace("\nhost = ", "\ntls = false\nhost = ")
+    one = daemon('[listener.http]\naddress = "127.0.0.1:{port}"\n' + sites, workers=1)
+    one.launch(within=host.with_files)
+    one.ready()
+    store, office = {"Host": "example.com"}, {"Host": "office.example.com"}
+
+    assert one.ask("/admin/users", fields=office).status == status
+    assert one.ask("/admin/users", fields=store).status == 403
+    for site in store, office:
+        assert one.ask("/orders", fields=site).text == "/srv/store/public/index.php"
+        assert one.ask("/index.php/admin/users", fields=site).status == 403
+
+
 def test_protected_admin_area_below_a_symlink(host: PhpHost, visit: Visit, tmp_path: Path) -> None:
     root = "/var/www/wordpress"
     host.shell(f"rm -rf {root}; mkdir {root}; ln -s . {root}/news")

@@ -229,6 +229,7 @@ def test_a_protected_file_is_withheld(routes: list[Route], url: str, file: str) 
             "/s/p/a",
             "a",
         ),
+        ([static(), deny("=/A")], "/a.html", "a.html"),
     ],
 )
 def test_another_file_is_served(routes: list[Route], url: str, file: str) -> None:
@@ -313,6 +314,7 @@ def test_a_file_that_a_backend_names(routes: list[Route], real: str, expected: b
         ([NEWS, php(fallback="b.php"), deny("/a/")], "/news/a", "index.php"),
         ([NEWS, php(fallback="b.php"), deny("/index.php/a/")], "/news/a", "index.php"),
         ([NESTED, deny("~^/[a-z]+/a$")], "/b>/public/a", "public/index.php"),
+        ([NESTED, php("/n/", mount="/www/public"), deny("~^/n/[a-z]+/a$")], "/public/a", "public/index.php"),
         ([php(), php("/h/", fallback="h.php"), deny("/a/")], "/h.php/a", "h.php"),
     ],
 )
