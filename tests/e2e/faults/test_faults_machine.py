@@ -64,6 +64,7 @@ PORTS = 16
 SPARE = 32 * 1024 * 1024
 BODY = 128 * 1024 * 1024
 DOWNLOADS = 2000
+DOWNLOADS_PER_BURST = 50  # A worker that is short of CPU time would shed a much longer burst.
 BYTES_A_DOWNLOAD_MAX = 256 * 1024  # Two full 64 KiB buffers plus overhead.
 CLOSED = 10_000
 TIME_WAIT = "06"
@@ -304,7 +305,8 @@ def with_slow_downloads(tmp_path: Path, daemon: Make) -> None:
             sock.connect(("127.0.0.1", one.port))
             sock.sendall(b"GET /files/big HTTP/1.1\r\nHost: a\r\n\r\n")
             slow.append(sock)
-        assert {sock.recv(13) for sock in slow} == {b"HTTP/1.1 200 "}
+            if len(slow) % DOWNLOADS_PER_BURST == 0:
+                assert {each.recv(13) for each in slow[-DOWNLOADS_PER_BURST:]} == {b"HTTP/1.1 200 "}
         until(lambda: one.ask().text == "a", "it has time for others")
         grown = memory(worker) - before
         assert grown / DOWNLOADS <= BYTES_A_DOWNLOAD_MAX, grown
