@@ -80,9 +80,9 @@ def test_connections_wait_during_a_promotion(shared: Shared, db: Databases) -> N
         assert write(held) == "c"
     assert db.sequence() == "ac"
     # `requests-queued` lasts until the controller next reads the workers' queue lengths.
-    until(lambda: not alarms(one), lambda: f"the end of {alarms(one)}")
+    until(lambda: "requests-queued" not in alarms(one), "the end of the queue's alarm")
     status = lb(one, "status").out
-    assert ("2 replicas" in status, "unhealthy" in status) == (True, False)
+    assert ("2 replicas" in status, "unhealthy" in status, alarms(one)) == (True, False, set())
     for command in (("backend", "list", "--per-instance"), ("explain", f"tcp://x:{one.port}")):
         table = lb(one, *command).out
         assert (table.count(" replica"), "unhealthy" in table) == (2, False), table
