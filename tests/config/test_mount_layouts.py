@@ -3,6 +3,7 @@ However two routes mount one directory tree, a rule for a page holds under all o
 
 The oracle knows nothing about the guards. It first asks a config without the rule which script and page each
 URL reaches. With the rule, no URL may reach the same script and page as a URL that the rule names.
+`e2e/php/test_symfony_layouts.py` asks a real framework instead.
 """
 
 from __future__ import annotations
@@ -16,31 +17,27 @@ import pytest
 
 from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
+from harness.php_layouts import (
+    API_URLS,
+    ENTRANCES,
+    MOUNTS,
+    PAGE_URLS,
+    SCRIPTS,
+    SECOND_PREFIX,
+    THIRD_PREFIXES,
+    PhpMount,
+    site_toml,
+    third_route_toml,
+    with_deny,
+    write_scripts,
+)
 from lb.config.load import ConfigErrors
 from lb.errors import ClientError
 
 pytestmark = pytest.mark.slow
 
 POOL = 'upstream.php = { backends = "127.0.0.1:9000", protocol = "fastcgi" }\n'
-SCRIPTS = ("index.php", "api.php", "blog/index.php")  # Each mounted directory has these.
 DISK = {name: name for name in (*SCRIPTS, "blog/")} | {"link.php": "index.php"}
-SECOND_PREFIX = "/b"
-ENTRANCES = ("", "/blog", *(f"/{name}" for name in SCRIPTS))
-PAGE_URLS = [f"{prefix}{entrance}/admin/" for prefix in ("", SECOND_PREFIX) for entrance in ENTRANCES]
-
-
-class PhpMount(NamedTuple):
-    """A route's directory, the key that names it, and the fallback script or ""."""
-
-    key: str
-    directory: str
-    fallback: str
-    scripts: str = ""
-
-    def toml(self) -> str:
-        fallback = f'"/{self.fallback}"' if self.fallback else "false"
-        text = f'upstream = "php"\n{self.key} = "{Path(self.directory).absolute()}"\nfallback = {fallback}\n'
-        return text + (f'fastcgi.scripts = "{self.scripts}"\n' if self.scripts else "")
 
 
 class Page(NamedTuple):
@@ -50,35 +47,9 @@ class Page(NamedTuple):
     path: str
 
 
-MOUNTS = [
-    *(PhpMount("files", "www", fallback) for fallback in (*SCRIPTS, "link.php", "")),
-    *(PhpMount("files", "www/blog", fallback) for fallback in ("index.php", "")),
-    PhpMount("files", "www/blog", "api.php"),
-    PhpMount("files", "www", "api.php", scripts="=/api.php"),
-    PhpMount("files", "current", "index.php"),
-    PhpMount("fastcgi.root", "www", "index.php"),
-    PhpMount("fastcgi.root", "www/blog", "index.php"),
-    PhpMount("fastcgi.root", "current", "index.php"),
-]
-
-
 @pytest.fixture(autouse=True)
 def _tree(workdir: ConfigDir) -> None:
-    for directory, name in product(("www", "www/blog"), SCRIPTS):
-        workdir.write("", f"{directory}/{name}")
-    (workdir.path / "www/link.php").symlink_to("index.php")
-    (workdir.path / "current").symlink_to("www")
-
-
-def site_toml(name: str, top: PhpMount, second: PhpMount | None = None) -> str:
-    text = f'[site.{name}]\nhost = "{name}.test"\ntls = false\n{top.toml()}'
-    if second is not None:
-        text += f'[site.{name}.route.second]\npath = "{SECOND_PREFIX}/"\n{second.toml()}'
-    return text
-
-
-def with_deny(site: str, path: str) -> str:
-    return site.replace("\n", f'\ndeny = "{path}"\n', 1)
+    write_scripts(workdir.path, "")
 
 
 def served_pages(workdir: ConfigDir, text: str, urls: list[str]) -> dict[str, Page]:
@@ -128,14 +99,13 @@ def test_no_second_mount_shows_a_denied_page(workdir: ConfigDir, top: PhpMount) 
 
 
 @pytest.mark.long("it loads thousands of configs")
-@pytest.mark.parametrize("path", ["/api/", "/blog/"])
+@pytest.mark.parametrize("path", THIRD_PREFIXES)
 @pytest.mark.parametrize("fallback", SCRIPTS)
 def test_no_route_with_its_own_fallback_opens_a_page(workdir: ConfigDir, path: str, fallback: str) -> None:
-    route = f'[site.shop.route.third]\npath = "{path}"\nfallback = "/{fallback}"\n'
-    urls = PAGE_URLS + [each.replace("/admin/", "/api/admin/") for each in PAGE_URLS]
+    route = third_route_toml(path, fallback)
     sites = [site_toml("shop", top, second) for top, second in product(MOUNTS, [None, *MOUNTS])]
 
-    assert sum(refused_aliases(workdir, each + route, urls) for each in sites) > len(sites)
+    assert sum(refused_aliases(workdir, each + route, PAGE_URLS + API_URLS) for each in sites) > len(sites)
 
 
 @pytest.mark.long("it loads thousands of configs")
