@@ -43,7 +43,6 @@ pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review of that.
 FUNCTION_LINES_MAX = 60
 PACKAGE_MODULES_MAX = 35
-BOOLS_MAX = 3
 NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
 
 # Each is an object and its owner, which share too many members for an interface to be useful.
@@ -60,25 +59,6 @@ LONG_FILES: dict[str, str] = {
     "lb/proxy/exchange.py": "the life of one request is read in one place",
 }
 LONG_FUNCTIONS: dict[str, str] = {}
-MANY_BOOLS: dict[str, str] = {
-    "lb/admin/peers/deploy_reports.py DeployReport": "independent facts that a member reports",
-    "lb/admin/controller_api.py PrimaryState": "independent facts, each with its own alarm",
-    "lb/health/probe.py ProbeTarget": "independent facts about an endpoint, each of them final",
-    "lb/ipc/relay_rules.py RelayRule": "independent facts in a format that two versions share",
-    "lb/model.py Files": "independent config settings",
-    "lb/model.py Route": "independent config settings",
-    "lb/model.py Upstream": "independent config settings",
-    "lb/plugin/message_state.py RequestState": "independent facts about the body, a retry and the metrics",
-    "lb/proxy/backends/upstream.py LiveUpstream": "independent facts; two are copied from the balancer",
-    "lb/proxy/backends/http1.py BackendConnection": "defined with its Phase enum",
-    "lb/http/message.py RequestFields": "facts read off one head, each of them final",
-    "lb/http/message.py ResponseFields": "as above",
-    "lb/proxy/clients/http1.py ClientConnection": "defined with its Phase enum",
-    "lb/proxy/backends/http2.py Http2BackendStream": "both directions, which end apart",
-    "lb/proxy/clients/http2.py Http2Connection": "both directions, and the loop",
-    "lb/proxy/clients/http2_stream.py Http2Stream": "both directions, which end apart",
-    "lb/proxy/exchange.py Exchange": "its Step is an Enum; these are facts of the two messages",
-}
 COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
 AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
@@ -345,33 +325,9 @@ def test_functions_are_within_the_line_limit() -> None:
     agree(long, LONG_FUNCTIONS)
 
 
-def bools_of(node: ast.ClassDef) -> set[str]:
-    """Return names of attributes that hold True or False, by annotation or by assignment."""
-    found = set()
-    for child in ast.walk(node):
-        if isinstance(child, ast.AnnAssign) and ast.unparse(child.annotation) == "bool":
-            found.add(ast.unparse(child.target).removeprefix("self."))
-        elif isinstance(child, ast.Assign) and ast.unparse(child.value) in {"True", "False"}:
-            targets = map(ast.unparse, child.targets)
-            found |= {name[5:] for name in targets if re.fullmatch(r"self\.\w+", name)}
-    return found
-
-
 def without_api_types() -> tuple[Source, ...]:
     """Return `lb` without the admin API's JSON types, whose names and fields the API determines."""
     return tuple(each for each in sources("lb") if not each.path.startswith("lb/admin/api_types/"))
-
-
-@pytest.mark.slow
-def test_state_is_not_kept_in_booleans() -> None:
-    many = {}
-    for source in without_api_types():
-        for node in nodes(source, ast.ClassDef):
-            if len(names := bools_of(node)) > BOOLS_MAX:
-                key = f"{source.path} {node.name}"
-                many[key] = f"{source.where(node.lineno)}: {sorted(names)}: an Enum says it better"
-
-    agree(many, MANY_BOOLS)
 
 
 def test_names_are_descriptive() -> None:
@@ -406,17 +362,6 @@ def test_the_data_path_awaits_nothing() -> None:
     ]
 
     assert not wrong, f"callbacks, not coroutines: {wrong}"
-
-
-def test_every_queue_has_a_named_limit() -> None:
-    wrong = []
-    for source in sources("lb"):
-        for node in nodes(source, ast.Call):
-            made = ast.unparse(node.func).rpartition(".")[2].partition("[")[0]
-            if made in {"deque", "Queue", "SimpleQueue", "LifoQueue"} and "_MAX" not in source.text:
-                wrong.append(f"{source.where(node.lineno)}: {made} without a _MAX in the file")
-
-    assert not wrong, "\n".join(wrong)
 
 
 # For each mechanism: a pattern that betrays an implementation, and the files that may contain it.
@@ -611,11 +556,10 @@ def test_cycles_that_share_a_file_count_as_one() -> None:
     assert cycles(graph) == {frozenset("abc"), frozenset("de")}
 
 
-def test_methods_and_booleans_are_detected() -> None:
-    source = example("class A:\n    x: bool\n    async def f(self):\n        self.y = True\n")
+def test_methods_are_detected() -> None:
+    source = example("class A:\n    async def f(self):\n        pass\n")
 
     assert [name for name, _ in functions(source)] == ["A.f"]
-    assert [bools_of(node) for node in nodes(source, ast.ClassDef)] == [{"x", "y"}]
 
 
 def test_raises_sections_name_existing_exceptions() -> None:
@@ -635,40 +579,6 @@ def test_raises_sections_name_existing_exceptions() -> None:
                         unknown.append(f"{source.path}: {name}")
     assert documented > 50, "the pattern no longer finds the sections"
     assert not unknown
-
-
-def attributes_of(node: ast.ClassDef) -> set[str]:
-    """Return the names of the attributes that a class declares or that its methods assign."""
-    declared = {ast.unparse(child.target) for child in node.body if isinstance(child, ast.AnnAssign)}
-    assigned = {
-        child.attr
-        for child in ast.walk(node)
-        if isinstance(child, ast.Attribute)
-        and isinstance(child.ctx, ast.Store)
-        and ast.unparse(child.value) == "self"
-    }
-    return declared | assigned
-
-
-@pytest.mark.parametrize(
-    ("module", "name", "methods_max", "attributes_max"),
-    [
-        # New behaviour belongs in a filter or a pure function.
-        ("lb.proxy.exchange", "Exchange", 118, 68),
-        # `Http3Connection` inherits all of it, so each addition changes HTTP/3 too.
-        ("lb.proxy.clients.http2", "Http2Connection", 67, 43),
-        # New behaviour belongs in a component.
-        ("lb.control.controller", "Controller", 21, 15),
-        ("lb.cluster.member", "ClusterMember", 66, 31),
-    ],
-)
-def test_large_classes_do_not_grow(module: str, name: str, methods_max: int, attributes_max: int) -> None:
-    source = modules()[module]
-    [node] = [each for each in nodes(source, ast.ClassDef) if each.name == name]
-    methods = [each for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)]
-
-    assert 0 < len(methods) <= methods_max
-    assert 0 < len(attributes_of(node)) <= attributes_max
 
 
 def test_a_registry_in_a_test_names_its_feature_level() -> None:

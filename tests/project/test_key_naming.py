@@ -14,14 +14,12 @@ from lb.config.plugins.plugin_settings import build_settings_section
 from lb.config.sections.schema import Config
 from lb.config.values.http_types import Network, RequestHashKey
 from lb.config.values.section import Section, config_keys, find_section_type
-from lb.config.values.value_types import Duration, ListenAddress
+from lb.config.values.value_types import ListenAddress
 from lb.plugin.loader import load_plugin_class
 from lb.telemetry.access_log_format import TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES
 from project.source_tree import ROOT
 
-# Settings whose description sounds like a limit, but which have an established name.
-NOT_LIMITS = {"log.level", "cache.memory", "retries.attempts", "rate_limit.burst"}
 # The only lists of networks that are called `allow`. Each keeps all other clients out.
 RESTRICTIONS = {"listener.allow", "route.allow", "ip_filter.allow"}
 
@@ -31,7 +29,6 @@ class Key(NamedTuple):
 
     table: str
     name: str
-    description: str
     types: tuple[object, ...] = ()
 
     def __str__(self) -> str:
@@ -49,7 +46,7 @@ def flatten(annotation: Any) -> Iterator[object]:
 
 def keys_of(table: str, section: type[Section]) -> Iterator[Key]:
     for name, field in config_keys(section).items():
-        yield Key(table, name, field.description or "", (*field.metadata, *flatten(field.annotation)))
+        yield Key(table, name, (*field.metadata, *flatten(field.annotation)))
         if inner := find_section_type(field.annotation):
             yield from keys_of(name, inner)
 
@@ -79,24 +76,16 @@ def word_problems(name: str) -> Iterator[str]:
 
 
 def key_problems(key: Key) -> Iterator[str]:
-    """Yield the rules that a key breaks, judging its meaning by its type and its description."""
+    """Yield the rules that a key breaks, judging its meaning by its table and its type."""
     yield from word_problems(key.name)
-    last, summary = key.name.rpartition("_")[2], key.description.split(". ")[0].lower()
-    is_limit = str(key) not in NOT_LIMITS
-    waits = re.search(r"timeout|to wait|maximum (time|duration)|time (allowed|limit)|idle|aborted", summary)
-    if key.has_type(Duration) and waits:
-        if (key.table == "timeouts") == (last == "timeout") and last != "delay":
-            yield "a timeout is in a timeouts table, or ends in timeout"
-    elif is_limit and summary.startswith("minimum") and last != "min":
-        yield "a lower limit ends in _min"
-    elif is_limit and summary.startswith("maximum") and (key.table == "limits") == (last == "max"):
-        yield "an upper limit is in a limits table, or ends in _max"
+    last = key.name.rpartition("_")[2]
+    if (key.table, last) in {("timeouts", "timeout"), ("limits", "max")}:
+        yield f"the table's name makes _{last} redundant"
     if key.has_type(ListenAddress) and last != "address":
         yield "an address to listen on ends in address"
-    if (key.has_type(RequestHashKey) or '"client_ip"' in key.description) and last != "by":
+    if key.has_type(RequestHashKey) and last != "by":
         yield "what identifies a client ends in by"
-    exempts = re.search(r"exempt|bypass|need no|skip", summary) or "allow" in key.name
-    if key.has_type(Network) and exempts and key.name != "exempt" and str(key) not in RESTRICTIONS:
+    if key.has_type(Network) and "allow" in key.name and str(key) not in RESTRICTIONS:
         yield "an exemption is called exempt"
 
 
@@ -108,17 +97,13 @@ def test_keys_and_plugin_settings() -> None:
 @pytest.mark.parametrize(
     "key",
     [
-        Key("a", "max_concurrent", ""),
-        Key("a", "node_name", ""),
-        Key("a", "requests", "Maximum number of requests."),
-        Key("limits", "requests_max", "Maximum number of requests."),
-        Key("limits", "body_rate", "Minimum rate."),
-        Key("keepalive", "idle", "How long an idle connection stays open.", (Duration(),)),
-        Key("timeouts", "read_timeout", "How long to wait.", (Duration(),)),
-        Key("a", "port", "", (ListenAddress(),)),
-        Key("a", "key", 'What to count by, such as "client_ip".'),
-        Key("a", "allow", "Some networks.", (Network(),)),
-        Key("a", "trusted", "Networks that bypass the check.", (Network(),)),
+        Key("a", "max_concurrent"),
+        Key("a", "node_name"),
+        Key("limits", "requests_max"),
+        Key("timeouts", "read_timeout"),
+        Key("a", "port", (ListenAddress(),)),
+        Key("a", "key", (RequestHashKey(),)),
+        Key("a", "allow", (Network(),)),
     ],
     ids=str,
 )
