@@ -102,7 +102,7 @@ def test_keys_and_plugin_settings() -> None:
         Key("limits", "requests_max"),
         Key("timeouts", "read_timeout"),
         Key("a", "port", (ListenAddress(),)),
-        Key("a", "key", (RequestHashKey(),)),
+        Key("a", "key", (RequestHashKey(("client_ip",)),)),
         Key("a", "allow", (Network(),)),
     ],
     ids=str,

@@ -1,4 +1,4 @@
-"""The tests that `faults.txt` and `promises/*.txt` name exist, and those of promises run compiled."""
+"""The tests that `promises/*.txt` name exist, and run on the compiled build."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from harness.suites import has_integration_tests, is_in_suite
 pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 
 ROOT = Path(__file__).resolve().parents[2]
-FAULT = re.compile(r"^# (\d+): ", re.MULTILINE)
 TEST_ID = re.compile(r"(tests/(?:\w+/)*test_\w+\.py)::(test_\w+)")
 TEST_FUNCTION = re.compile(r"^(?:async )?def (test_\w+)\(", re.MULTILINE)
 FILE_MARKERS = re.compile(r"^pytestmark = .*(?:\n[ \])].*)*", re.MULTILINE)
@@ -53,16 +52,6 @@ def runs_on_compiled_build(test: str) -> bool:
     )
 
 
-def test_every_fault_has_tests_that_exist() -> None:
-    text = (ROOT / "tests/faults.txt").read_text()
-    faults = {int(number) for number in FAULT.findall(text)}
-    tests = [line.split(" ", 1) for line in text.splitlines() if not line.startswith("#")]
-
-    assert faults == set(range(1, len(faults) + 1))
-    assert {int(number) for number, _ in tests if number != "-"} == faults
-    assert [test for _, test in tests if not exists(test)] == []
-
-
 def test_every_promise_has_a_page_and_tests_that_run_on_the_compiled_build() -> None:
     lists = [path.read_text() for path in (ROOT / "tests/promises").glob("*.txt")]
     sections = [section for text in lists for section in re.split(r"^## ", text, flags=re.MULTILINE)[1:]]
@@ -80,7 +69,7 @@ def test_every_promise_has_a_page_and_tests_that_run_on_the_compiled_build() -> 
     [
         "tests/project/test_absent.py::test_absent",
         "tests/simulator/test_seeds.py::test_absent",
-        "tests/project/test_named_tests.py::test_every_fault_has_tests_that_exist",
+        "tests/project/test_named_tests.py::test_missing_or_pure_only_test_is_detected",
         "tests/proxy/test_cache_ring.py::test_writer_is_interrupted_at_every_line",
     ],
 )

@@ -1,4 +1,4 @@
-"""Repeatable faults from tests/faults.txt, and the errors that each can cause."""
+"""Repeatable faults, and the errors that each can cause."""
 
 from __future__ import annotations
 
