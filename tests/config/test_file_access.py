@@ -44,7 +44,7 @@ PAGES = "plugins = " + rewrite("^/p/(.*)", r"/\1.html")
     [
         ('deny = "=/report.html"', ["/report", "/report.html.gz", "/pub/link.html"], ["/pub/a.txt"]),
         ('deny = "=/report"', ["/report.html"], ["/index.html"]),
-        ('deny = "/report/"', [], ["/report.html"]),
+        ('deny = "/report/"', ["/report.html"], []),
         ('deny = "=/team"', ["/team/index.html"], ["/index.html"]),
         ('deny = "~%40"', ["/a@b.txt"], []),
         ('deny = "/pub/"\nroute.b = { path = "/b/", files = "www/pub" }', ["/b/a.txt"], []),

@@ -598,8 +598,6 @@ class FileAccessChecker:
 
     def _restricts_access(self, other: Route, path: str, aliases: list[str], *, exact: bool) -> bool:
         """Whether `other`, the route of `path`, keeps clients from the file with these URLs."""
-        if means_directory(other, path, aliases):
-            return False
         if missing_checks(other, self._route):
             return True
         if other.files is not None or _is_redirected(other, path):

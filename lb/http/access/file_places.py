@@ -43,7 +43,7 @@ def partial_mounts(places: list[FilePlace], owner: FilePlace, route: Route) -> l
 
 
 def means_directory(route: Route, path: str, aliases: list[str]) -> bool:
-    """Whether a route that matches `path` is not meant for the file: "/admin/" is not for admin.html."""
+    """Whether a route's `skip` may not be meant for the file: "/help/" does not make help.html public."""
     return route.path == path + "/" and path + HTML_SUFFIX in aliases
 
 

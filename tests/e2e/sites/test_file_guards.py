@@ -48,10 +48,10 @@ GUARDED = (
     *("report.html", "report.html.gz", "report.html.br", "@staff/a.txt", "c++/a.txt", "ü/a.txt"),
     *("index-only/index.html", "short.html", "a;b/a.txt", "re,gex.txt", "en=coded.txt"),
     *("versioned.txt", "moved.html", "hidden.css.gz", "login.html", "internal/a.txt"),
-    *("token.html", "host.html", "get.html", "flag.html"),
+    *("token.html", "host.html", "get.html", "flag.html", "admin.html", "admin.html.gz"),
 )
 PUBLIC = (
-    *("index.html", "about.html", "hidden.css", "admin.html", "admin/help.html", "downloads/a.txt"),
+    *("index.html", "about.html", "hidden.css", "admin/help.html", "downloads/a.txt"),
     *("styled.html", "clean.html", "@scope/a.txt"),
 )
 
@@ -88,7 +88,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
         *("/link.txt", "/linked/a.txt", "/again/report.html", "/again/%40staff/a.txt"),
         *("/v1/report.html", "/v1/report", "/versioned.txt", "/old/report.html", "/old/moved"),
         *("/spa/anything", "/login", "/internal/a.txt", "/again/internal/a.txt", "/token"),
-        "/get",
+        *("/get", "/admin.html", "/admin.html.gz", "/again/admin", "/v1/admin.html"),
     ],
 )
 def test_no_other_url_yields_a_guarded_file(site: Daemon, target: str) -> None:
@@ -100,7 +100,7 @@ def test_no_other_url_yields_a_guarded_file(site: Daemon, target: str) -> None:
 @pytest.mark.parametrize(
     "target",
     [
-        *("/", "/about", "/again/about", "/v1/about", "/old/about", "/hidden.css", "/admin.html"),
+        *("/", "/about", "/again/about", "/v1/about", "/old/about", "/hidden.css"),
         *("/admin/help.html", "/dl/a.txt", "/styled", "/clean", "/%40scope/a.txt"),
     ],
 )

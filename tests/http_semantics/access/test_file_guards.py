@@ -170,6 +170,7 @@ def verdict(routes: list[Route], url: str, file: str, *, is_query_rewritten: boo
             "/p/a",
             "p/a>d/a",
         ),
+        ([static(), deny("/a/")], "/a.html", "a.html"),
         ([static(), static("/s/", mount="/www/d"), respond("/s/", 403, methods=("GET",))], "/d/a", "d/a"),
         ([static(), static("=/a%40b@", LOGIN)], "/c", "c>a@b@"),
         (
@@ -186,7 +187,6 @@ def test_a_protected_file_is_withheld(routes: list[Route], url: str, file: str) 
 @pytest.mark.parametrize(
     ("routes", "url", "file"),
     [
-        ([static(), deny("/a/")], "/a.html", "a.html"),
         ([static(), deny("=/d/")], "/d/a", "d/a"),
         ([static(), deny("=/d/")], "/d/ab", "d/ab"),
         ([static(), deny("=/a")], "/ab", "ab"),
