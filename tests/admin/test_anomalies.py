@@ -1,7 +1,9 @@
-"""Highlighting of backends that differ from the others in their upstream."""
+"""The comparison of backends, and the highlighting of those that differ from the others."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections import Counter
 from dataclasses import replace
 from typing import cast
 
@@ -10,58 +12,65 @@ import pytest
 from admin import dashboard_fixture
 from harness.admin_api import AdminHarness
 from lb.admin import api_types as api
-from lb.admin.stats.backend_anomalies import BackendSample, find_anomalies
+from lb.admin.stats.backend_comparison import BackendTraffic, Level, compare
 from lb.admin.stats.recent_stats import RecentStats
+from lb.admin.stats.traffic_shares import ShareSample, compare_shares, highlights
 from lb.cli.observe.top_view import TopViewState
+from lb.telemetry.metrics import BOUNDS, SUM, Histogram
 
 pytestmark = pytest.mark.core
 
-USUAL = BackendSample(requests=300, failed=0, p50=0.008, weight=1)
 
-
-def columns(*backends: BackendSample) -> list[list[str]]:
-    """Return the highlighted columns of each backend."""
-    found = find_anomalies({str(place): each for place, each in enumerate(backends)})
-    return [list(found.get(str(place), ())) for place in range(len(backends))]
+def traffic(ms: float = 8, requests: int = 300, failed: int = 0, rejected: int = 0) -> BackendTraffic:
+    buckets = [0] * SUM
+    buckets[bisect_left(BOUNDS, ms / 1000)] = requests
+    durations = Histogram(tuple(buckets), requests * ms / 1000)
+    return BackendTraffic(requests, Counter(["5xx"] * failed), rejected, durations=durations)
 
 
 @pytest.mark.parametrize(
-    ("odd", "column"),
+    ("odd", "usual", "level", "cause", "field"),
     [
-        (USUAL._replace(requests=0, p50=None), "requests_per_s"),
-        (USUAL._replace(requests=900), "requests_per_s"),
-        (USUAL._replace(weight=3), "requests_per_s"),
-        (USUAL._replace(failed=9), "failures_per_s"),
-        (USUAL._replace(p50=0.03), "p50_ms"),
+        (traffic(40), traffic(20), Level.SLIGHT, "slow", "p50_ms"),
+        (traffic(40), traffic(), Level.NOTICEABLE, "slow", "p50_ms"),
+        (traffic(800), traffic(200), Level.DEGRADED, "slow", "p50_ms"),
+        (traffic(failed=4), traffic(failed=1), Level.SLIGHT, "failing", "failures_per_s"),
+        (traffic(failed=9), traffic(failed=1), Level.NOTICEABLE, "failing", "failures_per_s"),
+        (traffic(failed=90), traffic(), Level.DEGRADED, "failing", "failures_per_s"),
+        (traffic(rejected=60), traffic(), Level.NOTICEABLE, "failing", "failures_per_s"),
+        (traffic(rejected=240), traffic(), Level.DEGRADED, "failing", "failures_per_s"),
+        (BackendTraffic(in_flight=4), traffic(), Level.SLIGHT, "hung", "p50_ms"),
     ],
 )
-@pytest.mark.parametrize("others", [2, 299])
-def test_outlier_is_highlighted(odd: BackendSample, column: str, others: int) -> None:
-    assert columns(*[USUAL] * others, odd) == [[]] * others + [[column]]
+@pytest.mark.parametrize("others", [1, 2, 299])
+def test_share_and_highlight_name_the_same_symptom(
+    odd: BackendTraffic, usual: BackendTraffic, level: Level, cause: str, field: str, others: int
+) -> None:
+    [(key, [symptom])] = compare({"odd": odd} | dict.fromkeys(map(str, range(others)), usual)).items()
+    pool = {"odd": ShareSample(1, 200, symptom.kind), "other": ShareSample(1, 400)}
+    share = compare_shares(pool, follows_load=True)["odd"]
+
+    assert (key, symptom.level, share["cause"]) == ("odd", level, cause)
+    assert highlights([symptom], share) == {field: symptom.text}
+    assert bool(highlights([symptom], None)) == (level > Level.SLIGHT)
 
 
 @pytest.mark.parametrize(
-    "backends",
+    "pool",
     [
         [],
-        [USUAL._replace(failed=300, p50=9.0)],
-        [USUAL._replace(failed=30, p50=2.0)] * 3,
-        [USUAL._replace(requests=3, failed=3, p50=2.0), *[USUAL._replace(requests=5)] * 2],
-        [USUAL._replace(requests=600, weight=2), USUAL, USUAL],
-        [USUAL._replace(requests=0, weight=0), USUAL, USUAL],
-        [USUAL._replace(requests=170), USUAL, USUAL._replace(requests=420, failed=4, p50=0.017)],
-        [USUAL._replace(p50=0.002), USUAL._replace(p50=0.002), USUAL],
+        [traffic(9000, rejected=300)],
+        [traffic(2000, failed=20, rejected=200)] * 3,
+        [traffic(2000, requests=2, failed=2), traffic(requests=5)],
+        [traffic(), traffic(), traffic(17, requests=420, failed=4)],
+        [traffic(2), traffic(2), traffic()],
     ],
-    ids=["none", "alone", "alike", "few", "by-weight", "no-share", "chance", "quick"],
+    ids=["none", "alone", "alike", "few", "chance", "quick"],
 )
-def test_no_backend_is_highlighted_without_a_reason(backends: list[BackendSample]) -> None:
-    assert columns(*backends) == [[]] * len(backends)
+def test_no_backend_is_highlighted_without_a_reason(pool: list[BackendTraffic]) -> None:
+    found = compare({str(place): each for place, each in enumerate(pool)})
 
-
-def test_worse_of_two_backends_is_highlighted() -> None:
-    worse = BackendSample(requests=40, failed=8, p50=0.4, weight=1)
-
-    assert columns(USUAL, worse) == [[], ["requests_per_s", "failures_per_s", "p50_ms"]]
+    assert not any(highlights(symptoms, None) for symptoms in found.values())
 
 
 def test_outliers_are_found_in_worker_counters(admin_api: AdminHarness) -> None:
@@ -86,9 +95,11 @@ def test_outliers_are_found_in_worker_counters(admin_api: AdminHarness) -> None:
 
     stats = recent.stats(admin_api.instance.read_counters())
 
-    assert stats.anomalies(admin_api.instance) == {
-        "app": {odd: {"requests_per_s": "receives 15% of the requests expected for its weight"}}
-    }
+    assert [stats.anomalies(admin_api.instance, "app", key) for key in (old, odd, young.key)] == [
+        {},
+        {"requests_per_s": "receives 39% of the requests expected for its weight"},
+        {},
+    ]
 
 
 def test_lb_top_shows_outliers() -> None:

@@ -73,10 +73,9 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield Site(instance)
 
 
-@pytest.mark.parametrize(
-    ("outcome", "alarm"), [("5xx", "backend-failing"), ("4xx", "backend-failing"), (SLOW, "backend-slow")]
-)
+@pytest.mark.parametrize(("outcome", "alarm"), [("5xx", "backend-failing"), (SLOW, "backend-slow")])
 def test_avoided_backend_keeps_its_alarm_until_it_responds_well(site: Site, outcome: str, alarm: str) -> None:
+    site.run(10, OK, OK, OK)
     assert site.run(2, outcome, OK, OK) == []
     assert site.run(20, IDLE, OK, OK) == []
     assert site.run(1, outcome, OK, OK) == [alarm]
@@ -86,6 +85,7 @@ def test_avoided_backend_keeps_its_alarm_until_it_responds_well(site: Site, outc
 
 
 def test_members_add_up_their_evidence(site: Site) -> None:
+    site.run(10, OK, OK, OK)
     site.run(1, "5xx", OK)
     assert site.run(3) == []
     assert site.watch.for_peers["failing"] == {"app/127.0.0.1:1": 1}
@@ -96,13 +96,15 @@ def test_members_add_up_their_evidence(site: Site) -> None:
 
 
 def test_alarm_expires_on_an_instance_without_traffic(site: Site) -> None:
-    assert site.run(3, "5xx", "5xx", OK) == ["backend-failing"] * 2
+    site.run(10, OK, OK, OK)
+    assert site.run(20, "5xx", "5xx", OK) == ["backend-failing"] * 2
     site.now += IDLE_MAX_S
 
     assert site.run(1) == []
 
 
 def test_very_slow_backend_is_found_where_slow_responses_are_common(site: Site) -> None:
+    site.run(10, OK, OK, OK)
     for _ in range(3):
         site.run(1, IDLE, OK, OK)
         site.run(1, IDLE, "sluggish", OK)
@@ -118,7 +120,9 @@ def test_only_client_of_a_new_version_blames_nobody(site: Site, outcome: str) ->
     store.registry = replace(store.registry, deploys={"app": deploy})
 
     assert site.run(10, outcome, OK, OK) == []
-    assert len(site.run(10, OK, outcome, OK)) == 1
+    site.run(2, OK, outcome, OK)
+    site.run(1, IDLE, IDLE, OK, count=100)
+    assert len(site.run(1, OK, outcome, OK, count=3)) == 1
 
 
 def test_one_upstream_cannot_crowd_out_the_shared_streaks_of_another(
@@ -151,6 +155,7 @@ def test_client_that_chooses_its_backend_blames_nobody(
     site: Site, affinity: dict[str, str], outcome: str
 ) -> None:
     site.configure(**affinity)
+    site.run(10, OK, OK, OK)
 
     assert site.run(10, outcome, OK, OK) == []
 
@@ -158,19 +163,51 @@ def test_client_that_chooses_its_backend_blames_nobody(
 @pytest.mark.parametrize("outcome", ["5xx", "4xx", "sluggish"])
 def test_bad_page_in_a_strict_rotation_blames_nobody(site: Site, outcome: str) -> None:
     site.configure(upstream='balance = "round_robin"')
+    site.run(10, OK, OK, OK)
 
     assert site.run(30, outcome, OK, OK) == []
 
 
-def test_sluggish_backend_is_blamed_only_once_the_turns_are_random(site: Site) -> None:
+@pytest.mark.parametrize("outcome", ["5xx", "4xx", "sluggish", SLOW])
+@pytest.mark.parametrize("third", [OK, IDLE])
+def test_pattern_that_fits_the_turns_blames_nobody(site: Site, outcome: str, third: str) -> None:
+    assert site.run(50, outcome, OK, third) == []
+
+
+@pytest.mark.parametrize("outcome", ["5xx", "4xx", "sluggish", SLOW])
+def test_new_pairs_of_requests_on_two_backends_blame_nobody(site: Site, outcome: str) -> None:
+    site.run(20, OK, OK)
+
+    assert site.run(9, outcome, OK) == []
+
+
+@pytest.mark.parametrize(("outcome", "alarm"), [("4xx", "backend-failing"), ("sluggish", "backend-slow")])
+def test_backend_is_blamed_if_it_stays_bad_while_it_is_avoided(site: Site, outcome: str, alarm: str) -> None:
+    site.run(3, outcome, OK, OK)
+
+    for expected in ([], [], [alarm]):
+        site.run(1, IDLE, OK, OK, count=10)
+        assert site.run(1, outcome, OK, OK) == expected
+
+
+def test_one_burst_does_not_turn_a_pattern_into_evidence(site: Site) -> None:
+    site.run(3, "4xx", OK, OK)
+    site.run(1, IDLE, OK, OK, count=30)
+
+    assert site.run(20, "4xx", OK, OK) == []
+
+
+def test_backend_that_becomes_sluggish_is_blamed_after_many_responses(site: Site) -> None:
+    site.run(10, OK, OK, OK)
+
     assert site.run(10, "sluggish", OK, OK) == []
     assert site.run(10, "sluggish", OK, OK) == ["backend-slow"]
 
 
-def test_sluggish_backend_is_blamed_sooner_if_it_is_avoided(site: Site) -> None:
-    site.run(3, "sluggish", OK, OK)
+def test_no_pattern_fits_random_turns(site: Site) -> None:
+    site.configure(upstream='balance = "random"')
 
-    assert site.run(1, IDLE, OK, OK, count=5) == ["backend-slow"]
+    assert site.run(10, "4xx", OK, OK) == ["backend-failing"]
 
 
 def test_refused_connections_need_no_comparison(site: Site) -> None:
@@ -181,6 +218,11 @@ def test_refused_connections_need_no_comparison(site: Site) -> None:
 def test_usual_errors_of_a_quiet_site_blame_nobody(rate: float) -> None:
     pool, rng = PoolStreaks(), random.Random(1)
     for period in range(10_000):
-        pool.add_period({name: Tally(rng.random() < rate, 1) for name in "abc"}, {}, 2.0 * period)
+        pool.add_period(
+            {name: Tally(rng.random() < rate, 1) for name in "abc"},
+            dict.fromkeys("abc", 1 / 3),
+            {},
+            2.0 * period,
+        )
 
         assert not any(each.is_confirmed for each in pool.streaks.values()), period

@@ -10,9 +10,10 @@ import pytest
 from lb.admin.peers.cluster_figures import SharedResult
 from lb.admin.stats.figures import BACKEND, REQUEST, CounterSample, Figures
 from lb.admin.stats.recent_stats import TrafficStats
-from lb.admin.stats.slowdowns import full_queues, slow_backends, slow_instances
+from lb.admin.stats.slowdowns import full_queues, slow_instances
 from lb.admin.stats.traffic_rates import SUMMED_COLUMNS, HistoryReport, merge_histories
 from lb.cluster.transport.rpc import Replies
+from lb.registry.state import Registry
 from lb.registry.values import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 from lb.telemetry.metric_names import FAMILIES
 from lb.telemetry.metrics import SUM, MetricsSnapshot, MetricsWriter, create_metrics_memory
@@ -37,6 +38,11 @@ def figures_of(
             allocate = meters.counter if name.endswith("_total") else meters.gauge
             meters.view[allocate(name, **dict.fromkeys(FAMILIES[name].labels, "app"))] += count
         return Figures.between(before, CounterSample(window_s, reading.new_snapshot()))
+
+
+def slow_backends(figures: Figures, registry: Registry | None = None) -> list[str]:
+    stats = TrafficStats(figures, figures.totals, Replies({}, {}), {}, registry)
+    return sorted(key for _, key in stats.problem_backends())
 
 
 def sum_of(*members: Figures) -> Figures:
@@ -73,15 +79,15 @@ def test_each_member_contributes_a_rate_over_its_own_window() -> None:
     ],
 )
 def test_slow_backends(backends: Mapping[str, Sequence[float]], named: list[str]) -> None:
-    assert sorted(key for (_, key), _ in slow_backends(figures_of(backends))) == named
+    assert slow_backends(figures_of(backends)) == named
 
 
 def test_backends_of_different_host_names_are_not_compared() -> None:
     figures, stamp = figures_of({"x": FAST, "z": SLOW}), ChangeStamp(Actor(), 1, 0.0)
     backends = {key: BackendEntry("10.0.0.1:80", stamp, key, host=f"{key}.example.org") for key in "xz"}
 
-    assert list(slow_backends(figures))
-    assert not list(slow_backends(figures, {"app": UpstreamEntry(1, backends)}))
+    assert slow_backends(figures)
+    assert not slow_backends(figures, Registry("", upstreams={"app": UpstreamEntry(1, backends)}))
 
 
 def test_figures_cover_the_cluster_only_if_every_member_has_reported() -> None:

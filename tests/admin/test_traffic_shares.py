@@ -15,22 +15,22 @@ from lb.cli.demo.demo import share_changes
 
 pytestmark = pytest.mark.core
 
-USUAL = ShareSample(weight=1, requests=300, failed=3, mean_s=0.1)
-AVOIDED = USUAL._replace(requests=20, failed=0)
+USUAL = ShareSample(weight=1, requests=300)
+AVOIDED = USUAL._replace(requests=20)
 
 
 @pytest.mark.parametrize(
     ("odd", "follows_load", "cause"),
     [
-        (USUAL._replace(requests=280, mean_s=5.0), True, ""),
+        (USUAL._replace(requests=280, symptom="slow"), True, ""),
         (USUAL._replace(weight=3, requests=900), True, ""),
         (ShareSample(0, 0, known_cause="backup"), True, ""),
         (ShareSample(0, 50, known_cause="backup"), True, "backup"),
-        (AVOIDED._replace(failed=10), True, "failing"),
-        (AVOIDED._replace(mean_s=0.4), True, "slow"),
-        (AVOIDED._replace(mean_s=0.4), False, "affinity"),
-        (ShareSample(1, 0, in_flight=4), True, "hung"),
-        (AVOIDED._replace(failed=10, known_cause="ejected"), True, "ejected"),
+        (AVOIDED._replace(symptom="rejecting"), True, "failing"),
+        (AVOIDED._replace(symptom="slow"), True, "slow"),
+        (AVOIDED._replace(symptom="slow"), False, "affinity"),
+        (ShareSample(1, 0, symptom="hung"), True, "hung"),
+        (AVOIDED._replace(symptom="failing", known_cause="ejected"), True, "ejected"),
         (AVOIDED._replace(has_changed=True), True, "changed"),
         (AVOIDED, True, "busy"),
         (USUAL._replace(requests=900), True, "others"),
@@ -72,7 +72,7 @@ def test_commands_dashboard_and_metrics_show_the_share(admin_api: AdminHarness) 
 
 def test_demo_reports_once_that_traffic_leaves_and_returns() -> None:
     avoided: set[str] = set()
-    slow = AVOIDED._replace(mean_s=0.5)
+    slow = AVOIDED._replace(symptom="slow")
     lines: list[str] = []
     for sample in (USUAL, slow, slow, AVOIDED, USUAL, USUAL):
         share = compare_shares({"a": sample, "b": USUAL}, follows_load=True)["a"]

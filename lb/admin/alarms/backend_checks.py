@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 from lb.admin.alarms.active import Finding
 from lb.admin.alarms.backend_watch import Diagnosis
 from lb.admin.controller_api import ControllerApi, PrimaryState
+from lb.admin.stats.backend_comparison import BackendKey
 from lb.admin.stats.backend_status import BackendStatus, StatusReader, unanswered_former_primary
-from lb.admin.stats.recent_stats import BackendKey, TrafficStats
+from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.views import upstream_entry
 from lb.config.sections.schema import Upstream
 from lb.health.overrides import DOWN

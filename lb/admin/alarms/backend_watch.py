@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from statistics import median_low
 from typing import Final, NamedTuple
 
 from lb.admin.alarms.fair_order import in_fair_order
-from lb.admin.alarms.streaks import GOOD_FRACTION, PoolStreaks, Streak, Tally
+from lb.admin.alarms.streaks import PoolStreaks, Streak, Tally
 from lb.admin.controller_api import ControllerApi
+from lb.admin.stats.backend_comparison import (
+    FAILING,
+    FAILURES,
+    REJECTING,
+    REJECTS,
+    SLOW,
+    SLOWNESS,
+    VERY_SLOW_S,
+    Audience,
+    BackendKey,
+    BackendTraffic,
+    Level,
+    Slowness,
+    Symptom,
+    Threshold,
+    read_traffic,
+    split_into_pools,
+)
 from lb.admin.stats.backend_status import StatusReader
-from lb.admin.stats.figures import BACKEND, CounterSample, Figures
-from lb.admin.stats.recent_stats import FAILURES, REJECTS, Attempts, BackendKey, backend_attempts
-from lb.admin.stats.slowdowns import format_seconds
+from lb.admin.stats.figures import CounterSample, Figures
 from lb.admin.views import upstream_entry
 from lb.balance import POLICIES
 from lb.config.sections.plugin_sections import iter_plugin_entries
@@ -23,16 +38,15 @@ from lb.model import Health, State
 from lb.registry.values import BackendEntry
 from lb.telemetry.metrics import BOUNDS, Histogram
 
-FAILING: Final = "failing"
-REJECTING: Final = "rejecting"
-# A response is slow if it takes these seconds, and this many times the median of a typical backend.
-# Where slow responses are common, a few very slow ones still stand out.
-SLOWNESS: Final = {"slow": (0.1, 5), "very-slow": (1.0, 20)}
-SYMPTOMS: Final = (FAILING, REJECTING, *SLOWNESS)
+VERY_SLOW: Final = "very-slow"  # Where slow responses are common, a few very slow ones still stand out.
+THRESHOLDS: Final = {SLOW: SLOWNESS[Level.LASTING], VERY_SLOW: Threshold(20, 0.95)}
+SYMPTOMS: Final = (FAILING, REJECTING, *THRESHOLDS)
 UNREACHABLE: Final = ("connect", "tls")  # These failures precede the request, so no client can cause them.
 UNREACHABLE_MIN: Final = 3
-ROTATING: Final = ("round_robin", "least_requests")  # Their turns stay predictable for sequential requests.
-UNTIMED_RESPONSES: Final = 20  # `auto` draws its turns at random well before this many slow responses.
+ROTATING: Final = ("round_robin", "least_requests")  # A slow backend keeps its turns for sequential requests.
+# The bad responses that prove a new symptom if pairs of requests would fit it, and if it is not urgent.
+ALTERNATING_RESPONSES: Final = 10
+SLUGGISH_RESPONSES: Final = 20
 SHARED_STREAKS_MAX: Final = 50  # Streaks of each symptom that are reported to the other members.
 
 
@@ -43,22 +57,6 @@ class Diagnosis(NamedTuple):
     reason: str
 
 
-class _Period(NamedTuple):
-    """The backends' responses between two samples, and the time of the second."""
-
-    attempts: Attempts
-    codes: Mapping[tuple[str, ...], float]
-    durations: Mapping[tuple[str, ...], Histogram]
-    end: float
-
-
-class _Audience(NamedTuple):
-    """The clients that some backends serve. Backends with different clients cannot be compared."""
-
-    host: str
-    has_new_version: bool
-
-
 class _Pool:
     """The evidence about comparable backends, which it names as `UPSTREAM/KEY`."""
 
@@ -67,35 +65,45 @@ class _Pool:
         self._medians: dict[str, float] = {}  # Of each backend's latest period with responses.
 
     def add_period(
-        self, backends: Mapping[str, BackendKey], period: _Period, elsewhere: Mapping[str, Mapping[str, int]]
+        self,
+        traffic: Mapping[str, BackendTraffic],
+        shares: Mapping[str, float],
+        elsewhere: Mapping[str, Mapping[str, int]],
+        now: float,
     ) -> None:
-        tallies = {FAILING: {}, REJECTING: {}, **self._slow_tallies(backends, period)}
-        for name, ident in backends.items():
-            if ident in period.attempts:
-                total, failures = period.attempts[ident]
-                tallies[FAILING][name] = Tally(failures.total(), total, _describe_failures(failures))
-                tallies[REJECTING][name] = Tally(period.codes.get((*ident, "4xx"), 0), total, REJECTS)
+        """Account for the latest `traffic`. See `PoolStreaks.add_period` for the other arguments."""
+        tallies = {FAILING: {}, REJECTING: {}, **self._slow_tallies(traffic, shares)}
+        for name, each in traffic.items():
+            reason = FAILURES.get(each.main_failure, "")
+            tallies[FAILING][name] = Tally(each.failures.total(), each.requests, reason)
+            tallies[REJECTING][name] = Tally(each.rejected, each.requests, REJECTS)
         for symptom, streaks in self.symptoms.items():
-            streaks.retain(backends, period.end)
-            streaks.add_period(tallies[symptom], elsewhere.get(symptom, {}), period.end)
+            streaks.retain(shares, now)
+            streaks.add_period(tallies[symptom], shares, elsewhere.get(symptom, {}), now)
 
-    def could_be_slow_page(self, name: str, share: float, balance: str) -> bool:
+    def could_be_pattern(self, name: str, symptom: str, balance: str) -> bool:
         """
-        Return whether a slow page that keeps falling on a backend's turn could explain its streak.
+        Return whether bad requests that keep falling on a backend's turn could explain its streak.
 
-        A very slow backend gets no such benefit of the doubt, because waiting for evidence costs too much.
+        On a quiet site, a page and its missing icon alternate between two backends. So do a login challenge
+        and its answer, and a preflight and its slow call. Evidence against that takes time, which costs too
+        much if a pool that used to work begins to fail or to be slow.
         """
-        if self._medians.get(name, 0.0) > SLOWNESS["very-slow"][0]:
+        streaks = self.symptoms[symptom].streaks
+        streak = streaks[name]
+        if streak.is_bad_out_of_turn:
             return False
-        streak = self.symptoms["slow"].streaks[name]
-        is_long = streak.own.bad >= max(UNTIMED_RESPONSES, GOOD_FRACTION * streak.own.total)
-        is_timed = streak.fits_rotation(share) and (balance in ROTATING or not is_long)
-        return is_timed or not streak.stands_out
+        if symptom == REJECTING or not (streak.is_new and streak.stands_out):
+            return True
+        if symptom == SLOW and self._medians.get(name, 0.0) <= VERY_SLOW_S:
+            return balance in ROTATING or streak.own.bad < SLUGGISH_RESPONSES or not streak.is_unbroken
+        fits_pairs = 2 * len(streaks) >= len(self._medians.keys() | streaks.keys())
+        return fits_pairs and streak.own.bad < ALTERNATING_RESPONSES
 
     def _slow_tallies(
-        self, backends: Mapping[str, BackendKey], period: _Period
+        self, traffic: Mapping[str, BackendTraffic], backends: Container[str]
     ) -> dict[str, dict[str, Tally]]:
-        durations = {name: period.durations[key] for name, key in backends.items() if key in period.durations}
+        durations = {name: each.durations for name, each in traffic.items() if each.durations.observations}
         self._medians = {name: each for name, each in self._medians.items() if name in backends}
         self._medians |= {name: each.quantile(0.5) or 0.0 for name, each in durations.items()}
         # Errors are often quick, and must not make the working backends look slow.
@@ -105,10 +113,9 @@ class _Pool:
         )
         return {
             symptom: {
-                name: _count_slow(each, max(least_s, factor * usual), usual)
-                for name, each in durations.items()
+                name: _count_slow(each, threshold.above(usual), usual) for name, each in durations.items()
             }
-            for symptom, (least_s, factor) in SLOWNESS.items()
+            for symptom, threshold in THRESHOLDS.items()
         }
 
 
@@ -117,7 +124,7 @@ class BackendWatch:
     Keeps the streaks of all backends. `update` may run in a thread, and replaces the attributes.
 
     Attributes:
-        faults: The backends that are known to be failing or slow.
+        symptoms: The backends that are known to be failing or slow.
         for_peers: The bad responses in this instance's streaks, by symptom and backend. On a quiet site,
             one member alone would need minutes to see enough of them.
     """
@@ -125,58 +132,67 @@ class BackendWatch:
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
         self._previous: CounterSample | None = None
-        self._pools: dict[tuple[str, _Audience], _Pool] = {}  # By upstream and audience.
+        self._pools: dict[tuple[str, Audience], _Pool] = {}  # By upstream and audience.
         self._with_affinity: set[str] = set()
-        self.faults: Mapping[BackendKey, Diagnosis] = {}
+        self.symptoms: Mapping[BackendKey, Symptom] = {}
         self.for_peers: dict[str, dict[str, int]] = {}
+
+    @property
+    def faults(self) -> Mapping[BackendKey, Diagnosis]:
+        """The alarm for each of the `symptoms`."""
+        return {
+            ident: Diagnosis("backend-slow" if each.kind == SLOW else "backend-failing", each.text)
+            for ident, each in self.symptoms.items()
+        }
 
     def update(self, sample: CounterSample, elsewhere: Mapping[str, Mapping[str, int]]) -> None:
         """Account for the responses since the last call. `elsewhere` sums the other members' `for_peers`."""
-        recent = Figures.between(self._previous or sample, sample).recent
-        codes = recent.sum_by("lb_backend_requests_total", "upstream", "backend", "code")
-        durations = recent.histograms_by(BACKEND, "upstream", "backend")
-        period = _Period(backend_attempts(recent), codes, durations, sample.at)
+        traffic = read_traffic(Figures.between(self._previous or sample, sample))
         self._previous = sample.as_baseline()
-        wanted = {upstream for upstream, _ in (*period.attempts, *self._pools)} | {*self._instance.ejected()}
+        wanted = {*traffic, *self._instance.ejected(), *(upstream for upstream, _ in self._pools)}
         self._with_affinity = _upstreams_with_affinity(self._instance.config)
         pools = {}
         faults = {}
         for upstream in wanted:
+            by_key = traffic.get(upstream, {})
             for audience, backends in self._active_backends(upstream).items():
                 pool = pools[upstream, audience] = self._pools.get((upstream, audience)) or _Pool()
-                pool.add_period(
-                    {f"{upstream}/{each.key}": (upstream, each.key) for each in backends}, period, elsewhere
-                )
+                used = {f"{upstream}/{each.key}": by_key[each.key] for each in backends if each.key in by_key}
+                pool.add_period(used, self._shares_of_turns(upstream, backends), elsewhere, sample.at)
                 faults.update(dict(self._find_faults(upstream, backends, pool, sample.at)))
         self._pools = pools
-        self.faults = faults
+        self.symptoms = faults
         self.for_peers = {each: self._shared_streaks(each) for each in SYMPTOMS}
 
-    def _active_backends(self, upstream: str) -> dict[_Audience, list[BackendEntry]]:
-        by_audience = defaultdict(list)
+    def _active_backends(self, upstream: str) -> dict[Audience, list[BackendEntry]]:
         configured = self._instance.config.upstream.get(upstream)
-        if configured is not None and not configured.primary:  # A former primary gets no further traffic.
-            backends = upstream_entry(self._instance, upstream).backends.values()
-            deploy = self._instance.store.registry.deploys.get(upstream)
-            new = deploy.settings.select(backends) if deploy and deploy.is_undecided else []
-            new_keys = {each.key for each in new}
-            for backend in backends:
-                if backend.state is State.ACTIVE and backend.weight:
-                    by_audience[_Audience(backend.host, backend.key in new_keys)].append(backend)
-        return by_audience
+        if configured is None or configured.primary:  # A former primary gets no further traffic.
+            return {}
+        entry = upstream_entry(self._instance, upstream)
+        backends = entry.backends
+        active = (key for key, each in backends.items() if each.state is State.ACTIVE and each.weight)
+        pools = split_into_pools(active, entry, self._instance.store.registry.deploys.get(upstream))
+        return {audience: [backends[key] for key in keys] for audience, keys in pools.items()}
+
+    def _balance(self, upstream: str) -> str:
+        configured = self._instance.config.upstream.get(upstream)
+        return configured.balance if configured else ""
+
+    def _shares_of_turns(self, upstream: str, backends: list[BackendEntry]) -> dict[str, float]:
+        has_turns = self._balance(upstream) != "random"
+        weights = sum(each.weight for each in backends)
+        return {f"{upstream}/{each.key}": each.weight / weights if has_turns else 0.0 for each in backends}
 
     def _find_faults(
         self, upstream: str, backends: list[BackendEntry], pool: _Pool, now: float
-    ) -> Iterator[tuple[BackendKey, Diagnosis]]:
+    ) -> Iterator[tuple[BackendKey, Symptom]]:
         has_ejections = bool(self._instance.ejected().get(upstream))
         if not has_ejections and not any(each.streaks for each in pool.symptoms.values()):
             return
         reader = StatusReader(self._instance, upstream)
         failing = pool.symptoms[FAILING]
         steerable = self._steerable_symptoms(upstream)
-        weights = sum(each.weight for each in backends)
-        configured = self._instance.config.upstream.get(upstream)
-        balance = configured.balance if configured else ""
+        balance = self._balance(upstream)
         for backend in backends:
             name = f"{upstream}/{backend.key}"
             status = reader.status(backend)
@@ -190,25 +206,21 @@ class BackendWatch:
             for symptom, streaks in pool.symptoms.items():
                 if (streak := streaks.streaks.get(name)) and streak.is_confirmed:
                     # A streak that one client could have caused needs independent evidence.
-                    is_check_slow = symptom in SLOWNESS and check_s >= SLOWNESS[symptom][0]
-                    is_doubtful = symptom in steerable or (
-                        symptom == "slow" and pool.could_be_slow_page(name, backend.weight / weights, balance)
-                    )
+                    is_check_slow = symptom in THRESHOLDS and check_s >= THRESHOLDS[symptom].margin
+                    is_doubtful = symptom in steerable or pool.could_be_pattern(name, symptom, balance)
                     streak.is_proven |= is_check_slow or not is_doubtful
                     if streak.is_proven:
-                        alarm = "backend-slow" if symptom in SLOWNESS else "backend-failing"
-                        yield (upstream, backend.key), Diagnosis(alarm, streak.own.reason)
+                        kind = SLOW if symptom in THRESHOLDS else symptom
+                        yield (upstream, backend.key), Symptom(kind, Level.LASTING, streak.own.reason)
                         break
 
     def _steerable_symptoms(self, upstream: str) -> tuple[str, ...]:
         if upstream in self._with_affinity:
             return SYMPTOMS
-        # In a strict rotation, a page and its missing icon can go to the same two backends every time.
         configured = self._instance.config.upstream.get(upstream)
-        if configured is None or configured.balance != "round_robin":
-            return ()
-        # Outlier detection tests a failing backend out of turn, so its verdict replaces the streak's.
-        return (REJECTING, FAILING) if configured.outlier.errors else (REJECTING,)
+        # In a strict rotation, only outlier detection tests a failing backend out of turn.
+        is_tested = configured and configured.balance == "round_robin" and configured.outlier.errors
+        return (FAILING,) if is_tested else ()
 
     def _shared_streaks(self, symptom: str) -> dict[str, int]:
         lengths = in_fair_order(self._streak_lengths(symptom), lambda each: (symptom, each[0]))
@@ -217,7 +229,7 @@ class BackendWatch:
     def _streak_lengths(self, symptom: str) -> Iterator[tuple[str, int]]:
         for pool in self._pools.values():
             for name, streak in pool.symptoms[symptom].streaks.items():
-                if streak.stands_out and not streak.is_confirmed:
+                if streak.stands_out and not streak.is_proven:
                     yield name, int(streak.own.bad)
 
 
@@ -237,8 +249,7 @@ def _upstreams_with_affinity(config: Config) -> set[str]:
 def _count_slow(durations: Histogram, threshold_s: float, usual_s: float) -> Tally:
     reason = ""
     if slow := sum(durations.buckets[bisect_left(BOUNDS, threshold_s) + 1 :]):
-        mean = format_seconds(durations.seconds / durations.observations)
-        reason = f"its responses take {mean}, compared with {format_seconds(usual_s)} for others"
+        reason = Slowness(Level.LASTING, durations.quantile(0.5) or 0.0, usual_s).describe()
     return Tally(slow, durations.observations, reason)
 
 
@@ -247,7 +258,3 @@ def _is_unreachable(streak: Streak) -> bool:
     return own.bad == own.total >= UNREACHABLE_MIN and any(
         own.reason == FAILURES[each] for each in UNREACHABLE
     )
-
-
-def _describe_failures(failures: Counter[str]) -> str:
-    return FAILURES[failures.most_common(1)[0][0]] if failures else ""

@@ -156,7 +156,7 @@ class AlarmMonitor:
     def _check_counters(self, cluster: ClusterStatus, now: float, reading: MetricsSnapshot) -> ActiveAlarms:
         cpu_before = thread_time()
         self.backends.update(CounterSample(now, reading), cluster.backend_streaks)
-        self._recent.lasting_problems = {key: each.reason for key, each in self.backends.faults.items()}
+        self._recent.lasting_problems = self.backends.symptoms
         stats = self._recent.stats(reading)
         self._of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
         self._of_counters = self._counter_findings(cluster, stats)

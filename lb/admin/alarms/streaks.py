@@ -10,15 +10,18 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 
+from lb.admin.stats.backend_comparison import ORDINARY_FRACTION
 from lb.support.fast_dataclass import dataclass
 
 BAD_MIN: Final = 3  # Bad responses that confirm a streak, summed over the members.
 DURATION_MIN_S: Final = 3.0
 PEER_RESPONSES_MIN: Final = 3
-GOOD_FRACTION: Final = 0.9  # Responses are good as a whole if at least this fraction of them is.
 RECOVERY_RESPONSES: Final = 2  # Good responses that end a proven streak.
 CHANCE_MAX: Final = 1e-7  # How likely a streak may be at the pool's usual rate of bad responses.
 USUAL_RESPONSES: Final = 500  # The usual rate covers about this many responses.
+HISTORY_MIN: Final = 20  # A symptom is new after this many responses, if under `NEW_FRACTION` were bad.
+NEW_FRACTION: Final = 0.01
+OUT_OF_TURN_CHANCE_MAX: Final = 1e-3  # Like `CHANCE_MAX`, for the part of a streak that no rotation explains.
 ROTATION_FRACTION: Final = 0.75  # With less than this part of its share, a backend is being avoided.
 IDLE_MAX_S: Final = 3_600.0  # An instance that no longer gets traffic must not keep a streak for ever.
 
@@ -37,7 +40,7 @@ class Tally(NamedTuple):
     @property
     def is_good(self) -> bool:
         """Whether hardly any response was bad."""
-        return self.total - self.bad >= GOOD_FRACTION * self.total
+        return self.bad <= ORDINARY_FRACTION * self.total
 
 
 @dataclass(slots=True)
@@ -49,6 +52,9 @@ class Streak:
         own: The backend's responses since the streak began.
         peers: The responses, in the same time, of the backends that have no streak.
         recovered: The good responses since the last bad period.
+        peers_before: `peers.total` at the backend's latest response.
+        out_of_turn: Its bad responses while it got no regular turns, less its good ones.
+        is_new: The pool had hardly any bad responses before the streak.
         is_confirmed: Chance does not explain the streak.
         is_proven: A client's choice of backend does not explain it either.
     """
@@ -59,6 +65,9 @@ class Streak:
     peers: Tally
     periods: int = 0
     recovered: float = 0
+    peers_before: float = 0
+    out_of_turn: float = 0
+    is_new: bool = False
     is_confirmed: bool = False
     is_proven: bool = False
 
@@ -67,9 +76,25 @@ class Streak:
         """Whether the peers have done well in the meantime."""
         return self.peers.total > 0 and self.peers.is_good
 
-    def fits_rotation(self, share: float) -> bool:
-        """Return whether the backend still gets its turns, which are this fraction of all requests."""
-        return self.own.total + 1 >= ROTATION_FRACTION * share * (self.own.total + self.peers.total)
+    @property
+    def is_bad_out_of_turn(self) -> bool:
+        """Whether the bad responses have stayed with this backend, although the order of turns changed."""
+        if self.out_of_turn < BAD_MIN or not self.stands_out:
+            return False
+        both = self.own.plus(self.peers)
+        return bool((both.bad / both.total) ** self.out_of_turn <= OUT_OF_TURN_CHANCE_MAX)
+
+    @property
+    def is_unbroken(self) -> bool:
+        """Whether nearly all of the backend's responses were bad."""
+        return self.own.bad >= (1 - ORDINARY_FRACTION) * self.own.total
+
+    def count_turns(self, latest: Tally, share: float) -> None:
+        """Add to `out_of_turn` if the backend got less than its `share` since its previous responses."""
+        requests = latest.total + self.peers.total - self.peers_before
+        self.peers_before = self.peers.total
+        if not share or latest.total + 1 < ROTATION_FRACTION * share * requests:
+            self.out_of_turn += latest.bad - (latest.total - latest.bad)
 
 
 class PoolStreaks:
@@ -79,12 +104,19 @@ class PoolStreaks:
         self.streaks: dict[str, Streak] = {}  # By backend.
         self._usual = Tally()
 
-    def add_period(self, tallies: Mapping[str, Tally], elsewhere: Mapping[str, int], now: float) -> None:
+    def add_period(
+        self,
+        tallies: Mapping[str, Tally],
+        shares: Mapping[str, float],
+        elsewhere: Mapping[str, int],
+        now: float,
+    ) -> None:
         """
         Account for the responses since the previous call.
 
         Args:
             tallies: The responses by backend.
+            shares: Each backend's fraction of the turns, or 0 if the backends do not take turns.
             elsewhere: The bad responses in the other members' streaks, by backend.
             now: Monotonic time, in seconds.
         """
@@ -97,6 +129,8 @@ class PoolStreaks:
         self._usual = Tally(usual.bad * scale, usual.total * scale)
         for backend, streak in self.streaks.items():
             streak.peers = streak.peers.plus(peers)
+            if (latest := tallies.get(backend)) and latest.total:
+                streak.count_turns(latest, shares[backend])
             streak.is_confirmed |= self._is_convincing(streak, elsewhere.get(backend, 0), now)
 
     def confirm(self, backend: str, reason: str, now: float) -> None:
@@ -117,7 +151,8 @@ class PoolStreaks:
         """Extend or end a backend's streak. Return the responses that have turned out to be ordinary."""
         streak = self.streaks.get(backend)
         if 2 * tally.bad >= tally.total:
-            streak = self.streaks.setdefault(backend, Streak(now, now, Tally(), Tally()))
+            is_new = self._usual.total >= HISTORY_MIN and self._usual.bad < NEW_FRACTION * self._usual.total
+            streak = self.streaks.setdefault(backend, Streak(now, now, Tally(), Tally(), is_new=is_new))
             streak.own = streak.own.plus(tally)
             streak.updated = now
             streak.recovered = 0

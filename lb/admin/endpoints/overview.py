@@ -361,7 +361,7 @@ class _UpstreamRowBuilder:
             "forced": self._instance.forced().get(upstream, {}).get(key),
             **state.to_dict(),
             "share": self._stats.shares(self._instance).of(upstream).get(key),
-            "anomalies": dict(self._stats.anomalies(self._instance).get(upstream, {}).get(key, {})),
+            "anomalies": self._stats.anomalies(self._instance, upstream, key),
             "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
             "failures_per_s": round(self._failing.get(row_key, 0.0), 2),
             "requests": int(self._counts.get(row_key, 0)),

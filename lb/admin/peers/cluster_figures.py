@@ -171,7 +171,7 @@ class ClusterFigures:
             (await self._own_stats(fresh)).own_reading,
             Replies({name: Figures.sum_of([each]) for name, each in reports.items()}, selected.errors),
             {name: each.problems for name, each in selected.received.items()},
-            self._instance.store.registry.upstreams,
+            self._instance.store.registry,
         )
 
     async def _merge(self, selection: str) -> api.Traffic:

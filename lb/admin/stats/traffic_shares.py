@@ -7,25 +7,33 @@ The reason comes from the same counters as the share, so both cover the same per
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from math import sqrt
-from statistics import median_low
 from typing import Final, NamedTuple
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
+from lb.admin.stats.backend_comparison import (
+    FAILING,
+    HUNG,
+    REJECTING,
+    SLOW,
+    BackendKey,
+    Level,
+    Symptom,
+    Traffic,
+)
 from lb.admin.stats.backend_status import StatusReader
-from lb.admin.stats.figures import BACKEND, Figures
+from lb.admin.stats.figures import Figures
 from lb.balance import LOAD_BLIND_POLICIES
 from lb.support.wall_clock import wall_time
 
 # A share differs if it is off by this fraction, and by this many standard deviations.
 TOLERANCE: Final = 0.1
 SIGMAS: Final = 2
-FAILED_MIN: Final = 2
-FAILED_FACTOR: Final = 2
-SLOW_FACTOR: Final = 1.5
-SLOWER_S: Final = 0.005  # Smaller latency differences are ignored.
+HIGHLIGHTED_FRACTION: Final = 0.5  # A backend that is avoided is highlighted below this part of its share.
+# The fields of `/v1/overview` that show each symptom.
+FIELDS: Final = {FAILING: "failures_per_s", REJECTING: "failures_per_s", SLOW: "p50_ms", HUNG: "p50_ms"}
 
 REASONS: Final = {
     "unusable": "it is out of service",
@@ -49,17 +57,14 @@ class ShareSample(NamedTuple):
     Attributes:
         weight: Its weight, or 0 if it is a backup or is not active.
         requests: The attempts that have ended.
-        failed: Those that had no response, or a status from 400.
-        mean_s: The mean time to the first byte, or None without a response.
+        symptom: The kind of its most serious symptom, or "".
         known_cause: A key of `REASONS` that would explain any difference, or "".
         has_changed: Its settings or health changed in the period, or it was in slow start.
     """
 
     weight: int
     requests: float
-    failed: float = 0
-    in_flight: float = 0
-    mean_s: float | None = None
+    symptom: str = ""
     known_cause: str = ""
     has_changed: bool = False
 
@@ -73,8 +78,6 @@ def compare_shares(pool: Mapping[str, ShareSample], *, follows_load: bool) -> di
     samples = pool.values()
     weights = sum(each.weight for each in samples)
     total = sum(each.requests for each in samples)
-    usual_failed = median_low([each.failed / each.requests for each in samples if each.requests] or [0.0])
-    usual_s = median_low([each.mean_s for each in samples if each.mean_s is not None] or [0.0])
     shares: dict[str, api.TrafficShare] = {}
     for key, each in pool.items():
         configured = each.weight / weights if weights else 0.0
@@ -87,9 +90,10 @@ def compare_shares(pool: Mapping[str, ShareSample], *, follows_load: bool) -> di
             cause = each.known_cause
         elif each.requests > expected:
             cause = "others"
+        elif each.symptom and follows_load:
+            cause = FAILING if each.symptom == REJECTING else each.symptom
         else:
-            symptom = _symptom(each, usual_failed, usual_s) if follows_load else ""
-            cause = symptom or ("changed" if each.has_changed else "busy" if follows_load else "affinity")
+            cause = "changed" if each.has_changed else "busy" if follows_load else "affinity"
         shares[key] = {
             "actual": round(each.requests / total, 6) if total else None,
             "configured": round(configured, 6),
@@ -99,30 +103,40 @@ def compare_shares(pool: Mapping[str, ShareSample], *, follows_load: bool) -> di
     return shares
 
 
-def _symptom(backend: ShareSample, usual_failed: float, usual_s: float) -> str:
-    if backend.mean_s is None and backend.in_flight:
-        return "hung"
-    if backend.failed >= max(FAILED_MIN, FAILED_FACTOR * usual_failed * backend.requests):
-        return "failing"
-    return "slow" if (backend.mean_s or 0.0) > SLOW_FACTOR * usual_s + SLOWER_S else ""
+def highlights(symptoms: Sequence[Symptom], share: api.TrafficShare | None) -> dict[str, str]:
+    """Describe a backend's values that stand out, by their field in `/v1/overview`."""
+    found = {}
+    cause = share["cause"] if share else ""
+    if share and cause in (*FIELDS, "busy"):
+        fraction = (share["actual"] or 0.0) / share["configured"] if share["configured"] else 1.0
+        if fraction <= HIGHLIGHTED_FRACTION:
+            found["requests_per_s"] = f"receives {fraction:.0%} of the requests expected for its weight"
+    for each in symptoms:
+        explains_share = cause in FIELDS and each is symptoms[0]
+        if explains_share or each.level >= Level.NOTICEABLE:
+            found.setdefault(FIELDS[each.kind], each.text)
+    return found
 
 
 class ShareReader:
     """Computes the shares in the recent part of `figures`. With thousands of backends, use a thread."""
 
-    def __init__(self, instance: ControllerApi, figures: Figures) -> None:
-        recent = figures.recent
-        labels = ("upstream", "backend")
+    def __init__(
+        self,
+        instance: ControllerApi,
+        figures: Figures,
+        traffic: Traffic,
+        symptoms: Mapping[BackendKey, Sequence[Symptom]],
+    ) -> None:
         self._instance = instance
+        self._traffic = traffic
+        self._symptoms = symptoms
         self._window_start = wall_time() - figures.window_s
-        self._responses = recent.sum_by("lb_backend_requests_total", *labels)
-        self._codes = recent.sum_by("lb_backend_requests_total", *labels, "code")
-        self._errors = recent.sum_by("lb_backend_errors_total", *labels)
-        self._ejections = recent.sum_by("lb_ejections_total", *labels)
-        self._durations = recent.histograms_by(BACKEND, *labels)
-        self._in_flight = figures.totals.sum_by("lb_backend_requests_in_flight", *labels)
+        self._ejections = figures.recent.sum_by("lb_ejections_total", "upstream", "backend")
         self._shares: dict[str, dict[str, api.TrafficShare]] = {}
-        self.upstreams_with_traffic = {upstream for upstream, _ in (*self._responses, *self._errors)}
+        self.upstreams_with_traffic = {
+            name for name, backends in traffic.items() if any(each.requests for each in backends.values())
+        }
 
     def of(self, upstream: str) -> Mapping[str, api.TrafficShare]:
         """Return an upstream's shares by backend key. An upstream with `primary` has none."""
@@ -152,7 +166,12 @@ class ShareReader:
                 "ejected": (upstream, key) in self._ejections,
             }
             changed_at = max(backend.changed.at, status.since or 0.0)
-            pools[backend.host][key] = self._traffic((upstream, key), weight)._replace(
+            traffic = self._traffic[upstream].get(key)
+            symptoms = self._symptoms.get((upstream, key))
+            pools[backend.host][key] = ShareSample(
+                weight,
+                requests=traffic.requests if traffic else 0,
+                symptom=symptoms[0].kind if symptoms else "",
                 known_cause=next((cause for cause, applies in causes.items() if applies), ""),
                 has_changed=changed_at + settings.slow_start > self._window_start,
             )
@@ -160,16 +179,3 @@ class ShareReader:
         for pool in pools.values():
             shares |= compare_shares(pool, follows_load=settings.balance not in LOAD_BLIND_POLICIES)
         return shares
-
-    def _traffic(self, labels: tuple[str, str], weight: int) -> ShareSample:
-        errors = self._errors.get(labels, 0)
-        durations = self._durations.get(labels)
-        return ShareSample(
-            weight,
-            requests=self._responses.get(labels, 0) + errors,
-            failed=errors + sum(self._codes.get((*labels, code), 0) for code in ("4xx", "5xx")),
-            in_flight=self._in_flight.get(labels, 0),
-            mean_s=durations.seconds / durations.observations
-            if durations and durations.observations
-            else None,
-        )

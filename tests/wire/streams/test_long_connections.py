@@ -10,7 +10,8 @@ import pytest
 
 from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, until
 from harness.wire.tcp import TCP, echo, greeting, logged, read_to_end, receive, tcp_proxy
-from lb.admin.stats.recent_stats import _attempts_by_backend, _failing_backends
+from lb.admin.stats.backend_comparison import Level, compare, read_traffic
+from lb.admin.stats.figures import Figures
 from lb.model import Drain, Endpoint, State, Upstream
 from lb.proxy.sockets.deadlines import NEVER
 
@@ -68,10 +69,8 @@ def test_backend_that_returns_keeps_its_remaining_connections(kind: str) -> None
 def problems(proxy: Proxy) -> list[str]:
     proxy.await_ticks(2)
     reading = proxy.reading.refresh()
-    accepted = reading.sum_by("lb_backend_requests_total", "upstream", "backend", "code")
-    failed = reading.sum_by("lb_backend_errors_total", "upstream", "backend", "kind")
-    attempts = _attempts_by_backend({**accepted, **failed})
-    return [reason for _, reason in _failing_backends(dict(attempts))]
+    [pool] = read_traffic(Figures(1.0, reading, reading, reading)).values()
+    return [worst.text for worst, *_ in compare(pool).values() if worst.level >= Level.DEGRADED]
 
 
 def test_backend_that_closes_at_once_is_reported_but_not_ejected() -> None:
