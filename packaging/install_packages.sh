@@ -283,6 +283,8 @@ case ${1-} in
     ;;
   release)
     need mmdebstrap mmdebstrap
+    need podman podman
+    need runc runc
     # ARM64 files are cross-compiled on x86-64, and tested under emulation.
     if [ "$(uname -m)" = x86_64 ]; then
       need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu libc6-dev-arm64-cross libstdc++6-arm64-cross

@@ -182,7 +182,7 @@ def build_packages(
         archive.write_bytes(make_tarball(bundle_dir, f"{bundle_dir.name}/"))
         yield archive, check_bundle(archive, architecture)
         image = bundle.build_image(python, bundle_dir, architecture)
-        yield image, check_in_chroot(WORK / "image", architecture, http3=True)
+        yield image, check_image(image, architecture)
 
 
 def smoke_test(command: Sequence[str | Path], architecture: Architecture, *, http3: bool) -> str:
@@ -202,6 +202,15 @@ def check_bundle(archive: Path, architecture: Architecture) -> str:
     debian_archive.unpack(bundle.GNUTLS_RUNTIME_PACKAGES, bundle.IMAGE_RELEASE, architecture.debian, root)
     libraries = f"LD_LIBRARY_PATH={root}/usr/lib/{architecture.name}-linux-gnu"
     return smoke_test(("/usr/bin/env", libraries, unpack(archive) / "lb"), architecture, http3=True)
+
+
+def check_image(image: Path, architecture: Architecture) -> str:
+    """Smoke-test the files of a container image, and run it in Podman unless it needs emulation."""
+    output = check_in_chroot(WORK / "image", architecture, http3=True)
+    if not architecture.is_native:
+        return output
+    engine = run(sys.executable, "packaging/image_smoke_test.py", image).strip()
+    return f"{output}; ran in {engine}"
 
 
 def check_wheel(python: Path, wheel: Path, architecture: Architecture) -> str:
