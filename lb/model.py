@@ -370,6 +370,7 @@ class Route:
         hosts: Exact names or `*.suffix`, in lower case, or the result of `runtime_pattern`.
         path: `/v1` (a prefix of whole segments), `=/x` (exact), `~^/x$` (a regular expression), or
             None for any path.
+        priority: Orders the regular expressions of a host. The highest wins. Other paths ignore it.
         headers: Pairs of a lower-case name and a pattern (see `lb.http.routes.value_patterns`).
         cookies: Pairs of a cookie name and a pattern.
         query: Pairs of a decoded query parameter name and a pattern.
@@ -427,6 +428,7 @@ class Route:
     fastcgi: FastCgi | None = None
     exposes: tuple[str, ...] = ()
     upstream_aliases: tuple[str, ...] = ()
+    priority: int = 0
 
     @property
     def mount_path(self) -> str | None:

@@ -16,7 +16,11 @@ from lb.config.checks.lint_auth_bypass import (
     find_spoofable_header_matches,
 )
 from lb.config.checks.lint_shadowed_routes import find_shadowed_routes
-from lb.config.checks.lint_unprotected_routes import find_flat_route_errors, find_unprotected_routes
+from lb.config.checks.lint_unprotected_routes import (
+    find_flat_route_errors,
+    find_missing_priorities,
+    find_unprotected_routes,
+)
 from lb.config.checks.tcp_checks import find_tcp_errors, tcp_warnings
 from lb.config.checks.virtual_addresses import virtual_address_warnings
 from lb.config.sections.acme import Certificate
@@ -84,6 +88,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
         findings += (ConfigErrorAtKey(*each, at_key=True) for each in ineffective)
         findings += _check_route_listeners(config)
         findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_flat_route_errors(config))
+        findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_missing_priorities(config))
         findings += [*_check_accel_redirects(config), *_check_exposed_internal_directories(config)]
     return findings
 

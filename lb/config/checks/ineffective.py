@@ -118,7 +118,7 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
 def _matches_everything(route: Route) -> bool:
     if route.host or (route.path and "/" not in route.path):
         return False
-    conditions = (value for key, value in route.conditions().items() if key != "listeners")
+    conditions = (value for key, value in route.conditions().items() if key not in ("listeners", "priority"))
     return not any(conditions)
 
 

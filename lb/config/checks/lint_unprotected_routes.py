@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.checks.route_overlap import (
     access_checks,
     access_control,
@@ -14,6 +15,7 @@ from lb.config.checks.route_overlap import (
     describe_protection,
     path_takes_requests_from,
     paths_overlap,
+    redirects_everything,
 )
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import quote_value
@@ -33,32 +35,79 @@ def find_flat_route_errors(config: Config) -> Iterator[IneffectiveSetting]:
     guards = [name for name, each in routes.items() if access_checks(each)]
     for guard_name, name in _pairs(routes, guards):
         if not name:
-            message = (
-                f"checking that no route avoids this one would take over {COMPARISONS_MAX:,} comparisons"
-            )
-            yield IneffectiveSetting(("route", guard_name), message, "list several paths in each route")
+            yield _too_many_comparisons(guard_name)
             return
         guard = routes[guard_name]
         route = routes[name]
-        if config.relays_tcp(route) or not any(_taken_paths(guard_name, guard, name, route)):
+        taken = [] if config.relays_tcp(route) else list(_taken_paths(guard_name, guard, name, route))
+        if not taken:
             continue
-        problem = f"this route takes requests from route.{guard_name}, without"
         for entry in access_control(guard.plugins):
             unused -= {(name, entry.id), (name, entry.use)}
-            if entry.use not in access_checks(route) and {entry.id, entry.use}.isdisjoint(route.skip):
-                hint = (
-                    f"repeat the plugin here, or confirm it with skip = {quote_value(entry.id or entry.use)}"
-                )
-                yield IneffectiveSetting(("route", name), f"{problem} its {entry.use} plugin", hint)
         if guard.client_auth == "require" and route.client_auth != "require":
             unused.discard((name, "client_auth"))
-            if "client_auth" not in route.skip:
-                hint = 'add client_auth = "require", or confirm it with skip = "client_auth"'
-                yield IneffectiveSetting(("route", name), f"{problem} requiring a client certificate", hint)
+        if not all(are_disjoint(*pair) for pair in taken):
+            yield from _lost_checks(guard_name, guard, name, route)
     for name, wanted in sorted(unused):
         message = f"skip has no effect, because this route overrides no route with {quote_value(wanted)}"
         hint = "remove it; global and listener plugins cannot be skipped"
         yield IneffectiveSetting(("route", name, "skip"), message, hint)
+
+
+def _lost_checks(guard_name: str, guard: Route, name: str, route: Route) -> Iterator[IneffectiveSetting]:
+    """Yield an error for each check of `guard` that `route` neither repeats nor skips."""
+    problem = f"this route takes requests from route.{guard_name}, without"
+    for entry in access_control(guard.plugins):
+        if entry.use not in access_checks(route) and {entry.id, entry.use}.isdisjoint(route.skip):
+            hint = f"repeat the plugin here, or confirm it with skip = {quote_value(entry.id or entry.use)}"
+            yield IneffectiveSetting(("route", name), f"{problem} its {entry.use} plugin", hint)
+    if guard.client_auth == "require" and route.client_auth != "require" and "client_auth" not in route.skip:
+        hint = 'add client_auth = "require", or confirm it with skip = "client_auth"'
+        yield IneffectiveSetting(("route", name), f"{problem} requiring a client certificate", hint)
+
+
+def find_missing_priorities(config: Config) -> Iterator[IneffectiveSetting]:
+    """
+    Yield an error for each regular expression that overrides a refusing one without a higher `priority`.
+
+    Their order would depend on their lengths, so an unrelated edit could open the refused paths.
+    """
+    routes = {
+        name: each
+        for name, each in config.route.items()
+        if each.expressions() and not each.refusal and not redirects_everything(each)
+    }
+    guards = [name for name, each in routes.items() if each.responds_with_error()]
+    for guard_name, name in _pairs(routes, guards):
+        if not name:
+            yield _too_many_comparisons(guard_name)
+            return
+        guard = routes[guard_name]
+        if _wins_by_length(guard_name, guard, name, routes[name]):
+            refusing = guard.key_path(guard_name)
+            yield IneffectiveSetting(
+                ("route", name, "path"),
+                f"this route can serve paths that {refusing} refuses, and only the lengths of their"
+                " regular expressions decide that",
+                f"set priority = {guard.priority + 1} on {refusing} to keep those paths closed, or on this"
+                " route to serve them",
+            )
+
+
+def _wins_by_length(guard_name: str, guard: Route, name: str, route: Route) -> bool:
+    """Whether an expression of `route` outranks another of `guard` with the same host and priority."""
+    if route.priority != guard.priority or set(guard.host or [""]).isdisjoint(route.host or [""]):
+        return False
+    on_same_hosts = route.model_copy(update={"host": guard.host})
+    return any(
+        guarded[:1] == path[:1] == "~" and guarded != path and not are_disjoint(guarded, path)
+        for guarded, path in _taken_paths(guard_name, guard, name, on_same_hosts)
+    )
+
+
+def _too_many_comparisons(name: str) -> IneffectiveSetting:
+    message = f"checking that no route avoids this one would take over {COMPARISONS_MAX:,} comparisons"
+    return IneffectiveSetting(("route", name), message, "list several paths in each route")
 
 
 def find_unprotected_routes(routes: Mapping[str, Route]) -> Iterator[str]:
@@ -84,7 +133,7 @@ def find_unprotected_routes(routes: Mapping[str, Route]) -> Iterator[str]:
             )
             return
         for guarded, path in _taken_paths(guard_name, guard, name, routes[name]):
-            if guarded[:1] == "~" and path[:1] == "/":
+            if guarded[:1] == "~" and path[:1] == "/" and not are_disjoint(guarded, path):
                 yield (
                     f'{guard.key_path(guard_name)}: the {describe_protection(guard)} for "{guarded}" does not'
                     f' apply below "{path}", because the prefix of {routes[name].key_path(name)} takes'

@@ -7,9 +7,10 @@ overlapping, because the callers look for lost protection.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from lb import model
+from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import Route, RouteMatch
 from lb.http.routes.match import NON_AUTH_PLUGINS
@@ -44,13 +45,33 @@ def describe_protection(route: Route) -> str:
     return "" if is_fallback else f"{route.respond.status} response"
 
 
+def redirects_everything(route: Route) -> bool:
+    """Whether a `redirect` plugin answers all requests of a route, so that its destination is unused."""
+    return any(
+        each.use == "redirect" and not (each.settings.get("https") or each.settings.get("match"))
+        for each in route.plugins
+    )
+
+
 def takes_requests_from(name: str, route: RouteMatch, other_name: str, other: RouteMatch) -> bool:
     """Whether some request may match both routes, and `route` then takes precedence."""
-    return any(
-        path_takes_requests_from(as_model(name, route, path), as_model(other_name, other, other_path))
+    return any(not are_disjoint(*pair) for pair in outranking_paths(name, route, other_name, other))
+
+
+def outranking_paths(
+    name: str, route: RouteMatch, other_name: str, other: RouteMatch
+) -> Iterator[tuple[str | None, str | None]]:
+    """
+    Yield each path of `route` with each path of `other` that it outranks, unless their literal starts differ.
+
+    Any such pair permits `skip`, so that operators need not predict what `are_disjoint` can prove.
+    """
+    return (
+        (path, other_path)
         for path in route.paths()
         for other_path in other.paths()
         if paths_overlap(path, other_path)
+        and path_takes_requests_from(as_model(name, route, path), as_model(other_name, other, other_path))
     )
 
 
@@ -75,6 +96,7 @@ def as_model(name: str, route: RouteMatch, path: str | None) -> model.Route:
         headers=tuple((header.lower(), value) for header, value in route.header.items()),
         cookies=tuple(route.cookie.items()),
         query=tuple(route.query.items()),
+        priority=route.priority,
     )
 
 

@@ -63,6 +63,18 @@ class VariableName(ValueType):
         return name
 
 
+class VariableValue(UnhashedSecret):
+    """The value of a FastCGI variable. PHP-FPM reads one setting from each line of `PHP_VALUE`."""
+
+    def check_characters(self, text: str) -> None:
+        """Allow line breaks and tabs, which are harmless because FastCGI sends each value's length."""
+        if not re.sub(r"[\t\r\n]", "", text).isprintable():
+            raise value_error(
+                "a variable must not contain control characters other than line breaks and tabs",
+                "remove them, or use single quotes if the value has a backslash",
+            )
+
+
 class FastCgi(Section):
     """The scripts of a route whose backends use FastCGI."""
 
@@ -79,9 +91,9 @@ class FastCgi(Section):
         " a pattern that contains `uploads` applies below such a directory.",
         ["=/index.php", "/admin/"],
     )
-    env: dict[Annotated[str, VariableName()], Annotated[str, UnhashedSecret()]] = setting(
+    env: dict[Annotated[str, VariableName()], Annotated[str, VariableValue()]] = setting(
         dict,
-        "Additional variables, whose values are treated as secrets.",
+        "Additional variables, whose values are treated as secrets. A value can have several lines.",
         {"APP_ENV": "production"},
     )
     env_file: File | None = setting(

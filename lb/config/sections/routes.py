@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     Discriminator,
@@ -234,6 +234,13 @@ class RouteMatch(Section):
         " `header`. Names and values are percent-decoded before matching.",
         {"version": "2"},
     )
+    priority: Annotated[int, Integer(-1000, 1000)] = setting(
+        0,
+        "Order of this route's regular expressions in `path` among those of other routes. The highest"
+        " priority wins, and then the longest expression. Exact paths, prefixes other than `/`, and `deny`"
+        " win regardless of it.",
+        1,
+    )
 
     @field_validator("header", mode="before")
     @classmethod
@@ -246,6 +253,20 @@ class RouteMatch(Section):
                 )
             seen.add(str(name).lower())
         return value
+
+    @model_validator(mode="after")
+    def _check_priority(self) -> Self:
+        if self.priority and not self.expressions():
+            raise value_error(
+                "priority has no effect without a regular expression in path",
+                "remove it; among other routes, the most specific one wins",
+                at=("priority",),
+            )
+        return self
+
+    def expressions(self) -> list[str]:
+        """Return the path patterns that are regular expressions."""
+        return [each for each in self.path if each[0] == "~"]
 
     def matched_methods(self) -> tuple[str, ...]:
         """Return `method`, with HEAD if it has GET. Backends run the same code for both (RFC 9110 9.3.2)."""
@@ -508,7 +529,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         return route_key_path(name, self.site)
 
     def conditions(self) -> dict[str, Any]:
-        """Return the match conditions other than the path, as arguments for `lb.model.Route`."""
+        """Return the priority and the conditions other than the path, as arguments for `lb.model.Route`."""
         return {
             "listeners": tuple(self.listener),
             "hosts": tuple(self.host),
@@ -516,6 +537,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
             "headers": tuple((header.lower(), value) for header, value in self.header.items()),
             "cookies": tuple(self.cookie.items()),
             "query": tuple(self.query.items()),
+            "priority": self.priority,
         }
 
     def responds_with_error(self) -> bool:

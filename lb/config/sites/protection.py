@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote
 
-from lb.config.checks.route_overlap import access_control, is_below, takes_requests_from
+from lb.config.checks.route_overlap import access_control, is_below, outranking_paths, takes_requests_from
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.sites_schema import Site, SiteRoute
 from lb.config.sites.output import Expansion, PlacedSite
@@ -36,8 +36,9 @@ def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> lis
     skipped: list[PluginEntry] = []
     for wanted, item in zip(route.skip, written.get("skip").items(), strict=True):
         skipped += _resolve_skip(expansion, site, wanted, item.path, [entry for _, entry in lost])
+    taken = [other for other, each in siblings.items() if takes_requests_from(name, route, other, each)]
     for other, entry in lost:
-        if not any(entry is each for each in skipped):
+        if other in taken and not any(entry is each for each in skipped):
             expansion.fail(
                 written.path,
                 f"this route takes requests from {site.name}.{other}, without its {entry.use} plugin",
@@ -45,7 +46,7 @@ def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> lis
                 at_key=True,
             )
     if site.settings.client_auth == "none" and "client_auth" not in route.model_fields_set:
-        for other in (other for other, each in siblings.items() if each.client_auth == "require"):
+        for other in (each for each in taken if siblings[each].client_auth == "require"):
             expansion.fail(
                 written.path,
                 f"this route takes requests from {site.name}.{other}, without requiring a client certificate",
@@ -78,13 +79,13 @@ def protected_error_pages(site: Site, route: SiteRoute, skipped: list[PluginEntr
 
 
 def _protected_siblings(site: PlacedSite, name: str) -> Iterator[tuple[str, SiteRoute]]:
-    """Yield the routes with access control of their own from which the route `name` takes requests."""
+    """Yield the routes with access control of their own that the route `name` outranks."""
     route = site.settings.route[name]
     if route.respond is not None or route.internal:
         return  # It gives access to nothing.
     for other, sibling in site.settings.route.items():
         is_protected = sibling.client_auth == "require" or access_control(sibling.plugins)
-        if other != name and is_protected and takes_requests_from(name, route, other, sibling):
+        if other != name and is_protected and any(outranking_paths(name, route, other, sibling)):
             yield other, sibling
 
 

@@ -105,7 +105,6 @@ _ROUTE_HINTS: Final[Mapping[str, str]] = {
     **dict.fromkeys(("client_max_body_size", "max_body_size", "max_body"), "write body_max"),
     "middlewares": "write plugins",
     "entryPoints": "write listener",
-    "priority": "remove it: the most specific route wins, regardless of order",
     "root": ('write files and path = "/": the rest of the request path is looked up in that directory'),
     "alias": "write files",
     **dict.fromkeys(

@@ -108,6 +108,11 @@ class Secret(ValueType):
         """Return the real value, in the form that `parse` accepts."""
         return reveal(value)
 
+    def check_characters(self, text: str) -> None:
+        """Raise a validation error if the text has a character that this type does not allow."""
+        if not text.isprintable():
+            raise value_error("a secret must not contain control characters")
+
     def parse_single_secret(self, value: object) -> SecretText:
         """Validate a single secret and strip surrounding whitespace."""
         text = reveal(self.require_str(value)).strip()
@@ -115,8 +120,7 @@ class Secret(ValueType):
             raise value_error(
                 f"{REDACTED} is the placeholder for a redacted secret", "replace it with the real secret"
             )
-        if not text.isprintable():
-            raise value_error("a secret must not contain control characters")
+        self.check_characters(text)
         if len(text) > self.length_max:
             raise value_error(f"a secret must not be longer than {self.length_max} characters")
         return SecretText(text)

@@ -35,6 +35,7 @@ def explain_route(
         *(f"listener {name}" for name in route.listeners if name == listener),
         *([f"host {host}"] if route.hosts else []),
         *([f"path {route.path}"] if route.path is not None else []),
+        *([f"priority {route.priority}"] if route.priority and (route.path or "")[:1] == "~" else []),
         *([f"method {method}"] if route.methods else []),
         *(
             f"{_describe_lookup_key(key)}: {redact_pattern_if_secret(pattern)}"

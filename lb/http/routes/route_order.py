@@ -7,6 +7,7 @@ from lb.http.routes.value_patterns import PatternKind
 from lb.model import DENIED, Route
 
 ConditionRank = tuple[int, int, int, int, int, str]
+PathRank = tuple[int, int, int, ConditionRank]
 
 
 def rank_conditions(route: Route) -> ConditionRank:
@@ -23,19 +24,19 @@ def rank_conditions(route: Route) -> ConditionRank:
     )
 
 
-def route_precedence(route: Route) -> tuple[int, int, int, int, ConditionRank]:
+def route_precedence(route: Route) -> tuple[int, int, PathRank]:
     """Return a sort key for precedence, assuming that the route's most specific host matches."""
     exact = any(host[:2] != "*." for host in route.hosts)
     longest = 0 if exact else max((len(host) for host in route.hosts), default=0)
     host_class = 0 if exact else 1 if route.hosts else 2
-    path_class, path_length, rank = path_precedence(route)
-    return host_class, -longest, path_class, path_length, rank
+    return host_class, -longest, path_precedence(route)
 
 
-def path_precedence(route: Route) -> tuple[int, int, ConditionRank]:
+def path_precedence(route: Route) -> PathRank:
     """Return a sort key for precedence among the routes of one host."""
     path = normalise_path_pattern(route.path) or ""
     path_class = 3 if path == "/" else {"=": 0, "/": 1, "~": 2, "": 3}[path[:1]]
     if route.refusal == DENIED:
         path_class = -1
-    return path_class, -len(path), rank_conditions(route)
+    priority = route.priority if path[:1] == "~" else 0
+    return path_class, -priority, -len(path), rank_conditions(route)

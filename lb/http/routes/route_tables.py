@@ -11,7 +11,7 @@ from lb.http.regex import RegexSet, compile_regex_set
 from lb.http.routes.host_readings import HOST_LENGTH_MAX
 from lb.http.routes.match import UNPROTECTED, Match, MatchKind
 from lb.http.routes.pattern_prefixes import common_start
-from lb.http.routes.route_order import ConditionRank, rank_conditions
+from lb.http.routes.route_order import PathRank, path_precedence
 from lb.http.routes.route_patterns import (
     front_controller_of,
     header_cookie_query_patterns,
@@ -40,7 +40,7 @@ class RouteConditions:
         for _, pattern in self.patterns:
             pattern.compile()
         self.unconditional = not route.methods and not self.patterns
-        self.rank = rank_conditions(route)
+        self.rank = path_precedence(route)
         if route.respond is not None:
             self.match = Match(MatchKind.RESPOND, route)
         else:
@@ -121,9 +121,9 @@ class PathTable:
     def _insert(self, rule: RouteConditions, path: str | None) -> None:
         self._parents.update(parent_paths(path))
         if path is None or path == "/":
-            insort(self._any, rule, key=lambda each: (each.path is None, each.rank))
+            insort(self._any, rule, key=_rank_of)
         elif path[0] == "~":
-            insort(self._patterns, (path[1:], rule), key=lambda pair: (-len(pair[0]), pair[1].rank))
+            insort(self._patterns, (path[1:], rule), key=lambda pair: pair[1].rank)
             self._pattern_sets = []
         elif path[0] == "=":
             insort(self._exact.setdefault(path[1:], []), rule, key=_rank_of)
@@ -351,5 +351,5 @@ def _first_match(rules: _Rules, method: str, values: ValueLookup) -> Match | Non
     return None
 
 
-def _rank_of(rule: RouteConditions) -> ConditionRank:
+def _rank_of(rule: RouteConditions) -> PathRank:
     return rule.rank

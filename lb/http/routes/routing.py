@@ -4,7 +4,7 @@ Selects the route for a request from its listener, host, path, method, headers, 
 The most specific matching route wins. Routes are ranked by these criteria, in order:
 
 1. Host: exact, longest wildcard, a site's runtime name, none.
-2. Path: exact, longest prefix, longest regular expression, "/", none.
+2. Path: exact, longest prefix, regular expression (highest `priority`, then longest), "/", none.
 3. The number of other conditions (listener, methods, each header, cookie and query parameter).
 4. Their patterns: exact values, longest wildcard patterns, regular expressions, "*".
 5. Name.
