@@ -24,6 +24,17 @@ groups:
         annotations:
           summary: "{{ $labels.upstream }} is in panic mode: so few backends are healthy that health is ignored"
           do: "Run `lb backend list {{ $labels.upstream }}` to see why each backend is unavailable."
+      - alert: LbUpstreamDown
+        # The backends count as usable, so the two rules above do not fire.
+        expr: |
+          label_replace(lb_alarm_start_timestamp_seconds{alarm="upstream-down"}, "upstream", "$1", "subject", "(.*)")
+            unless on (instance, upstream) lb_upstream_panic == 1
+            unless on (instance, upstream) sum by (instance, upstream) (lb_backend_up) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.upstream }} is down on {{ $labels.instance }}"
+          do: "Run `lb status` on that instance to see the cause."
       - alert: LbBackendOut
         expr: |
           lb_backend_up == 0

@@ -10,6 +10,7 @@ from lb.ipc.worker_reports import (
     RequestChanges,
     RequestList,
     TimedRecord,
+    UpstreamSamples,
     WorkerCacheState,
 )
 
@@ -142,6 +143,10 @@ class ClientsQuery(WorkerQuery[ClientTraffic]):
     """List the top clients."""
 
 
+class SamplesQuery(WorkerQuery[UpstreamSamples]):
+    """Take the samples of the requests since the last such query."""
+
+
 class DrainingBackends(Message):
     """The backends that a deploy drains. Their addresses count in all upstreams that are not `ignored`."""
 
@@ -176,5 +181,5 @@ class CacheQuery(WorkerQuery[WorkerCacheState]):
 
 EjectionReport = OutlierDetected | EndpointRecovered
 FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | HeavyClients | QueryResult
-Query = DeploysQuery | RequestsQuery | RequestListQuery | ClientsQuery | CacheQuery
+Query = DeploysQuery | RequestsQuery | RequestListQuery | ClientsQuery | CacheQuery | SamplesQuery
 FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | ReadRelayRules | Query

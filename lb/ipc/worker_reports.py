@@ -1,6 +1,6 @@
 """The data that workers and plugin dry runs report. Most of it is passed on by the admin API."""
 
-from typing import Final, NotRequired
+from typing import Final, Literal, NotRequired
 
 from typing_extensions import TypedDict  # Before Python 3.12, pydantic cannot validate the standard one.
 
@@ -158,3 +158,46 @@ class DeployCounters(TypedDict):
     has_lost_results: NotRequired[bool]  # The worker started during the deploy.
     stayed: NotRequired[int]  # The requests that the old version has served in the 100% step.
     open_on_old: NotRequired[int]  # The old version's open requests and tunnels, and those a move closed.
+
+
+RequestResult = Literal[
+    "ok",
+    "auxiliary",  # A success that needs little of the application, such as an image or a redirect.
+    "rejected",  # A 4xx status.
+    "error",  # A 5xx status. This result and the following ones are failures.
+    "refused",
+    "unreachable",
+    "tls",
+    "timeout",  # Accord or the client gave up waiting.
+    "broken",  # An invalid or incomplete response.
+    "queue",
+    "unusable",  # The upstream had no usable backend.
+]
+
+
+class RequestSample(TypedDict):
+    """
+    A proxied request, which waited `seconds` for its result. The integers are checksums.
+
+    `url` covers the method, host, path and query. `page` leaves out the query's values, and `group` also the
+    path's identifiers and last segment. `is_auxiliary` means that the response or the path suggests an
+    asset, a redirect or a health endpoint.
+    """
+
+    url: int
+    page: int
+    group: int
+    client: int
+    is_auxiliary: bool
+    result: RequestResult
+    seconds: float
+
+
+class UpstreamSamples(TypedDict):
+    """The numbers of a worker's responses below 500 and of its failed requests, and a sample of each."""
+
+    upstream: str
+    response_count: int
+    failure_count: int
+    responses: list[RequestSample]
+    failures: list[RequestSample]

@@ -97,6 +97,7 @@ from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
 from lb.proxy.clients.null_client import NULL_CLIENT, BackgroundClient
 from lb.proxy.recent_requests import FAILED_STATUS
+from lb.proxy.result_sampler import has_waited_in_vain
 from lb.proxy.route_context import RouteContext, head_for_log
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.static.accel_redirect import AccelFilter
@@ -1122,6 +1123,7 @@ class Exchange(FilterExchange):
 
     def _count_if_abandoned(self, now: float) -> None:
         """Count an "abandoned" error if the client left after a long wait for the backend."""
+        self._sample_if_unanswered(now)
         waited_s = self._backend_wait_s(now)
         if waited_s > 0 and self._endpoint is not None and not self._is_set_aside:
             if waited_s > ABANDONED_S:
@@ -1145,6 +1147,10 @@ class Exchange(FilterExchange):
                 self._key = self._upstream.deploy.record(
                     self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now, is_sticky=is_sticky
                 )
+
+    def _sample_if_unanswered(self, now: float) -> None:
+        if self._counted_active and self.awaiting_response and self.request_complete:
+            self.worker.results.add_abandoned(self, self.head, now - self.started)
 
     def _wait_within_deadline_s(self, now: float) -> float:
         """Return how long a call with a deadline has waited. Unlike a long poll, it expects a response."""
@@ -1365,6 +1371,9 @@ class Exchange(FilterExchange):
             headers_s = self._attempt_started + self.first_byte_s - self.started
             if seconds - headers_s > STREAM_MIN_S and self._is_stream():
                 seconds = headers_s  # The lifetime of a WebSocket or an event stream is not latency.
+        if self._counted_active and not self.client_half_closed:
+            status = self.status if self.first_byte_s is None else self.effective_status
+            worker.results.add_finished(self, self.head, self._response_head, status, outcome)
         self._response_head = None
         route.add((self.method, self.status), seconds)
         route.bytes_in += self.bytes_in
@@ -1386,13 +1395,17 @@ class Exchange(FilterExchange):
         if monitored:
             monitor.add(self, self._attempt_started - self.started, long_lived=seconds < self.seconds)
         if failed:
-            worker.failed.append(self)
-            if self.status >= FAILED_STATUS or (outcome.startswith("backend_") and not self.is_tunnel):
-                worker.count_failure(self)
+            self._record_failed(outcome)
         if log is not None:
             log.append(self)
             if len(log.records) >= FLUSH_LINES:
                 log.flush()
+
+    def _record_failed(self, outcome: str) -> None:
+        self.worker.failed.append(self)
+        is_aborted = outcome.startswith("backend_") and not self.is_tunnel
+        if self.status >= FAILED_STATUS or is_aborted or has_waited_in_vain(self, self.head):
+            self.worker.count_failure(self)
 
     def _is_stream(self) -> bool:
         response = self._response_head

@@ -429,6 +429,8 @@ class Worker:
                 return orjson.dumps([server.config.deploy_counters(*each) for each in replaced.items()])
             case link.ClientsQuery():
                 return server.config.top_clients_json()
+            case link.SamplesQuery():
+                return orjson.dumps(server.worker.results.take())
             case link.CacheQuery(request):
                 lookup = explain_cache(server, query)
                 return orjson.dumps(

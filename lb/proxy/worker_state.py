@@ -23,6 +23,7 @@ from lb.proxy.bodies.transform_turns import TransformTurns
 from lb.proxy.own_sockets import OwnSockets
 from lb.proxy.recent_requests import RecentRequests
 from lb.proxy.request_monitor import RequestMonitor
+from lb.proxy.result_sampler import ResultSampler
 from lb.proxy.sockets.deadlines import DeadlineTimer
 from lb.proxy.sockets.host_contexts import HostCertificateSource
 from lb.proxy.sockets.read_poller import ReadPoller
@@ -66,6 +67,7 @@ class WorkerState:
         self.log: AccessLogWriter | None = None
         self.failed = RecentRequests().failed  # Replaced by the access log's list later.
         self.monitor = RequestMonitor()
+        self.results = ResultSampler()
         self.log_wants_head = False
         self.log_wants_response_head = False
         self.host_certificates = HostCertificateSource()

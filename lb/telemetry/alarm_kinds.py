@@ -25,11 +25,12 @@ class AlarmKind(NamedTuple):
             part of the subject before a slash.
         effect: What Accord does about it.
         command: The command that the operator should run next.
-        notifies: Whether it is notified by default. It must be false if a client alone can raise it.
+        notifies: Whether it is notified by default. It must be false if any client can easily raise it.
         delay_s: How long it must last before it is notified.
         topic: Alarms with the same topic and subject are one problem, which is notified once.
         is_common: The other members see the problem too, so they do not list it as this member's.
         has_status_line: `lb status` has its details in the section about the subject.
+        has_own_summary: The effect varies, so a message has the subject and the detail instead of `summary`.
     """
 
     severity: Severity
@@ -42,6 +43,7 @@ class AlarmKind(NamedTuple):
     topic: str = ""
     is_common: bool = False
     has_status_line: bool = False
+    has_own_summary: bool = False
 
 
 ALARMS: Final = {
@@ -85,7 +87,7 @@ ALARMS: Final = {
     "backend-down": AlarmKind(
         WARNING,
         "upstreams",
-        summary="Backend {subject} fails its health check or has no usable address",
+        summary="{upstream} has less capacity, because backend {subject} is down",
         effect="Accord uses the other backends, if enough of them are healthy",
         command="lb backend list {upstream}",
         is_common=True,
@@ -95,7 +97,7 @@ ALARMS: Final = {
     "backend-failing": AlarmKind(
         WARNING,
         "upstreams",
-        summary="Backend {subject} is failing",
+        summary="{upstream} has less capacity, because backend {subject} is failing",
         effect="Accord keeps trying it with some requests, to notice a recovery",
         command="lb backend list {upstream}",
         has_status_line=True,
@@ -114,7 +116,7 @@ ALARMS: Final = {
     "backend-slow": AlarmKind(
         WARNING,
         "upstreams",
-        summary="Backend {subject} is much slower than the others",
+        summary="Some requests to {upstream} are slow, because backend {subject} is slower than the others",
         effect="It stays in use, with less traffic if the balancing algorithm considers load",
         command="lb backend list {upstream}",
         has_status_line=True,
@@ -452,11 +454,23 @@ ALARMS: Final = {
     "upstream-down": AlarmKind(
         CRITICAL,
         "upstreams",
-        summary="Upstream {subject} has too few usable backends",
-        effect="In panic mode, Accord tries the unhealthy backends; otherwise, requests fail",
+        summary="Upstream {subject} fails the requests that used to work, or has too few usable backends",
+        effect="Accord uses each backend as soon as it works again",
         command="lb backend list {upstream}",
         is_common=True,
-        has_status_line=True,
+        has_own_summary=True,
+    ),
+    "upstream-overloaded": AlarmKind(
+        WARNING,
+        "upstreams",
+        summary="Upstream {subject} is slow or rejects requests, because its backends are overloaded",
+        effect=(
+            "If limits.requests_per_backend matches a backend's workers or threads, Accord rejects only the"
+            " excess; otherwise, all requests may time out"
+        ),
+        command="lb status",
+        notifies=False,
+        delay_s=TRANSITION_S,
     ),
     "workers-down": AlarmKind(
         CRITICAL,

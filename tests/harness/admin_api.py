@@ -40,7 +40,14 @@ from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus, LastCheck
 from lb.ipc.backend_endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
-from lb.ipc.worker_messages import ClientsQuery, DeploysQuery, RequestListQuery, RequestsQuery, WorkerQuery
+from lb.ipc.worker_messages import (
+    ClientsQuery,
+    DeploysQuery,
+    RequestListQuery,
+    RequestsQuery,
+    SamplesQuery,
+    WorkerQuery,
+)
 from lb.model import Health
 from lb.registry.codec import encode_command
 from lb.registry.commands import ApplyFile, Command, Reply
@@ -372,7 +379,7 @@ class FakeInstance:
         return self.heavy
 
     async def query_workers(self, query: WorkerQuery[Any]) -> list[Any]:
-        if isinstance(query, DeploysQuery):
+        if isinstance(query, DeploysQuery | SamplesQuery):
             return []
         if isinstance(query, ClientsQuery):
             return [dict(each) for each in self.clients]

@@ -25,6 +25,7 @@ lb_backend_requests_total{upstream="u",backend="b",code="2xx"} 0+50x30
 lb_backend_requests_total{upstream="u",backend="b",code="5xx"} 0+10x30
 lb_backend_errors_total{upstream="u",backend="b",kind="abandoned"} 0+10x30
 lb_alarm_start_timestamp_seconds{alarm="backend-slow",severity="warning",subject="u/b"} 5x30
+lb_alarm_start_timestamp_seconds{alarm="upstream-down",severity="critical",subject="v"} 5x30
 lb_upstream_panic{upstream="u"}                          1x30
 lb_requests_total{upstream="u",code="200"}               0+90x30
 lb_requests_total{upstream="u",code="502"}               0+10x30

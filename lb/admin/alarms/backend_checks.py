@@ -6,12 +6,14 @@ from collections.abc import Iterator, Mapping
 
 from lb.admin.alarms.active import Finding
 from lb.admin.alarms.backend_watch import Diagnosis
+from lb.admin.alarms.upstream_watch import Symptoms, describe_unusable, upstream_findings
 from lb.admin.controller_api import ControllerApi, PrimaryState
 from lb.admin.stats.backend_comparison import BackendKey
 from lb.admin.stats.backend_status import BackendStatus, StatusReader, unanswered_former_primary
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.views import upstream_entry
 from lb.config.sections.schema import Upstream
+from lb.health.ejections import CAUSES
 from lb.health.overrides import DOWN
 from lb.model import FOLLOW, STOP, Health, State
 from lb.registry.deploys import DeployStage
@@ -19,7 +21,10 @@ from lb.telemetry.alarm_kinds import PLANNED_WORK_S
 
 
 def backend_findings(
-    instance: ControllerApi, stats: TrafficStats, faults: Mapping[BackendKey, Diagnosis]
+    instance: ControllerApi,
+    stats: TrafficStats,
+    faults: Mapping[BackendKey, Diagnosis],
+    symptoms: Mapping[str, Symptoms],
 ) -> Iterator[Finding]:
     """Yield the problems of the configured upstreams. This reads the status of every backend."""
     problems = stats.problem_backends()
@@ -32,12 +37,12 @@ def backend_findings(
         starting: set[str] = set()
         if deploy and deploy.stage is DeployStage.WAITING:
             starting = {each.key for each in deploy.settings.select(backends.values())}
-        usable = total = 0
+        statuses = []
         for key, backend in backends.items():
             subject = f"{name}/{key}"
             status = reader.status(backend, problems.get((name, key), ""))
-            usable += status.usable
-            total += not status.replaced
+            if not status.replaced:
+                statuses.append(status)
             if key in forced:
                 yield Finding("backend-forced", subject, f"backend {subject} is forced {forced[key]}")
                 if forced[key] == DOWN or (name, key) not in problems:
@@ -46,24 +51,32 @@ def backend_findings(
                 alarm, detail = _classify(status, faults.get((name, key)))
                 delay_s = PLANNED_WORK_S if key in starting else 0.0
                 yield Finding(alarm, subject, f"backend {subject}: {status.reason}", detail, delay_s)
-        is_panic = (name,) in panics
-        # Upstreams with a primary, or with backends for each host name, have alarms of their own.
-        if (is_panic or not usable) and not (
-            upstream.primary or name in instance.snapshot.host_rules.divided
-        ):
-            detail = f"{usable} of {total} are usable" + (", so health is ignored" if is_panic else "")
-            yield Finding("upstream-down", name, f"upstream {name} lacks backends: {detail}", detail)
+        if _is_watched(instance, name, upstream):
+            yield from upstream_findings(
+                name, statuses, symptoms.get(name, Symptoms()), is_panic=(name,) in panics
+            )
         if expired := sum(each.suspect for each in backends.values()):
             text = f"upstream {name} still uses backends whose lease has expired: {expired}"
             yield Finding("leases-expired", name, text)
+
+
+def watched_upstreams(instance: ControllerApi) -> set[str]:
+    """Return the upstreams that can be down or overloaded as a whole."""
+    return {name for name, each in instance.config.upstream.items() if _is_watched(instance, name, each)}
+
+
+def _is_watched(instance: ControllerApi, name: str, upstream: Upstream) -> bool:
+    """Upstreams with a primary, or with backends for each host name, have alarms of their own."""
+    return not upstream.primary and name not in instance.snapshot.host_rules.divided
 
 
 def _classify(status: BackendStatus, fault: Diagnosis | None) -> Diagnosis:
     if status.usable:
         return fault or Diagnosis("backend-degraded", "")
     if status.ejected and status.health != Health.UNHEALTHY:
-        return Diagnosis("backend-failing", "Accord has ejected it")
-    return Diagnosis("backend-down", "")
+        cause = next((f", because {each}" for each in CAUSES.values() if each in status.reason), "")
+        return Diagnosis("backend-failing", f"Accord has ejected it{cause}")
+    return Diagnosis("backend-down", describe_unusable(status))
 
 
 def primary_findings(instance: ControllerApi) -> Iterator[Finding]:

@@ -11,6 +11,7 @@ from lb.admin import api_types as api
 from lb.admin.alarms.active import Finding
 from lb.admin.alarms.cluster_checks import CLUSTER
 from lb.admin.controller_api import ControllerApi, InstanceStatus
+from lb.admin.stats.failure_summary import CLIENT_LEFT
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.slowdowns import full_queues
 from lb.admin.stats.traffic_rates import STATUS_CLASSES, TrafficHistory
@@ -159,7 +160,7 @@ def _describe_4xx_spike(history: TrafficHistory, reading: MetricsSnapshot) -> st
     if before is None:
         return ""
     codes = before.deltas_since(reading, "lb_requests_total", "code")
-    errors = {code: count for (code,), count in codes.items() if code[:1] == "4"}
+    errors = {code: count for (code,), count in codes.items() if code[:1] == "4" and code != CLIENT_LEFT}
     share = sum(errors.values()) / max(1, sum(codes.values()))
     if sum(errors.values()) < ERRORS_MIN or share < ERRORS_FRACTION:
         return ""

@@ -103,6 +103,7 @@ def _event(notice: Notice) -> NotifiedEvent:
     kind = KINDS.get(alarm.name, UNKNOWN_KIND)
     subject = _without_markup(alarm.subject)
     names = {"subject": subject, "upstream": subject.partition("/")[0]}
+    summary = kind.summary.format_map(names) + (f": {alarm.detail}" if alarm.detail else "")
     return {
         "alarm": alarm.name,
         "state": notice.state,
@@ -110,7 +111,7 @@ def _event(notice: Notice) -> NotifiedEvent:
         "subject": alarm.subject,
         "since": round(alarm.since, 3),
         "instances": list(notice.instances),
-        "summary": kind.summary.format_map(names) + (f": {alarm.detail}" if alarm.detail else ""),
+        "summary": f"{subject} {alarm.detail}" if kind.has_own_summary and alarm.detail else summary,
         "effect": kind.effect,
         "command": kind.command.format_map(names),
     }

@@ -19,9 +19,10 @@ from typing import Final
 from lb.admin import api_types as api
 from lb.admin.alarms import instance_checks
 from lb.admin.alarms.active import ActiveAlarm, ActiveAlarms, Finding, update_alarms
-from lb.admin.alarms.backend_checks import backend_findings, primary_findings
+from lb.admin.alarms.backend_checks import backend_findings, primary_findings, watched_upstreams
 from lb.admin.alarms.backend_watch import BackendWatch
 from lb.admin.alarms.cluster_checks import CLUSTER, cluster_findings
+from lb.admin.alarms.upstream_watch import DOWN, UpstreamWatch
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.peers.cluster_figures import ALL_INSTANCES, ClusterFigures
 from lb.admin.stats.figures import CounterSample
@@ -30,6 +31,8 @@ from lb.admin.stats.recent_stats import RecentStats, TrafficStats
 from lb.admin.stats.slowdowns import slow_instances
 from lb.admin.stats.traffic_rates import TrafficHistory
 from lb.cluster.log.status import ClusterStatus
+from lb.ipc.worker_messages import SamplesQuery
+from lb.ipc.worker_reports import UpstreamSamples
 from lb.support.aligned_timers import aligned_delay
 from lb.support.fair_limiter import FairLimiter
 from lb.support.waiters import Waiters
@@ -67,6 +70,7 @@ class AlarmMonitor:
         self._figures = figures
         self._hosts = HostSummarizer(instance)
         self.backends = BackendWatch(instance)
+        self.upstreams = UpstreamWatch()
         self.admin_limiters: list[FairLimiter] = []
         self.latest: ActiveAlarms = {}
         self.refreshed_at = -inf
@@ -104,6 +108,10 @@ class AlarmMonitor:
             for (name, _), each in self.latest.items()
             if ALARMS[name].severity != INFO and not ALARMS[name].is_common
         }
+        # The others see the same health checks, but may get no requests.
+        for name, symptoms in self.upstreams.symptoms.items():
+            if symptoms.is_down and (alarm := self.latest.get((DOWN, name))):
+                texts[DOWN] = alarm.finding.text
         # The first refresh precedes the workers' start, so this alarm must not wait for the next one.
         if "not-ready" in texts and not self._instance.not_ready_reason():
             del texts["not-ready"]
@@ -126,10 +134,11 @@ class AlarmMonitor:
         if monotonic() - self._compared_at >= COMPARISON_S:
             self._compared_at = monotonic()
             self._of_comparison = await self._compare_instances()
+        samples = await self._instance.query_workers(SamplesQuery()) if with_counters else []
         cluster = self._instance.cluster.status()
         now = monotonic()
         if with_counters:
-            check = partial(self._check_counters, cluster, now)
+            check = partial(self._check_counters, cluster, samples, now)
             self.latest = await compute_from_counters_in_thread(check, self._instance)
         else:
             self.latest = await run_in_thread(partial(self._check_status, cluster, now))
@@ -146,19 +155,24 @@ class AlarmMonitor:
         of_backends = self._of_backends
         upstreams = self._instance.store.registry.upstreams.values()
         if sum(len(each.backends) for each in upstreams) <= FRESH_BACKENDS_MAX:
-            of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
+            of_backends = self._backend_findings(stats)
         findings = of_backends + self._counter_findings(cluster, stats) + self._status_findings(cluster)
         with self._known_lock:
             alarms = update_alarms(self._known, findings, monotonic(), wall_time())
             self._known = self._known | alarms  # Only a refresh ends alarms, because `reading` may be old.
         return [each.to_dict() for each in _first_of_each_name(alarms.values())]
 
-    def _check_counters(self, cluster: ClusterStatus, now: float, reading: MetricsSnapshot) -> ActiveAlarms:
+    def _check_counters(
+        self, cluster: ClusterStatus, samples: list[UpstreamSamples], now: float, reading: MetricsSnapshot
+    ) -> ActiveAlarms:
         cpu_before = thread_time()
         self.backends.update(CounterSample(now, reading), cluster.backend_streaks)
         self._recent.lasting_problems = self.backends.symptoms
         stats = self._recent.stats(reading)
-        self._of_backends = list(backend_findings(self._instance, stats, self.backends.faults))
+        self.upstreams.update(samples, watched_upstreams(self._instance), now)
+        self._of_backends = self._backend_findings(stats)
+        if (notify := self._instance.config.notify) and DOWN in notify.alarm_names():
+            self._of_backends = self.upstreams.postpone_backend_alarms(self._of_backends, now)
         self._of_counters = self._counter_findings(cluster, stats)
         self._counters_due_at = now + (thread_time() - cpu_before) / CPU_FRACTION_MAX
         return self._check_status(cluster, now)
@@ -170,6 +184,9 @@ class AlarmMonitor:
         with self._known_lock:
             alarms = self._known = update_alarms(self._known, findings, now, wall_time())
         return alarms
+
+    def _backend_findings(self, stats: TrafficStats) -> list[Finding]:
+        return list(backend_findings(self._instance, stats, self.backends.faults, self.upstreams.symptoms))
 
     def _counter_findings(self, cluster: ClusterStatus, stats: TrafficStats) -> list[Finding]:
         return [

@@ -24,6 +24,7 @@ from lb.admin import api_types as api
 from lb.admin.alarms.messages import TEST, build_message, rollback_notices
 from lb.admin.alarms.monitor import AlarmMonitor
 from lb.admin.alarms.outbox import Notice, Outbox, ReportedAlarm
+from lb.admin.alarms.upstream_watch import DOWN
 from lb.admin.alarms.webhook import post_message
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
@@ -179,6 +180,11 @@ class Notifier:
             log.warning(
                 "cannot load %s, so some notifications may be repeated: %s", path, error_reason(error)
             )
+        self._monitor.upstreams.announced += [
+            each.alarm.subject
+            for each in self._outbox.notices.values()
+            if each.alarm.name == DOWN and each.state == "started" and self._instance.name in each.instances
+        ]
         saved: list[Notice] = []
         while True:
             await self._polled.wait_until(lambda: list(self._outbox.notices.values()) != saved, None)

@@ -10,6 +10,7 @@ FAILURES: Final = "lb_failures_total"
 LABELS: Final = ("upstream", "backend", "method", "code", "outcome")
 KINDS_MAX: Final = 3  # Maximum number of failure kinds listed.
 BACKENDS_MAX: Final = 3  # Maximum number of backends listed per kind.
+CLIENT_LEFT: Final = "499"  # This code is only logged and counted; it is not a response.
 STALE: Final = "backend_stale"
 
 BackendKey = tuple[str, str]  # (upstream, backend key)
@@ -29,7 +30,8 @@ def format_failures(
     kinds: defaultdict[str, Counter[BackendKey]] = defaultdict(Counter)
     stale: Counter[str] = Counter()
     for (upstream, key, method, code, outcome), count in failures.items():
-        kinds[f"returned {code}" if outcome == "ok" else outcome][upstream, key] += int(count)
+        kind = "unanswered until the client left" if code == CLIENT_LEFT else outcome
+        kinds[f"returned {code}" if outcome == "ok" else kind][upstream, key] += int(count)
         if outcome == STALE:
             stale[method] += int(count)
     if not kinds:

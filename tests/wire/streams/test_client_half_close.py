@@ -77,6 +77,27 @@ def test_request_abandoned_after_a_long_wait_is_a_backend_error(
         assert errors.get(("abandoned",), 0) == counted
 
 
+@pytest.mark.parametrize(("accept", "failed"), [(b"text/html", 1), (b"text/event-stream", 0)])
+def test_request_whose_client_gives_up_has_failed(accept: bytes, failed: int) -> None:
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.sock.recv(1)
+
+    with Origin(script) as origin, Proxy([origin]) as proxy:
+        with proxy.connect() as sock:
+            sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nAccept: %b\r\n\r\n" % accept)
+            until(lambda: origin.requests, "the request")
+            sock.settimeout(1)
+            with pytest.raises(TimeoutError):
+                sock.recv(1)
+        until(lambda: proxy.running == 0, "its end")
+
+        rows = proxy.call(proxy.server.worker.results.take)
+
+        assert [each["result"] for row in rows for each in row["failures"]] == ["timeout"] * failed
+        assert proxy.reading.refresh().total("lb_failures_total", code="499") == failed
+
+
 def test_half_closed_client_gets_a_retryable_response_as_is() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()

@@ -1,0 +1,74 @@
+"""Remembers which requests to an upstream have succeeded, in a fixed amount of memory. It does no I/O."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from math import inf
+from typing import Final
+
+from lb.ipc.worker_reports import RequestSample
+
+# Each request has three keys. Assets have their own table, so that they cannot evict the pages.
+PAGE_KEYS_MAX: Final = 512
+AUXILIARY_KEYS_MAX: Final = 128
+# The usual response time starts as the mean of the first responses, and then adapts over `ADAPTATION_S`.
+FIRST_RESPONSES: Final = 10
+ADAPTATION_S: Final = 900.0
+
+
+class Successes:
+    """The successes of a URL, a page or a group of pages: the time of the last, and their usual duration."""
+
+    __slots__ = ("_client", "_count", "_other_at", "_other_client", "last_at", "usual_s")
+
+    def __init__(self, client: int, now: float) -> None:
+        self.last_at = now
+        self.usual_s = 0.0
+        self._count = 0
+        self._client = client
+        self._other_client = client
+        self._other_at = -inf
+
+    def add(self, sample: RequestSample, now: float) -> None:
+        """Record a success at the monotonic time `now`."""
+        self._count += 1
+        weight = 1 / self._count
+        if self._count > FIRST_RESPONSES:
+            weight = min(1 / FIRST_RESPONSES, (now - self.last_at) / ADAPTATION_S)
+        self.usual_s += weight * (sample["seconds"] - self.usual_s)
+        if sample["client"] != self._client:
+            self._other_client, self._other_at = self._client, self.last_at
+        self._client, self.last_at = sample["client"], now
+
+    def only_client_since(self, client: int) -> float:
+        """Return when another client last succeeded, or infinity if `client` is not one of the last two."""
+        if client == self._client:
+            return self._other_at
+        return self.last_at if client == self._other_client else inf
+
+
+class PageHistory:
+    """The `Successes` for the most recently used keys of `RequestSample`."""
+
+    def __init__(self) -> None:
+        self._pages: OrderedDict[int, Successes] = OrderedDict()
+        self._auxiliary: OrderedDict[int, Successes] = OrderedDict()
+
+    def add(self, sample: RequestSample, now: float) -> None:
+        """Record a success at the monotonic time `now`."""
+        table, limit = self._pages, PAGE_KEYS_MAX
+        if sample["is_auxiliary"]:
+            table, limit = self._auxiliary, AUXILIARY_KEYS_MAX
+        for key in (sample["url"], sample["page"], sample["group"]):
+            successes = self.get(key) or table.setdefault(key, Successes(sample["client"], now))
+            successes.add(sample, now)
+        while len(table) > limit:
+            table.popitem(last=False)
+
+    def get(self, key: int) -> Successes | None:
+        """Return the successes for a key, and mark it as recently used."""
+        for table in (self._pages, self._auxiliary):
+            if key in table:
+                table.move_to_end(key)
+                return table[key]
+        return None

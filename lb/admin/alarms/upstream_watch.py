@@ -1,0 +1,210 @@
+"""Finds the upstreams that are down or overloaded, and describes the effect and the cause. It does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from math import inf
+from typing import Final, NamedTuple
+
+from lb.admin.alarms.active import Finding
+from lb.admin.alarms.outage import DOWN_AFTER_S, RECOVERY_S, SUSPICION_S, OutageDetector
+from lb.admin.alarms.overload import OverloadDetector
+from lb.admin.alarms.page_history import PageHistory
+from lb.admin.stats.backend_status import BackendStatus
+from lb.ipc.worker_reports import UpstreamSamples
+from lb.model import Health
+from lb.telemetry.alarm_kinds import ALARMS, PLANNED_WORK_S
+
+DOWN: Final = "upstream-down"
+OVERLOADED: Final = "upstream-overloaded"
+# What one backend does, and what several do, by the result of a request or the cause in `CHECK_CAUSES`.
+PREDICATES: Final = {
+    "error": ("returns 5xx for requests that used to work", "return 5xx for requests that used to work"),
+    "refused": ("refuses connections", "refuse connections"),
+    "unreachable": ("is unreachable", "are unreachable"),
+    "tls": ("fails the TLS handshake", "fail the TLS handshake"),
+    "timeout": ("has stopped responding", "have stopped responding"),
+    "broken": ("sends incomplete or invalid responses", "send incomplete or invalid responses"),
+    "queue": ("is at its limit or unavailable", "are at their limit or unavailable"),
+    "unusable": ("is out of service", "are out of service"),
+    "overloaded": ("is overloaded", "are overloaded"),
+    "check": ("fails its health check", "fail their health check"),
+    "check-5xx": ("returns 5xx to its health check", "return 5xx to their health check"),
+    "check-4xx": ("returns 4xx to its health check", "return 4xx to their health check"),
+}
+# By the start of a failed check's reason. The reason itself can quote the backend, so it is never sent.
+CHECK_CAUSES: Final = {
+    "connection refused": "refused",
+    "no such socket": "refused",
+    "no route to host": "unreachable",
+    "network is unreachable": "unreachable",
+    "no connection within": "unreachable",
+    "no response within": "timeout",
+    "TLS handshake failed": "tls",
+    "certificate verification failed": "tls",
+    "status 5": "check-5xx",
+    "status 4": "check-4xx",
+}
+LIMIT_ADVICE: Final = (
+    "set limits.requests_per_backend to the number of requests that one backend can process concurrently"
+    " (its workers times their threads), divided by the number of instances that receive traffic"
+)
+
+
+class Symptoms(NamedTuple):
+    """
+    What an upstream's requests show. See `OutageDetector` and `OverloadDetector` for the flags.
+
+    Attributes:
+        cause: A key of `PREDICATES`, or "".
+        silent_s: For how much of the outage no backend has responded.
+        is_working: Requests for pages have just succeeded, and none has failed since.
+    """
+
+    is_down: bool = False
+    is_suspected: bool = False
+    is_working: bool = False
+    is_backlogged: bool = False
+    is_rejecting: bool = False
+    cause: str = ""
+    silent_s: float = 0.0
+
+
+class _Detectors:
+    def __init__(self) -> None:
+        history = PageHistory()
+        self.outage = OutageDetector(history)
+        self.overload = OverloadDetector(history)
+
+    def update(self, rows: Sequence[UpstreamSamples], now: float) -> Symptoms:
+        outage, overload = self.outage, self.overload
+        outage.update(rows, now)
+        overload.update(rows, now)
+        since = outage.down_since
+        is_suspected = outage.is_suspected(now)
+        return Symptoms(
+            is_down=since is not None,
+            is_suspected=is_suspected,
+            is_working=now - outage.worked_at < RECOVERY_S and not is_suspected,
+            is_backlogged=overload.is_backlogged,
+            is_rejecting=overload.is_rejecting,
+            cause="overloaded" if overload.is_backlogged else outage.cause or "",
+            silent_s=0.0 if since is None else now - max(since, outage.responded_at),
+        )
+
+
+class UpstreamWatch:
+    """
+    Keeps the detectors of the upstreams that have had requests. Every `now` is monotonic time.
+
+    Attributes:
+        symptoms: By upstream. `update` may run in a thread, and replaces it.
+        announced: The upstreams whose outage a previous controller has announced, for the next `update`.
+    """
+
+    def __init__(self) -> None:
+        self.symptoms: Mapping[str, Symptoms] = {}
+        self.announced: list[str] = []
+        self._detectors: defaultdict[str, _Detectors] = defaultdict(_Detectors)
+        self._in_outage_at: dict[str, float] = {}  # By backend with an alarm.
+
+    def update(self, rows: Iterable[UpstreamSamples], upstreams: Container[str], now: float) -> None:
+        """Add the workers' samples, and forget all but these `upstreams`."""
+        while self.announced:
+            self._detectors[self.announced.pop()].outage.resume_outage(now)
+        by_upstream: dict[str, list[UpstreamSamples]] = {name: [] for name in self._detectors}
+        for row in rows:
+            by_upstream.setdefault(row["upstream"], []).append(row)
+        symptoms = {}
+        for name, samples in by_upstream.items():
+            if name in upstreams:
+                symptoms[name] = self._detectors[name].update(samples, now)
+            else:
+                self._detectors.pop(name, None)
+        self.symptoms = symptoms
+
+    def postpone_backend_alarms(self, findings: Sequence[Finding], now: float) -> list[Finding]:
+        """
+        Return `findings`, but keep those about an outage's backends from being notified.
+
+        A warning about one backend would suggest that the others work. After the outage, the backends get
+        time to pass their health check, and more time to return from an ejection.
+        """
+        down = {each.subject for each in findings if each.name == DOWN}
+        before, self._in_outage_at = self._in_outage_at, {}
+        result = []
+        for each in findings:
+            is_postponed = False
+            if ALARMS[each.name].topic == "backend":
+                upstream = each.subject.partition("/")[0]
+                at = now if upstream in down else before.get(each.subject, -inf)
+                self._in_outage_at[each.subject] = at
+                grace_s = SUSPICION_S if each.name == "backend-down" else PLANNED_WORK_S
+                is_postponed = now - at < grace_s or self.symptoms.get(upstream, Symptoms()).is_suspected
+            result.append(each._replace(delay_s=inf) if is_postponed else each)
+        return result
+
+
+def upstream_findings(
+    name: str, backends: Sequence[BackendStatus], symptoms: Symptoms, *, is_panic: bool
+) -> Iterator[Finding]:
+    """Yield the problems of an upstream as a whole. Requests and health checks raise the same alarm."""
+    if detail := _describe_outage(backends, symptoms, is_panic=is_panic):
+        yield Finding(DOWN, name, f"{name} {detail}", detail)
+    if symptoms.is_backlogged:
+        effect = "most requests take several times as long as usual, or time out"
+        text = f"{effect}; unless a dependency such as the database is slow, add backends, and {LIMIT_ADVICE}"
+        yield Finding(OVERLOADED, name, f"the backends of {name} are overloaded: {text}", effect)
+    elif symptoms.is_rejecting:
+        effect = "many requests get 503 from the queue"
+        text = f"{effect}; add backends or, if they have spare capacity, {LIMIT_ADVICE}"
+        yield Finding(OVERLOADED, name, f"the backends of {name} are overloaded: {text}", effect)
+
+
+def describe_unusable(backend: BackendStatus) -> str:
+    """Return a fixed phrase for the reason that an active backend is unusable."""
+    cause = _check_cause(backend)
+    return f"it {PREDICATES[cause][0]}" if cause else "it has no usable address"
+
+
+def _describe_outage(backends: Sequence[BackendStatus], symptoms: Symptoms, *, is_panic: bool) -> str:
+    """Return what follows the upstream's name in the message, or "" if there is no outage."""
+    if not backends:
+        return "is down: it has no backends"
+    usable = sum(each.usable for each in backends)
+    if symptoms.is_down and usable:
+        in_service = sum(each.usable or each.ejected or bool(_check_cause(each)) for each in backends)
+        return f"is down: {_describe_failures(in_service, symptoms)}"
+    if usable:
+        return f"is at risk: it can use only {usable} of its {len(backends)} backends" if is_panic else ""
+    causes = [cause for each in backends if (cause := _check_cause(each))]
+    if not causes:
+        return f"is down: {_all_backends(len(backends), 'unusable')}"
+    cause = causes[0] if len(set(causes)) == 1 else "check"
+    if is_panic and symptoms.is_working and not symptoms.is_down and cause.startswith("check"):
+        return f"is at risk: {_all_backends(len(causes), cause)}, although requests still succeed"
+    return f"is down: {_all_backends(len(causes), cause)}"
+
+
+def _describe_failures(backend_count: int, symptoms: Symptoms) -> str:
+    if symptoms.cause == "timeout":
+        if symptoms.silent_s >= DOWN_AFTER_S:
+            return f"no backend has responded for {symptoms.silent_s:.0f} s"
+        return "requests that used to work get no response from its backends"
+    if not symptoms.cause:
+        return "no request has succeeded since Accord restarted"
+    text = _all_backends(backend_count, symptoms.cause)
+    return f"{text}; {LIMIT_ADVICE}" if symptoms.is_backlogged else text
+
+
+def _check_cause(backend: BackendStatus) -> str:
+    if backend.health != Health.UNHEALTHY:
+        return ""
+    reason = backend.last_check["reason"] if backend.last_check else ""
+    return next((cause for start, cause in CHECK_CAUSES.items() if reason.startswith(start)), "check")
+
+
+def _all_backends(count: int, cause: str) -> str:
+    subject = {1: "its only backend", 2: "both backends"}.get(count, f"all {count:,} backends")
+    return f"{subject} {PREDICATES[cause][count != 1]}"

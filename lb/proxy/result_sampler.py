@@ -1,0 +1,173 @@
+"""
+Samples the results of proxied requests, from which the controller detects outages and overload.
+
+The controller takes the samples every few seconds. Only an upstream's first requests in each such period are
+examined, and the others are merely counted. Failures have their own sample, so that a flood of either kind
+cannot hide the other. URLs and client addresses leave the worker only as checksums.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from zlib import crc32
+
+from lb.balance.retry import Failure
+from lb.http.long_lived import is_long_poll, is_streaming
+from lb.http.message import RequestHead, ResponseHead, header_values
+from lb.http1.client_timeout import client_timeout
+from lb.ipc.worker_reports import RequestResult, RequestSample, UpstreamSamples
+from lb.proxy.sockets.deadlines import NEVER
+from lb.telemetry.request_record import Record
+from lb.telemetry.slow_paths import PATH_BYTES_MAX, path_pattern
+
+# The size of each sample. With many busy upstreams, it shrinks to a share of `SHARED_SAMPLES`.
+SAMPLES_MAX: Final = 32
+SAMPLES_MIN: Final = 2
+SHARED_SAMPLES: Final = 256
+CLIENT_FAILURES_MAX: Final = 8  # One client must not fill the sample of failures.
+GAVE_UP_S: Final = 0.9  # A client that leaves sooner has probably changed its mind.
+
+_FAILURES: Final[dict[str, RequestResult]] = {  # By outcome.
+    Failure.REFUSED.value: "refused",
+    Failure.CONNECT_TIMEOUT.value: "unreachable",
+    Failure.TLS.value: "tls",
+    Failure.TIMEOUT.value: "timeout",
+    Failure.DEADLINE.value: "timeout",
+    Failure.RESET.value: "broken",
+    Failure.CLOSED.value: "broken",
+    Failure.STREAM.value: "broken",
+    Failure.UNPROCESSED.value: "broken",
+    Failure.BAD_RESPONSE.value: "broken",
+    Failure.LIMITED.value: "queue",
+    "queue_timeout": "queue",
+    "no_backend": "unusable",
+}
+# Assets and health endpoints, which usually keep working while the application behind them is down.
+_AUXILIARY_PATH: Final = re.compile(
+    rb"\.(?:css|m?js|map|wasm|png|jpe?g|gif|svg|webp|avif|ico|woff2?|ttf|mp[34]|webm|pdf|txt|webmanifest)\Z"
+    rb"|/(?:static|assets?)/|/(?:health(?:z|check)?|livez?|readyz?|ping|up|metrics)/?\Z",
+    re.IGNORECASE,
+)
+_ASSET_TYPE: Final = re.compile(rb"(?:image|font|audio|video)/|text/css|\w+/javascript", re.IGNORECASE)
+_PARAMETER_NAME: Final = re.compile(rb"&([^&=]*)=")
+
+
+class _Period:
+    """An upstream's requests since the controller last took the samples. See `UpstreamSamples`."""
+
+    def __init__(self) -> None:
+        self.response_count = 0
+        self.failure_count = 0
+        self.responses: list[RequestSample] = []
+        self.failures: list[RequestSample] = []
+        self.failures_by_client: dict[str, int] = {}
+
+
+class ResultSampler:
+    """A worker's samples for all upstreams."""
+
+    def __init__(self) -> None:
+        self._periods: dict[str, _Period] = {}
+        self._size = SAMPLES_MAX
+
+    def add_finished(
+        self, record: Record, head: RequestHead, response: ResponseHead | None, status: int, outcome: str
+    ) -> None:
+        """
+        Add a request that needed a backend.
+
+        Args:
+            response: The backend's response headers, or None for a tunnel and if there was no response.
+            status: The backend's status or its gRPC equivalent, or else the status that the client got.
+            outcome: The outcome for the access log.
+        """
+        if status >= 500 or record.cache == "stale":  # Here, a stale response has replaced an error.
+            if failure := "error" if outcome == "ok" else _FAILURES.get(outcome):
+                self._add_failure(record, head, failure, record.seconds)
+        elif outcome == "ok" or status == 101 or (response is not None and is_streaming(head, response)):
+            period = self._periods.get(record.upstream_name) or self._start_period(record.upstream_name)
+            period.response_count += 1
+            if period.response_count <= self._size:
+                result = _classify_response(head, response, status)
+                period.responses.append(_sample(record, head, result, record.first_byte_s or 0.0))
+        elif outcome.startswith("backend_"):  # The response body stalled or broke off.
+            self._add_failure(record, head, _FAILURES.get(outcome, "broken"), record.seconds)
+
+    def add_abandoned(self, record: Record, head: RequestHead, waited_s: float) -> None:
+        """Add a complete request whose client has left before the response."""
+        if waited_s >= GAVE_UP_S and _expects_prompt_response(head):
+            self._add_failure(record, head, "timeout", waited_s)
+
+    def take(self) -> list[UpstreamSamples]:
+        """Return the samples, and start a new period."""
+        periods, self._periods = self._periods, {}
+        self._size = max(SAMPLES_MIN, min(SAMPLES_MAX, SHARED_SAMPLES // max(1, len(periods))))
+        return [
+            UpstreamSamples(
+                upstream=name,
+                response_count=each.response_count,
+                failure_count=each.failure_count,
+                responses=each.responses,
+                failures=each.failures,
+            )
+            for name, each in periods.items()
+        ]
+
+    def _start_period(self, upstream: str) -> _Period:
+        period = self._periods[upstream] = _Period()
+        return period
+
+    def _add_failure(self, record: Record, head: RequestHead, result: RequestResult, seconds: float) -> None:
+        period = self._periods.get(record.upstream_name) or self._start_period(record.upstream_name)
+        period.failure_count += 1
+        earlier = period.failures_by_client.get(record.client_address, 0)
+        if len(period.failures) < self._size and earlier < CLIENT_FAILURES_MAX:
+            period.failures_by_client[record.client_address] = earlier + 1
+            period.failures.append(_sample(record, head, result, seconds))
+
+
+def has_waited_in_vain(record: Record, head: RequestHead) -> bool:
+    """Return whether the client of a finished request sent all of it, and gave up waiting for a backend."""
+    if (
+        record.status != 499
+        or not record.tries
+        or head.fields.chunked
+        or record.bytes_in < head.fields.length
+    ):
+        return False
+    return record.seconds >= GAVE_UP_S and _expects_prompt_response(head)
+
+
+def _expects_prompt_response(head: RequestHead) -> bool:
+    """Return whether it is a failure if the client gives up waiting, as it is not for a long poll."""
+    return not is_long_poll(head) or client_timeout(head.fields.forwarded) != NEVER
+
+
+def _classify_response(head: RequestHead, response: ResponseHead | None, status: int) -> RequestResult:
+    if status >= 400:
+        return "rejected"
+    if response is None or head.method == b"OPTIONS" or (status >= 300 and status != 304):
+        return "auxiliary"
+    types = header_values(response.fields.forwarded, b"content-type")
+    return "auxiliary" if types and _ASSET_TYPE.match(types[0]) else "ok"
+
+
+def _sample(record: Record, head: RequestHead, result: RequestResult, seconds: float) -> RequestSample:
+    path, _, query = head.target.partition(b"?")
+    origin = crc32(head.method + b" " + record.host)
+    names = b"&".join(_PARAMETER_NAME.findall(b"&" + query[:PATH_BYTES_MAX]))
+    pattern = path_pattern(path)
+    # Scanners invent top-level paths, so those do not form a group.
+    directory = pattern.rstrip("/").rpartition("/")[0]
+    group = f"{directory}/*" if directory else pattern
+    has_auxiliary_path = _AUXILIARY_PATH.search(path[-PATH_BYTES_MAX:]) is not None
+    return RequestSample(
+        url=crc32(b" url " + head.target, origin),
+        page=crc32(b" page " + path + b"?" + names, origin),
+        group=crc32((b" assets " if has_auxiliary_path else b" pages ") + group.encode(), origin),
+        client=crc32(record.client_address.encode()),
+        is_auxiliary=result == "auxiliary" or has_auxiliary_path,
+        result=result,
+        seconds=seconds,
+    )

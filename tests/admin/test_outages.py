@@ -1,0 +1,236 @@
+"""Which traffic counts as an outage or an overload, and how it is described, on a simulated clock."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from itertools import groupby
+from math import inf
+
+import pytest
+
+from admin.simulated_site import (
+    ABANDONED,
+    ERROR,
+    MISSING,
+    OK,
+    REFUSED,
+    TIMED_OUT,
+    HealthySite,
+    Request,
+    Result,
+    simulate,
+    steady,
+)
+from lb.admin.alarms.active import Finding
+from lb.admin.alarms.upstream_watch import Symptoms, UpstreamWatch, upstream_findings
+from lb.admin.stats.backend_status import BackendStatus
+
+PAGES = ("/", "/cart", "/about")
+DELIVERY_S = 10  # From the alarm to the message.
+USABLE = BackendStatus(True, "", "unchecked", False, None, 0, 0, None, 0.0)
+AUDIENCES: dict[str, Callable[[int], tuple[str, str]]] = {
+    "visitors": lambda n: (f"visitor {n}", PAGES[n % 3]),
+    "readers of new articles": lambda n: (f"visitor {n}", f"/blog/title-{n}/"),
+    "one service": lambda n: ("service", "/rpc"),
+    "one service with identifiers": lambda n: ("service", f"/orders/{n}/items"),
+    "one service with queries": lambda n: ("service", f"/lookup?key={n}"),
+    "two services": lambda n: (f"service {n % 2}", "/rpc"),
+}
+
+
+def visits(
+    start: float, end: float, rate: float, result: Result = OK, audience: str = "visitors"
+) -> list[Request]:
+    return steady(start, end, rate, lambda n: (*AUDIENCES[audience](n), result))
+
+
+def changes(timeline: dict[float, Symptoms]) -> list[float]:
+    """Return the times at which outages start and end."""
+    states = {-inf: False} | {at: each.is_down for at, each in timeline.items()}
+    return [next(times) for _, times in groupby(states, states.get)][1:]
+
+
+@pytest.mark.parametrize("audience", AUDIENCES)
+@pytest.mark.parametrize("fault", [ERROR, REFUSED, TIMED_OUT, ABANDONED], ids=lambda each: str(each.status))
+@pytest.mark.parametrize(("rate", "promised_s"), [(5, 90), (0.1, 180), (0.1 / 3, 180)])
+def test_outage_is_one_alarm_in_time(audience: str, fault: Result, rate: float, promised_s: int) -> None:
+    phases = ((0, 91, OK), (91, 271, fault), (271, 400, OK))
+    timeline = simulate(
+        each for start, end, result in phases for each in visits(start, end, rate, result, audience)
+    )
+
+    started, ended = changes(timeline)
+
+    assert 91 + 30 <= started <= 91 + promised_s - DELIVERY_S
+    assert 271 < ended <= 271 + 15 + 3 / rate
+    assert not any(each.is_backlogged for each in timeline.values())
+
+
+@pytest.mark.parametrize("rate", [5, 0.1])
+@pytest.mark.parametrize("fault", [ERROR, TIMED_OUT])
+@pytest.mark.parametrize(
+    ("target", "result"),
+    [
+        ("/{}.png", OK),
+        ("/healthz", OK),
+        ("/login", OK),
+        ("/old/{}", Result(301)),
+        ("/", MISSING),
+        ("/x{}", ERROR),
+    ],
+)
+def test_other_traffic_does_not_hide_an_outage(
+    rate: float, fault: Result, target: str, result: Result
+) -> None:
+    other = steady(0, 200, 4 * rate, lambda n: ("other", target.format(n), result))
+
+    [started] = changes(simulate(visits(0, 30, rate) + visits(30, 200, rate, fault) + other, workers=1))
+
+    assert started <= 30 + (90 if rate == 5 else 180) - DELIVERY_S
+
+
+@pytest.mark.parametrize("clients", [1, 9])
+@pytest.mark.parametrize(
+    "target", ["/report", "/report/{}", "/item/13", "/item/13?try={}", "/?crash={}", "/?q=bad"]
+)
+def test_page_that_has_always_failed_is_no_outage_of_an_idle_site(clients: int, target: str) -> None:
+    before = [Request(0, "0", each) for each in ("/", "/item/12", "/?q=good")]
+    repeats = steady(10, 900, 0.5, lambda n: (str(n % clients), target.format(n), ERROR))
+
+    assert changes(simulate(before + repeats)) == []
+
+
+@pytest.mark.parametrize("others_rate", [2, 0.1, 1 / 90])
+@pytest.mark.parametrize("fault", [ERROR, ABANDONED])
+def test_failures_of_one_client_are_no_outage(others_rate: float, fault: Result) -> None:
+    unlucky = steady(300, 900, 2, lambda n: ("unlucky", PAGES[n % 3], OK if n < 700 else fault))
+
+    assert changes(simulate(visits(0, 900, others_rate) + unlucky)) == []
+
+
+def test_one_page_that_breaks_is_no_outage() -> None:
+    checkout = steady(0, 300, 5, lambda n: (str(n), "/checkout", OK if n < 100 else ERROR))
+
+    assert changes(simulate(visits(0, 300, 0.5) + checkout)) == []
+
+
+def test_stray_errors_are_no_outage_although_they_dominate_the_samples() -> None:
+    def make(n: int) -> tuple[str, str, Result]:
+        return (str(n), "/logo.png", OK) if n % 23 else (str(n), f"/page{n % 151}", OK if n % 7 else ERROR)
+
+    known = steady(0, 20, 10, lambda n: (str(n), f"/page{n % 151}", OK))
+
+    assert changes(simulate(known + steady(20, 70, 400, make), workers=1)) == []
+
+
+def test_restart_after_a_stray_error_is_no_outage() -> None:
+    service = steady(0, 200, 5, lambda n: ("service", "/rpc", REFUSED if 500 < n < 600 else OK))
+    stray = [Request(0, "service", "/rare"), Request(20, "service", "/rare", ERROR)]
+
+    assert changes(simulate(service + stray)) == []
+
+
+@pytest.mark.parametrize(("fault", "is_reported"), [(REFUSED, True), (ERROR, False)])
+def test_site_that_has_never_worked(fault: Result, is_reported: bool) -> None:
+    assert bool(changes(simulate(visits(0, 100, 1, fault)))) is is_reported
+
+
+def test_announced_outage_outlasts_a_restart_of_accord() -> None:
+    watch = UpstreamWatch()
+    watch.announced.append("shop")
+
+    assert changes(simulate(visits(0, 300, 1, ERROR) + visits(300, 400, 1), watch=watch)) == [2, 312]
+
+
+def test_invented_urls_take_a_fixed_amount_of_memory() -> None:
+    watch = UpstreamWatch()
+    invented = steady(
+        0, 100, 80, lambda n: (str(n), f"/d{n // 4}/p{n}{'.js' * (n % 2)}", OK if n % 3 else ERROR)
+    )
+
+    simulate(invented, watch=watch)
+
+    assert len(pickle.dumps(watch)) < 70_000
+
+
+@pytest.mark.parametrize("healthy_s", [0, 60])
+@pytest.mark.parametrize("load", [1.2, 1.5, 2.0])
+def test_collapse_under_load_names_the_limit(healthy_s: int, load: float) -> None:
+    requests = []
+    for each in visits(0, healthy_s + 70, 30):
+        wait_s = 0.2 + (load - 1) * max(0, each.at - healthy_s)
+        result = Result(seconds=wait_s) if wait_s < 3 else ABANDONED._replace(seconds=3)
+        requests.append(each._replace(result=result))
+
+    symptoms = simulate(requests)[healthy_s + 70]
+    down, overloaded = upstream_findings("shop", [USABLE] * 3, symptoms, is_panic=False)
+
+    assert down.detail.startswith("is down: all 3 backends are overloaded; set limits.requests_per_backend")
+    assert (overloaded.name, "workers times" in overloaded.text) == ("upstream-overloaded", True)
+
+
+def test_overload_within_the_limit_is_no_outage_and_ends() -> None:
+    timeline = simulate(visits(0, 120, 20) + visits(0, 60, 10, Result(503, "queue_timeout", 1)))
+
+    assert (changes(timeline), timeline[60].is_rejecting, timeline[120].is_rejecting) == ([], True, False)
+
+
+def unhealthy(reason: str) -> BackendStatus:
+    check = {"ok": False, "reason": reason}
+    return USABLE._replace(usable=False, health="unhealthy", last_check=check)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("backends", "symptoms", "expected"),
+    [
+        ([unhealthy("connection refused")] * 3, Symptoms(), "down: all 3 backends refuse connections"),
+        ([unhealthy("PRIVATE")], Symptoms(), "down: its only backend fails its health check"),
+        (
+            [unhealthy("status 404, expected 200")] * 2,
+            Symptoms(is_working=True),
+            "at risk: both backends return 4xx to their health check, although requests still succeed",
+        ),
+        ([USABLE, *[unhealthy("")] * 3], Symptoms(), "at risk: it can use only 1 of its 4 backends"),
+        (
+            [USABLE, USABLE._replace(usable=False, ejected=True), USABLE._replace(usable=False)],
+            Symptoms(is_down=True, cause="refused"),
+            "down: both backends refuse connections",
+        ),
+        (
+            [USABLE],
+            Symptoms(is_down=True, cause="timeout", silent_s=100),
+            "down: no backend has responded for 100 s",
+        ),
+        ([], Symptoms(), "down: it has no backends"),
+    ],
+)
+def test_effect_precedes_the_cause(backends: list[BackendStatus], symptoms: Symptoms, expected: str) -> None:
+    [finding] = upstream_findings("shop", backends, symptoms, is_panic=True)
+
+    assert finding.text == f"shop is {expected}"
+
+
+def test_backend_is_notified_only_if_it_outlasts_the_outage() -> None:
+    watch = UpstreamWatch()
+    own, later, other = (Finding("backend-down", each, "") for each in ("shop/a", "shop/b", "blog/a"))
+    outage = Finding("upstream-down", "shop", "")
+
+    def delays(now: float, *findings: Finding) -> list[float]:
+        return [each.delay_s for each in watch.postpone_backend_alarms(findings, now)]
+
+    assert delays(0, own, other, outage) == [inf, 0, 0]
+    assert delays(30, own, later) == [inf, 0]
+    assert delays(61, own) == [0]
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [*range(4), *(pytest.param(each, marks=pytest.mark.long("simulates a day")) for each in range(4, 200))],
+)
+def test_healthy_site_raises_no_alarm_in_a_day(seed: int) -> None:
+    site = HealthySite(seed)
+
+    timeline = simulate(site.day(), site.workers)
+
+    assert [at for at, each in timeline.items() if each.is_down or each.is_backlogged] == []
