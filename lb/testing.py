@@ -281,6 +281,8 @@ async def _run_hooks(
     sent = None
     endpoint = ""
     if local_reply is None:
+        for hook in req.admission_hooks:
+            hook()
         sent = _build_sent_request(req, _apply_transforms(req.transforms, body))
         usable = [each for each in source.backends if not {each, _backend_key(each)} & req.forbidden]
         preferred = [each for each in usable if req.preferred in (each, _backend_key(each))]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from typing import Any, Final, Literal
 
 from lb.http.header_lists import remove_cookies
@@ -26,6 +27,7 @@ LOG_INTERVAL_S: Final = 10.0  # Minimum interval between logged failures.
 class MirrorStage(Enum):
     """The state of a mirrored request."""
 
+    WAITING = auto()  # A later plugin may still refuse the request, so the copy has no slot yet.
     COLLECTING = auto()
     SENT = auto()
     DROPPED = auto()
@@ -40,7 +42,7 @@ class MirroredRequest:
     url: str
     headers: list[tuple[str, str]]
     body: bytearray = field(default_factory=bytearray)
-    stage: MirrorStage = MirrorStage.COLLECTING
+    stage: MirrorStage = MirrorStage.WAITING
 
 
 class Mirror(Plugin["Mirror.Config"]):
@@ -102,7 +104,7 @@ class Mirror(Plugin["Mirror.Config"]):
         self._http.close()
 
     def on_request(self, req: Request) -> None:
-        """Copy the request head. Send it now, or after the body has been collected."""
+        """Copy the request headers, and hold the copy until all plugins have admitted the request."""
         config = self.config
         if config.sample < 1.0 and self.ctx.rng.random() >= config.sample:
             return
@@ -111,14 +113,20 @@ class Mirror(Plugin["Mirror.Config"]):
         if (req.content_length or 0) > config.body_max:
             self._too_large()
             return
-        if not self._slots.take(req.client):
-            self._dropped()
-            return
         copy = MirroredRequest(req.client, req.method, self._base + req.target, self._build_headers(req))
         if req.has_body:
             req.state[self._state] = copy
             req.watch_body(BodyCollector(self, copy))
-        else:
+        req.admission_hooks += (partial(self._on_admitted, copy, has_body=req.has_body),)
+        req.touched = True
+
+    def _on_admitted(self, copy: MirroredRequest, *, has_body: bool) -> None:
+        if not self._slots.take(copy.client):
+            copy.stage = MirrorStage.DROPPED
+            self._dropped()
+            return
+        copy.stage = MirrorStage.COLLECTING
+        if not has_body:
             self.send_in_background(copy)
 
     def on_finish(self, req: Request, result: Result) -> None:

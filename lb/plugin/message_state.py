@@ -68,6 +68,8 @@ class RequestState:
     upgrade_lines: bytes = b""  # Headers for a 101 response, which skips `on_response`. Each follows a CRLF.
     # Built-in plugins' functions that get the request and its 101 response, and may change the headers.
     upgrade_hooks: tuple[Callable[[Any, Any], None], ...] = ()
+    # Built-in plugins' functions to call once all plugins have admitted the request. Set `touched` too.
+    admission_hooks: tuple[Callable[[], None], ...] = ()
     new_target: bytes | None = None
     new_host: bytes | None = None
     preferred: str = ""

@@ -231,6 +231,10 @@ class PluginHooks(HookFilter):
 
     def _handle_request_outcome(self, outcome: HookResult) -> None:
         if outcome is None:
+            _, fallback = self._dispatch_args
+            if fallback is None or fallback.status < 400:
+                for hook in self._state.admission_hooks:
+                    hook()
             self._forward_request()
         elif isinstance(outcome, Reply):
             self.plugin = self._chain.plugins[self._req.request_index].name

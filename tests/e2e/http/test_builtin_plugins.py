@@ -20,7 +20,7 @@ from email.message import Message
 import bcrypt
 import pytest
 
-from e2e.conftest import Make, config_of
+from e2e.conftest import Make, Shared, config_of
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, until
 
 pytestmark = pytest.mark.core
@@ -129,6 +129,39 @@ def sent_raw(port: int, raw_bytes: bytes) -> bytes:
         while piece := sock.recv(65536):
             got += piece
     return got
+
+
+def test_a_refused_request_is_not_mirrored(shared: Shared) -> None:
+    with (
+        recording(Recorder(status=403)) as auth_server,
+        recording(Recorder()) as shadow,
+        recording(Recorder()) as app,
+    ):
+        made = shared(f"""
+            [listener.web]
+            address = "127.0.0.1:{{port}}"
+            plugins = {{ use = "mirror", url = "http://{shadow.address}" }}
+            [site.shop]
+            host = "*"
+            tls = false
+            backends = "{app.address}"
+            deny = "/denied/"
+            [site.shop.route.office]
+            path = "/office/"
+            plugins = {{ use = "ip_filter", allow = "192.0.2.0/24" }}
+            [site.shop.route.login]
+            path = "/login/"
+            plugins = {{ use = "forward_auth", url = "http://{auth_server.address}/" }}
+        """)
+        for path in ("/denied/", "/office/", "/login/"):
+            assert made.ask(path).status == 403
+            assert made.ask(path, "POST", body={"a": 1}).status == 403
+        auth_server.status = 200
+        assert made.ask("/login/get").status == 200
+        assert made.ask("/login/post", "POST", body={"a": 1}).status == 200
+        until(lambda: len(shadow.asked) >= 2, "the copies of the admitted requests")
+
+        assert {each.path: each.body for each in shadow.asked} == {each.path: each.body for each in app.asked}
 
 
 def test_forward_auth_mirroring_and_compression_combine(daemon: Make) -> None:
