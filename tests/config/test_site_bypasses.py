@@ -343,3 +343,40 @@ def test_a_route_inherits_nothing_from_a_route_with_a_shorter_path(workdir: Conf
     route = workdir.load(text).config.route["shop.upload"]
 
     assert (route.upstream, route.body_max, len(route.plugins)) == ("shop", None, 0)
+
+
+NESTED = SHOP + f'route.admin = {{ path = "~/admin/", plugins = {OFFICE} }}\n[site.shop.route.api]\n'
+FLAT = 'listener.web.address = ":80"\nupstream.app = {}\n'
+FLAT_PAIR = f"""{FLAT}route.admin = {{ path = "~/admin/", upstream = "app", plugins = {OFFICE} }}
+[route.api]
+upstream = "app"
+"""
+
+
+@pytest.mark.parametrize("start", [NESTED, FLAT_PAIR], ids=["site", "flat"])
+@pytest.mark.parametrize(
+    "settings", ['deny = "203.0.113.7"', 'allow = "0.0.0.0/1"', 'allow = "10.0.0.0/8", on_error = "open"']
+)
+def test_a_plugin_repeats_a_check_only_with_the_same_settings(
+    workdir: ConfigDir, start: str, settings: str
+) -> None:
+    route = f'{start}path = "/api/"\n'
+    weaker = f'{{ use = "ip_filter", {settings} }}'
+    same = '{ allow = ["10.0.0.0/8"], use = "ip_filter" }'
+
+    [error] = workdir.errors(f"{route}plugins = {weaker}")
+
+    assert "without its ip_filter plugin" in error.message
+    assert "has other settings" in error.hint
+    workdir.load(f'{route}plugins = {weaker}\nskip = "ip_filter"')
+    workdir.load(f"{route}plugins = [{weaker}, {same}]")
+
+
+def test_many_flat_routes_can_each_have_their_own_settings(workdir: ConfigDir) -> None:
+    routes = [
+        f'route.r{n} = {{ path = "/customers/{n}/", upstream = "app",'
+        f' plugins = {{ use = "ip_filter", allow = "2001:db8::{n}" }} }}'
+        for n in range(500)
+    ]
+
+    assert not workdir.load(FLAT + "\n".join(routes)).warnings

@@ -8,6 +8,7 @@ from itertools import product
 from typing import Final
 
 from lb import model
+from lb.config.checks.route_overlap import check_key
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.config.values.section import cached_per_section
@@ -103,11 +104,12 @@ def find_method_overrides(config: Config) -> Iterator[str]:
 
 
 def _lacks_protection_of(route: Route, other: Route) -> bool:
-    """Whether `other` leads to the backends that `route` protects, without its kinds of access control."""
+    """Whether `other` leads to the backends that `route` protects, without its access control."""
     if route.responds_with_error():
         return bool(other.upstream_names())
     shares_backends = not set(route.upstream_names()).isdisjoint(other.upstream_names())
-    return shares_backends and not _auth_kinds(route.plugins) <= _auth_kinds(other.plugins)
+    required = {check_key(each) for each in route.plugins if each.use in AUTH_PLUGINS}
+    return shares_backends and not required <= {check_key(each) for each in other.plugins}
 
 
 def _routes_for_post(config: Config, router: Router, route: Route) -> Iterator[Route]:

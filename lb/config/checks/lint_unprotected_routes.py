@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from itertools import product
 from typing import Final
 
 from lb.config.checks.ineffective import IneffectiveSetting
@@ -12,14 +13,17 @@ from lb.config.checks.route_overlap import (
     access_checks,
     access_control,
     as_model,
+    check_key,
     describe_protection,
+    lost_check_hint,
     path_takes_requests_from,
     paths_overlap,
     redirects_everything,
 )
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_types import quote_value
-from lb.http.routes.route_patterns import host_matches
+from lb.http.routes.pattern_prefixes import common_start
+from lb.http.routes.route_patterns import host_matches, normalise_path_pattern, parent_paths
 
 COMPARISONS_MAX: Final = 200_000  # Pairs of routes, so that thousands on one host still load quickly.
 
@@ -58,8 +62,8 @@ def _lost_checks(guard_name: str, guard: Route, name: str, route: Route) -> Iter
     """Yield an error for each check of `guard` that `route` neither repeats nor skips."""
     problem = f"this route takes requests from route.{guard_name}, without"
     for entry in access_control(guard.plugins):
-        if entry.use not in access_checks(route) and {entry.id, entry.use}.isdisjoint(route.skip):
-            hint = f"repeat the plugin here, or confirm it with skip = {quote_value(entry.id or entry.use)}"
+        if check_key(entry) not in access_checks(route) and {entry.id, entry.use}.isdisjoint(route.skip):
+            hint = lost_check_hint(entry, route.plugins)
             yield IneffectiveSetting(("route", name), f"{problem} its {entry.use} plugin", hint)
     if guard.client_auth == "require" and route.client_auth != "require" and "client_auth" not in route.skip:
         hint = 'add client_auth = "require", or confirm it with skip = "client_auth"'
@@ -144,11 +148,14 @@ def find_unprotected_routes(routes: Mapping[str, Route]) -> Iterator[str]:
 
 def _pairs(routes: Mapping[str, Route], guards: list[str]) -> Iterator[tuple[str, str]]:
     """Yield each guard with each route that may avoid it, and finally with "" if there are too many."""
-    groups: dict[str, dict[frozenset[str], list[str]]] = {}  # By host or destination, and by access control.
+    # The routes by host or destination and by directory, and then by access control.
+    groups: dict[tuple[str, str], dict[frozenset[str], list[str]]] = {}
     for name, route in routes.items() if guards else ():
         if route.respond is None and not route.internal:
             checks = frozenset(() if route.skip else access_checks(route))
-            for key in [*(route.host or [""]), *_destinations(route)]:
+            own, above = _directories(route)
+            places = [*own, *(f"below {each}" for each in above)]
+            for key in product([*(route.host or [""]), *_destinations(route)], places):
                 groups.setdefault(key, {}).setdefault(checks, []).append(name)
     left = COMPARISONS_MAX
     for name in guards:
@@ -156,11 +163,13 @@ def _pairs(routes: Mapping[str, Route], guards: list[str]) -> Iterator[tuple[str
         # A route for a more specific host is another application, unless it has the same destination.
         has_many_hosts = not guard.host or any(each[0] == "*" for each in guard.host)
         keys = [*(guard.host or [""]), *(_destinations(guard) if has_many_hosts else [])]
+        own, above = _directories(guard)
+        required = access_checks(guard)
         others = dict.fromkeys(
             other
-            for key in keys
+            for key in product(keys, [*above, *own, *(f"below {each}" for each in own)])
             for checks, names in groups.get(key, {}).items()
-            if guard.respond is not None or not access_checks(guard) <= checks
+            if guard.respond is not None or not required <= checks
             for other in names
         )
         left -= len(others)
@@ -168,6 +177,16 @@ def _pairs(routes: Mapping[str, Route], guards: list[str]) -> Iterator[tuple[str
             yield name, ""
             return
         yield from ((name, other) for other in others if other != name)
+
+
+def _directories(route: Route) -> tuple[list[str], list[str]]:
+    """Return the directories that contain a route's paths, and those above them. The root is ""."""
+    patterns = [normalise_path_pattern(each) or "/" for each in route.paths()]
+    own = {
+        common_start(each).rpartition("/")[0] if each[0] == "~" else each.removeprefix("=").rstrip("/")
+        for each in patterns
+    }
+    return sorted(own), sorted({parent for each in own for parent in parent_paths(each or "/")})
 
 
 def _destinations(route: Route) -> list[str]:

@@ -7,12 +7,14 @@ overlapping, because the callers look for lost protection.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator
 
 from lb import model
 from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import Route, RouteMatch
+from lb.config.values.value_types import quote_value
 from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.pattern_prefixes import common_start, matches_all_from
 from lb.http.routes.route_order import route_precedence
@@ -25,9 +27,33 @@ def access_control(plugins: Iterable[PluginEntry]) -> list[PluginEntry]:
     return [each for each in plugins if each.use not in NON_AUTH_PLUGINS]
 
 
+def check_key(entry: PluginEntry) -> str:
+    """
+    Return a key that two entries share only if they make the same check. It may contain secrets.
+
+    The name is not enough: an `ip_filter` that blocks one client does not repeat one that allows an office.
+    """
+    settings = {
+        key: value[0] if isinstance(value, list) and len(value) == 1 else value
+        for key, value in entry.settings.items()
+    }
+    return json.dumps([entry.use, entry.on_error, settings], sort_keys=True, default=str)
+
+
+def lost_check_hint(lost: PluginEntry, own: Iterable[PluginEntry]) -> str:
+    """Return the advice for a route that has the plugins `own`, and lacks another route's entry `lost`."""
+    skip = f"skip = {quote_value(lost.id or lost.use)}"
+    if any(each.use == lost.use for each in own):
+        return (
+            f"this route's {lost.use} has other settings, so it may admit other clients; repeat the plugin"
+            f" with the same settings, or confirm the replacement with {skip}"
+        )
+    return f"repeat the plugin here, or confirm it with {skip}"
+
+
 def access_checks(route: Route) -> set[str]:
-    """Return the names of a route's kinds of access control."""
-    plugins = {each.use for each in access_control(route.plugins)}
+    """Return the `check_key` of each access control plugin of a route, and "client_auth" if it has that."""
+    plugins = {check_key(each) for each in access_control(route.plugins)}
     return plugins | {"client_auth"} if route.client_auth == "require" else plugins
 
 

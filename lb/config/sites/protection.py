@@ -7,7 +7,14 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote
 
-from lb.config.checks.route_overlap import access_control, is_below, outranking_paths, takes_requests_from
+from lb.config.checks.route_overlap import (
+    access_control,
+    check_key,
+    is_below,
+    lost_check_hint,
+    outranking_paths,
+    takes_requests_from,
+)
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.sites_schema import Site, SiteRoute
 from lb.config.sites.output import Expansion, PlacedSite
@@ -26,12 +33,12 @@ def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> lis
     """Report the errors and warnings of a nested route, and return the site's entries that it skips."""
     route, written = site.settings.route[name], site.written.get("route").get(name)
     siblings = dict(_protected_siblings(site, name))
-    repeated = {each.use for each in route.plugins}
+    repeated = {check_key(each) for each in route.plugins}
     lost = [
         (other, entry)
         for other, sibling in siblings.items()
         for entry in access_control(sibling.plugins)
-        if entry.use not in repeated
+        if check_key(entry) not in repeated
     ]
     skipped: list[PluginEntry] = []
     for wanted, item in zip(route.skip, written.get("skip").items(), strict=True):
@@ -42,7 +49,7 @@ def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> lis
             expansion.fail(
                 written.path,
                 f"this route takes requests from {site.name}.{other}, without its {entry.use} plugin",
-                f"repeat the plugin here, or confirm it with skip = {quote_value(entry.id or entry.use)}",
+                lost_check_hint(entry, route.plugins),
                 at_key=True,
             )
     if site.settings.client_auth == "none" and "client_auth" not in route.model_fields_set:
