@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+import pytest
+
 from config.harness import ConfigDir
 from harness.worker_config import build_worker_config
+from lb.config.checks import exposed_targets
 from lb.fastcgi.scripts import ScriptFinder
 from lb.http.access.ambiguity import route_request
 from lb.http.access.exposes import TargetRefusal, Verdict
@@ -40,7 +43,12 @@ class Outcome:
 
 
 class GuardedSite:
-    """A config with one listener. `disk` maps the name of each file to its name without symlinks."""
+    """
+    A config with one listener. `disk` maps the name of each file to its name without symlinks.
+
+    With `allow_closed`, it may have a route whose every request is refused. `lb check` rejects such a route
+    if it can predict that, but the workers' guards must not rely on the prediction.
+    """
 
     def __init__(
         self,
@@ -48,8 +56,14 @@ class GuardedSite:
         text: str,
         disk: Mapping[str, str] | None = None,
         splits: Mapping[str, Split] | None = None,
+        *,
+        allow_closed: bool = False,
     ) -> None:
-        self.config = config = build_worker_config(workdir.load(text).config, "a", "lb", splits=splits)
+        with pytest.MonkeyPatch.context() as patch:
+            if allow_closed:
+                patch.setattr(exposed_targets, "_closes_route", lambda *_: False)
+            loaded = workdir.load(text)
+        self.config = config = build_worker_config(loaded.config, "a", "lb", splits=splits)
         [self.listener] = config.listeners
         self._disk = disk or {}
         self._router = Router(config.routes, config.listeners, ())

@@ -41,12 +41,12 @@ def suggested_line(message: str) -> str:
 @pytest.mark.parametrize(
     ("text", "rule", "entry"),
     [
-        (f'{LOGIN}{PUBLIC}path = "/v1/"\nplugins = {STRIP}', "site.shop (ip_filter)", "/"),
-        (f'{LOGIN}{PUBLIC}path = "=/v1/a"\nplugins = {STRIP}', "site.shop (ip_filter)", "=/a"),
+        (f'{LOGIN}{PUBLIC}path = ["/v1/", "/a/"]\nplugins = {STRIP}', "site.shop", "/"),
         (
-            f'plugins = [{OFFICE}, {{ use = "rewrite", add_prefix = "/app" }}]\n{PUBLIC}path = "/a/"',
+            f'{LOGIN}route.a = {{ path = "/a/", skip = "ip_filter" }}\n'
+            f'{PUBLIC}path = "/v1/"\nplugins = {STRIP}',
             "site.shop",
-            "/app/a/",
+            "/",
         ),
         (
             f'{LOGIN}{PUBLIC}path = "/u/"\nplugins = ' + regex("^/u/([0-9]+)$", r"/user-\1"),
@@ -56,7 +56,6 @@ def suggested_line(message: str) -> str:
         (ADMIN + "plugins = " + regex("^/v1/(.*)", r"/admin/\1"), "site.shop.route.admin", "/admin/"),
         (ADMIN + "plugins = " + regex("^/up$", "/admin/up"), "site.shop.route.admin", "=/admin/up"),
         (V1 + 'deny = "/v1/admin/"', "site.shop.deny as /v1/admin/*", "/admin/"),
-        (f'route.v1 = {{ path = "/v1/", plugins = [{OFFICE}, {STRIP}] }}', "site.shop.route.v1", "/"),
     ],
 )
 def test_a_predictable_refusal_gets_a_warning(workdir: ConfigDir, text: str, rule: str, entry: str) -> None:
@@ -65,6 +64,55 @@ def test_a_predictable_refusal_gets_a_warning(workdir: ConfigDir, text: str, rul
     assert f"is protected by {rule}" in warning
     assert f'exposes = "{entry}"' in warning
     assert not workdir.load(SHOP + text + suggested_line(warning)).warnings
+
+
+@pytest.mark.parametrize(
+    ("text", "rule", "entry"),
+    [
+        (f'{LOGIN}{PUBLIC}path = "/v1/"\nplugins = {STRIP}', "site.shop (ip_filter)", "/"),
+        (f'{LOGIN}{PUBLIC}path = "=/v1/a"\nplugins = {STRIP}', "site.shop (ip_filter)", "=/a"),
+        (
+            f'plugins = [{OFFICE}, {{ use = "rewrite", add_prefix = "/app" }}]\n{PUBLIC}path = "/a/"',
+            "site.shop",
+            "/app/a/",
+        ),
+        (f'route.v1 = {{ path = "/v1/", plugins = [{OFFICE}, {STRIP}] }}', "site.shop.route.v1", "/"),
+    ],
+)
+def test_a_route_that_can_serve_nothing_is_an_error(
+    workdir: ConfigDir, text: str, rule: str, entry: str
+) -> None:
+    [error] = workdir.errors(SHOP + text)
+
+    assert f"is protected by {rule}" in error.message
+    assert "both lead to the backend 127.0.0.1:8000" in error.message
+    assert f'exposes = "{entry}"' in error.hint
+    assert not workdir.load(SHOP + text + suggested_line(error.hint)).warnings
+
+
+def test_the_error_for_a_second_virtual_host_recommends_exposes(workdir: ConfigDir) -> None:
+    tool = f"""
+        [site.shop.route.tool]
+        path = "/v1/"
+        backends = "127.0.0.1:8000"
+        host_header = "tool.internal"
+        plugins = [{OFFICE}, {STRIP}]
+    """
+    [error] = workdir.errors(SHOP + tool)
+
+    assert "both lead to the backend 127.0.0.1:8000" in error.message
+    assert error.hint.startswith("if host_header selects another application")
+    assert GuardedSite(workdir, SHOP + suggested_line(error.hint) + tool).request("/cart").refusal is None
+
+
+def test_a_default_upstream_that_can_serve_nothing_is_an_error(workdir: ConfigDir) -> None:
+    [error] = workdir.errors(f"""
+        listener.web = {{ address = ":80", upstream = "app" }}
+        upstream.app = {{}}
+        route.v1 = {{ path = "/v1/", upstream = "app", plugins = [{OFFICE}, {STRIP}] }}
+    """)
+
+    assert "both lead to the upstream app" in error.message
 
 
 ORDERS = regex("^/admin/([0-9]+)-.*", r"/orders/\1")
@@ -175,9 +223,7 @@ def test_a_config_that_gives_up_nothing_needs_no_exception(workdir: ConfigDir, t
     ],
 )
 def test_an_exception_without_an_effect_is_an_error(workdir: ConfigDir, text: str) -> None:
-    [error] = workdir.errors(text)
-
-    assert "has no effect" in error.message
+    assert "has no effect" in workdir.errors(text)[0].message
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ def rewrite(match: str, to: str) -> str:
 
 def site_of(workdir: ConfigDir, text: str) -> GuardedSite:
     workdir.write("", "www/pub/a.txt")
-    return GuardedSite(workdir, text, DISK)
+    return GuardedSite(workdir, text, DISK, allow_closed=True)
 
 
 TO_REPORT = f"plugins = {rewrite('^/one$', '/report')}\n"

@@ -36,7 +36,7 @@ VERSION = regex("^/admin/assets/v[0-9]+/(.*)", r"/\1")
 
 def is_refused(workdir: ConfigDir, settings: str, target: str) -> bool:
     """Return whether the guard refuses a routed request."""
-    return GuardedSite(workdir, SHOP + settings).request(target).refusal is not None
+    return GuardedSite(workdir, SHOP + settings, allow_closed=True).request(target).refusal is not None
 
 
 @pytest.mark.parametrize("rule", [DENY, ADMIN, 'route.a = { path = "/admin/", respond.status = 404 }\n'])
@@ -263,7 +263,7 @@ def test_an_entry_waives_the_rules_that_cover_it_on_another_route_of_the_upstrea
         exposes = {exposes}
         plugins = {avatar}
     """
-    site = GuardedSite(workdir, SHOP + settings)
+    site = GuardedSite(workdir, SHOP + settings, allow_closed=True)
 
     assert [each for each in ("/u/7", "/u/8", "/u/root") if not site.request(each).refusal] == served
 

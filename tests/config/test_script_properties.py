@@ -194,7 +194,7 @@ def results(workdir: ConfigDir) -> Iterator[tuple[str, str]]:
         site = Site(Random(seed))
         text = site.toml()
         try:
-            guarded = GuardedSite(workdir, text, DISK)
+            guarded = GuardedSite(workdir, text, DISK, allow_closed=True)
         except ConfigErrors:
             continue
         for result, url in site.judge(guarded):

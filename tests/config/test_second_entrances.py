@@ -105,10 +105,10 @@ def test_a_deny_for_other_paths_leaves_a_rewrite_alone(workdir: ConfigDir, deny:
 )
 def test_a_second_mount_of_protected_files_needs_exposes(workdir: ConfigDir, rules: str, keys: str) -> None:
     text = f'{SHOP}{rules}[site.shop.route.b]\npath = "/b/"\nfiles = "www/admin"\n{keys}'
-    [warning] = workdir.load(text).warnings
-    [line] = re.findall(r'exposes = "[^"]*"', warning)
+    [error] = workdir.errors(text)
+    [line] = re.findall(r'exposes = "[^"]*"', error.hint)
 
-    assert GuardedSite(workdir, text, DISK).request("/b/a.txt").refusal is not None
+    assert GuardedSite(workdir, text, DISK, allow_closed=True).request("/b/a.txt").refusal is not None
     assert GuardedSite(workdir, text + line, DISK).request("/b/a.txt").refusal is None
     assert not workdir.load(text + line).warnings
 
@@ -171,7 +171,7 @@ def test_skip_opens_only_a_part_of_a_linked_directory(
 ) -> None:
     (workdir.path / "current").symlink_to("www")
     route = f'route.b = {{ path = "/b/", files = "{public}", skip = "ip_filter" }}'
-    site = GuardedSite(workdir, f'{SHOP}{LOGIN}files = "{protected}"\n{route}', DISK)
+    site = GuardedSite(workdir, f'{SHOP}{LOGIN}files = "{protected}"\n{route}', DISK, allow_closed=True)
 
     assert (site.request("/b/a.txt").refusal is None) == public.endswith("/admin")
 
@@ -181,8 +181,14 @@ def test_the_mounts_of_a_wildcard_site_count_only_within_it(workdir: ConfigDir, 
     wildcard = MIRROR.replace("mirror.test", host) + 'files = "www"\n'
     rules = DENY + 'route.b = { path = "/b/", files = "www/admin" }'
 
-    assert GuardedSite(workdir, wildcard + rules, DISK).request("/b/a.txt").refusal is not None
-    assert GuardedSite(workdir, wildcard + SHOP + rules, DISK).request("/b/a.txt").refusal is None
+    assert (
+        GuardedSite(workdir, wildcard + rules, DISK, allow_closed=True).request("/b/a.txt").refusal
+        is not None
+    )
+    assert (
+        GuardedSite(workdir, wildcard + SHOP + rules, DISK, allow_closed=True).request("/b/a.txt").refusal
+        is None
+    )
 
 
 @pytest.mark.parametrize("rule", [ADMIN, DENY])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -87,7 +88,7 @@ def test_an_unusual_host_cannot_be_combined_with_an_ambiguous_parameter(workdir:
     [
         ("/%40staff/", "/@staff/a"),
         ("/@staff/", "/%2540staff/a"),
-        ("/[id]/", "/%5Bid%5D/a"),
+        ("/%5Bid%5D/", "/[id]/a"),
         ("=/a%7Cb%7Cc", "/a|b%7cc"),
         ("~/café", "/caf%C3%A9"),
         ("~/a b", "/a%20b"),
@@ -380,3 +381,41 @@ def test_many_flat_routes_can_each_have_their_own_settings(workdir: ConfigDir) -
     ]
 
     assert not workdir.load(FLAT + "\n".join(routes)).warnings
+
+
+@pytest.mark.parametrize(
+    ("pattern", "meant"),
+    [
+        ("/users/{id}/admin", "/users/7/admin/a"),
+        ("/users/:id/admin/", "/users/7/admin"),
+        ("=/users/<int:id>", "/users/7"),
+        ("/users/[id]/", "/users/7/"),
+        (r"/\.git", "/app/.git/config"),
+        ("/(admin|staff)/", "/staff/"),
+        ("/{admin,staff}/", "/staff/"),
+        ("/v[0-9]{1,2}/", "/v12/"),
+        ("/dump.sql$", "/dump.sql"),
+        ("/logs/.+", "/logs/a"),
+        ("=/admin/*", "/admin/a"),
+    ],
+)
+def test_a_rule_does_not_silently_take_a_pattern_as_text(
+    workdir: ConfigDir, pattern: str, meant: str
+) -> None:
+    [error] = workdir.errors(f"{SHOP}deny = '{pattern}'")
+    warnings = workdir.load(f"{SHOP}route.a = {{ path = '{pattern}', plugins = {OFFICE} }}").warnings
+
+    assert any(error.message in each for each in warnings)
+    expression, literal = re.findall(r"""write (["']\S+["'])""", error.hint)
+    assert outcome(router_of(workdir, f"{SHOP}deny = {expression}"), "shop.test", meant) == 403
+    assert outcome(router_of(workdir, f"{SHOP}deny = {literal}"), "shop.test", pattern.lstrip("=")) in (
+        400,
+        403,
+    )
+
+
+@pytest.mark.parametrize(
+    "path", ["/wiki/Special:Export", "/odata/$metadata", "/Orders(1)", "/c++/", "/:/prefs"]
+)
+def test_deny_accepts_the_punctuation_of_real_paths(workdir: ConfigDir, path: str) -> None:
+    assert outcome(router_of(workdir, f"{SHOP}deny = '{path}'"), "shop.test", path) == 403

@@ -141,7 +141,7 @@ def test_a_request_passes_every_check_of_its_target(workdir: ConfigDir, upstream
     for seed in range(150):
         site = Site(Random(seed), upstreams)
         try:
-            guarded = GuardedSite(workdir, site.toml())
+            guarded = GuardedSite(workdir, site.toml(), allow_closed=True)
         except ConfigErrors:
             continue
         required: defaultdict[tuple[str, str], set[str]] = defaultdict(set)

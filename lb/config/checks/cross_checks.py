@@ -12,6 +12,7 @@ from lb.config.checks.ineffective import find_ineffective_settings, redact_warni
 from lb.config.checks.lint_auth_bypass import (
     build_routes_for_lint,
     find_auth_bypasses,
+    find_literal_patterns,
     find_method_overrides,
     find_spoofable_header_matches,
 )
@@ -453,6 +454,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from _first_warnings(find_shadowed_routes(http_routes))
     yield from _first_warnings(find_unprotected_routes(http_routes))
     yield from _first_warnings(find_auth_bypasses(config))
+    yield from _first_warnings(find_literal_patterns(config))
     yield from _first_warnings(find_method_overrides(config))
     yield from _first_warnings(find_spoofable_header_matches(config))
     bouncing = [

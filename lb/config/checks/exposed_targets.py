@@ -18,17 +18,25 @@ from urllib.parse import unquote
 
 from lb import model
 from lb.config.checks.cross_checks import LISTED_MAX, ConfigErrorAtKey
+from lb.config.checks.route_overlap import path_takes_requests_from, paths_overlap
 from lb.config.checks.shared_scripts import find_shared_script_errors
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.errors import ClientError
-from lb.http.access.exposes import TargetRefusal, display_shape, exposes_entry, refuses_or_checks
+from lb.http.access.exposes import (
+    TargetRefusal,
+    display_shape,
+    exposes_entry,
+    has_extra_condition,
+    refuses_or_checks,
+)
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.access.rewrite_analysis import WILDCARD, new_shapes, pattern_shapes, shape_start, target_shapes
 from lb.http.access.rewrite_guards import RewriteGuard, RewriteGuardFactory, split_at_forward_auth
 from lb.http.files.static_paths import mount_prefix
 from lb.http.rewriting import PathRewriteRule, path_rewrite_rules, rewritten_path
 from lb.http.routes.match import missing_checks
+from lb.http.routes.pattern_prefixes import matches_all_from
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup
@@ -44,11 +52,7 @@ _REORDER: Final = "list rewrite before forward_auth"
 
 def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[str]]:
     """Return the errors and the warnings of a config whose plugins have been validated."""
-    listeners = [
-        model.Listener(name, (), each.upstream, plugins=_uses([*config.plugins.use, *each.plugins]))
-        for name, each in config.listener.items()
-        if each.protocol != model.TCP
-    ]
+    listeners = http_listeners(config)
     rewrites_all = any(path_rewrite_rules(each.plugins) for each in listeners)
     mounts = Counter(
         each.site for each in config.route.values() if each.files and not each.inherits_destination
@@ -67,15 +71,26 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
     for name, route in config.route.items():
         if route.site in sites:
             aliases = across_sites if config.uses_fastcgi(route) else within_site
-            sites[route.site] += _as_models(config, name, route, aliases.get(name, ()))
+            sites[route.site] += as_models(config, name, route, aliases.get(name, ()))
     errors = [*find_shared_script_errors(sites, listeners), *_check_default_upstreams(config, listeners)]
     warnings: dict[str, None] = {}
     for routes in sites.values():
-        warnings |= dict.fromkeys(_describe_withheld_directories(routes, listeners))
+        for url, refusal in _find_withheld_directories(routes, listeners):
+            name = refusal.route.name
+            problem = (
+                f'requests for "{display_shape(url)}" are refused, because the same files have a second URL,'
+                f" and {refusal.problem()}"
+            )
+            hint = f"use another directory, or {refusal.remedy()}"
+            if _serves_only_directory(config.route[name]) and _closes_route(refusal, routes):
+                errors.append(ConfigErrorAtKey(("route", name), problem, hint, at_key=True))
+            else:
+                warnings[f"{config.route[name].key_path(name)}: {problem}; {hint}"] = None
         if not (rewrites_all or any(each.exposes or path_rewrite_rules(each.plugins) for each in routes)):
             continue
         site = _Site(routes, listeners)
         errors += [*site.find_unchecked_rewrites(), *site.find_unused_entries()]
+        errors += _closed_route_errors(config, site)
         for url, refusal in site.find_refusals():
             problem = _describe(url, refusal)
             hint = f"{_safe_remedy(refusal)}; {refusal.remedy()}"
@@ -145,6 +160,34 @@ class _Site:
         has_target = route.files is not None or bool(self._guards_of(listener, route))
         return has_target and any(refuses_or_checks(each, route) for each in self._routes)
 
+    def find_closed_routes(self) -> Iterator[tuple[model.Listener, str, TargetRefusal]]:
+        """Yield an example URL of each route or default upstream whose every path is refused as a whole."""
+        copies: dict[tuple[model.Listener, str], list[model.Route]] = {}  # A route has one for each path.
+        for listener, route in self._serving:
+            if not route.exposes:  # Otherwise, the route may be meant only for the targets that it names.
+                copies.setdefault((listener, route.name), []).append(route)
+            if listener.upstream and not route.site:
+                copies[listener, ""] = [model.Route("", upstream=listener.upstream)]
+        for (listener, _), routes in islice(copies.items(), EXAMPLES_MAX):
+            first = self._check_whole_path(listener, routes[0])
+            if first is not None and all(self._check_whole_path(listener, each) for each in routes[1:]):
+                yield listener, pattern_shapes(routes[0].path)[0], first
+
+    def _check_whole_path(self, listener: model.Listener, route: model.Route) -> TargetRefusal | None:
+        """Return the refusal of an arbitrary URL of a route, unless it depends on more than the path."""
+        if not self._guards_of(listener, route):
+            return None
+        url = pattern_shapes(route.path)[0]
+        with suppress(ClientError):
+            refusal = self._check(listener, route, url)
+            if refusal is None or refusal.route.name != route.name:
+                return None
+            # `_check` assumes that a rewrite's expression matches, which it may do for only some URLs.
+            is_certain = refusal.target == rewritten_path(self._rules_of(listener, route), url)
+            if is_certain and _closes_route(refusal, self._routes):
+                return refusal
+        return None
+
     def find_refusals(self) -> Iterator[tuple[str, TargetRefusal]]:
         """Yield the first example URL that each rule refuses on each route."""
         seen: set[tuple[str, str]] = set()
@@ -170,7 +213,7 @@ class _Site:
 
     def _check(self, listener: model.Listener, origin: model.Route, url: str) -> TargetRefusal | None:
         """Route an example URL with the host and the conditions of `origin`, and check its targets."""
-        host = _example_host(origin)
+        host = example_host(origin)
         method = (*origin.methods, "GET")[0]
         given = {key: [pattern.removeprefix("=")] for key, pattern in origin.value_patterns()}
         route = self._router.find(listener.name, host, url, method, lambda key: given.get(key, [])).route
@@ -196,10 +239,78 @@ class _Site:
         return self._guards[key]
 
 
-def _describe_withheld_directories(
+def _closes_route(refusal: TargetRefusal, routes: list[model.Route]) -> bool:
+    """
+    Whether the refusal of an arbitrary URL leaves its route without a purpose.
+
+    A route with a path may be meant for the exceptions that the site's `routes` make to the rule.
+    A site's own destination is not.
+    """
+    route, rule = refusal.route, refusal.rule
+    if has_extra_condition(rule, route):
+        return False
+    if route.path in (None, "/") or WILDCARD not in refusal.url:
+        return True
+    start = shape_start(refusal.url)
+    return matches_all_from(rule.path, start) and not any(
+        each.name != route.name
+        and each.respond is None
+        and rule.refusal != model.DENIED
+        and paths_overlap(each.path, start)
+        and path_takes_requests_from(each, rule)
+        and not missing_checks(each, route)
+        for each in routes
+    )
+
+
+def _closed_route_errors(config: Config, site: _Site) -> Iterator[ConfigErrorAtKey]:
+    """Yield an error, with its cause, for each route of a site that cannot serve its own pages."""
+    for listener, url, refusal in site.find_closed_routes():
+        route, rule = refusal.route, refusal.rule
+        problem = f"all {_describe(url, refusal)}"
+        hint = f"{_safe_remedy(refusal)}; {refusal.remedy()}"
+        if shared := _shared_destination(config, route, rule):
+            problem += f"; both lead to {shared}"
+        if shared and _host_headers(config, route) != _host_headers(config, rule):
+            hint = (
+                "if host_header selects another application there, confirm that with"
+                f" exposes = {exposes_entry(refusal.target)} here; otherwise, {_safe_remedy(refusal)}"
+            )
+        path = ("route", route.name) if route.name else ("listener", listener.name)
+        yield ConfigErrorAtKey(path, problem, hint, at_key=True)
+
+
+def _shared_destination(config: Config, route: model.Route, other: model.Route) -> str:
+    """Name the directory, backend or upstream that gives two routes the same targets, or return ""."""
+    if route.files and other.files and route.files.resolved == other.files.resolved:
+        return f"the directory {route.files.directory}"
+    ours, theirs = (
+        {backend.address for name in _own_upstreams(each) for backend in config.upstream[name].backends or ()}
+        for each in (route, other)
+    )
+    if addresses := ours & theirs:
+        return f"the backend {min(addresses)}"
+    upstreams = _own_upstreams(route) & _own_upstreams(other)
+    return f"the upstream {min(upstreams)}" if upstreams else ""
+
+
+def _own_upstreams(route: model.Route) -> set[str]:
+    return {route.upstream} if route.upstream else {name for name, _ in route.split}
+
+
+def _host_headers(config: Config, route: model.Route) -> set[str]:
+    return {config.upstream[name].host_header for name in _own_upstreams(route)}
+
+
+def _serves_only_directory(route: Route) -> bool:
+    """Whether a route has neither backends nor another path that could still serve something."""
+    return not route.upstream_names() and len(route.paths()) == 1
+
+
+def _find_withheld_directories(
     routes: list[model.Route], listeners: list[model.Listener]
-) -> Iterator[str]:
-    """Yield a warning for each route of a site whose whole directory is protected under another URL."""
+) -> Iterator[tuple[str, TargetRefusal]]:
+    """Yield an example URL of each route of a site whose whole directory is protected under another URL."""
     mounts = [each for each in routes if each.files is not None and not each.inherits_destination]
     if len(mounts) < 2 or not any(
         each.refusal == model.DENIED or missing_checks(each, None) for each in routes
@@ -214,17 +325,14 @@ def _describe_withheld_directories(
         if route.value_patterns() or path_rewrite_rules(factory.plugins_of(listener.name, route)):
             continue  # The example would not lead to the top of this directory.
         checker = factory.for_route(listener.name, route)
-        request = RoutingInputs(_example_host(route), url, (*route.methods, "GET")[0], values.get)
+        request = RoutingInputs(example_host(route), url, (*route.methods, "GET")[0], values.get)
         refusal = None if checker is None else checker.check_file(request, name, name, "")
         if refusal is not None and refusal.target != url and not route.exposes:
-            where = model.route_key_path(route.name, route.site)
-            yield (
-                f'{where}: requests for "{display_shape(url)}" are refused, because the same files have'
-                f" a second URL, and {refusal.problem()}; use another directory, or {refusal.remedy()}"
-            )
+            yield url, refusal
 
 
-def _example_host(route: model.Route) -> str:
+def example_host(route: model.Route) -> str:
+    """Return a host name that a route matches."""
     return (*route.hosts, "")[0].replace("*", "any")
 
 
@@ -256,7 +364,16 @@ def _uses(entries: Iterable[PluginEntry]) -> tuple[model.PluginUse, ...]:
     return tuple(model.PluginUse(each.use, each.owner, "", json.dumps(each.values or {})) for each in entries)
 
 
-def _as_models(config: Config, name: str, route: Route, aliases: tuple[str, ...]) -> list[model.Route]:
+def http_listeners(config: Config) -> list[model.Listener]:
+    """Return the HTTP listeners in the router's model, each with the global plugins before its own."""
+    return [
+        model.Listener(name, (), each.upstream, plugins=_uses([*config.plugins.use, *each.plugins]))
+        for name, each in config.listener.items()
+        if each.protocol != model.TCP
+    ]
+
+
+def as_models(config: Config, name: str, route: Route, aliases: tuple[str, ...]) -> list[model.Route]:
     """Return a route in the router's model, once for each path, with all that the guards read."""
     files = None if route.files is None else model.Files(route.files, resolved=os.path.realpath(route.files))
     status = 404 if route.internal else route.respond and route.respond.status

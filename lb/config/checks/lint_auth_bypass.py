@@ -8,9 +8,10 @@ from itertools import product
 from typing import Final
 
 from lb import model
-from lb.config.checks.route_overlap import check_key
+from lb.config.checks.route_overlap import check_key, describe_protection
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
+from lb.config.values.http_types import find_literal_syntax
 from lb.config.values.section import cached_per_section
 from lb.http.access.ambiguity import PathReadings
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
@@ -80,6 +81,14 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
                     f' upstream unprotected; {fix}, or write "{path}/" if the backend has no such'
                     " path"
                 )
+
+
+def find_literal_patterns(config: Config) -> Iterator[str]:
+    """Yield a warning for each path of a protecting route that has a placeholder, or lacks its `~`."""
+    for name, route in config.route.items():
+        for path in route.path if describe_protection(route) else ():
+            if mistake := find_literal_syntax(path):
+                yield f"{route.key_path(name)}.path: {'; '.join(mistake)}"
 
 
 def find_method_overrides(config: Config) -> Iterator[str]:

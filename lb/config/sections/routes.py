@@ -326,7 +326,9 @@ class RouteHandling(Section):
         dict, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
     )
     external_symlinks: Bool = setting(
-        False, "Follow symlinks that point outside the `files` directory.", True
+        False,
+        "Follow symlinks that point outside the `files` directory. Such a symlink needs its own path rule.",
+        True,
     )
     allow_dotfiles: OneOrMany[Annotated[str, DotfilePattern()]] = setting(
         list,

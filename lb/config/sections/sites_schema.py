@@ -16,7 +16,7 @@ from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import INTERNAL_SETTING, RouteHandling, RouteMatch
 from lb.config.sections.runtime_hosts import RuntimeHosts
 from lb.config.sections.upstreams import Backend, UpstreamKeys, UpstreamTls
-from lb.config.values.http_types import HostPattern, PathPattern
+from lb.config.values.http_types import DeniedPath, HostPattern
 from lb.config.values.section import Bool, NameStr, OneOrMany, Section, config_keys, setting
 from lb.config.values.value_types import Flag, value_error
 
@@ -159,7 +159,7 @@ class _SiteScope(Section):
         " automatically on port 443. HTTP/3 is then enabled for all sites on those listeners."
         " HTTP/3 support is experimental.",
     )
-    deny: OneOrMany[Annotated[str, PathPattern()]] = setting(
+    deny: OneOrMany[Annotated[str, DeniedPath()]] = setting(
         [],
         "Paths that get a 403 response, even if a route matches them. The patterns have the same syntax as a"
         " route's `path`.",

@@ -50,6 +50,9 @@ _DOTFILES_HINT = '"~/[.]" for names that start with a dot'
 _BARE_EXTENSION = re.compile(r"\.\w[\w.-]*", re.ASCII)
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
 _ANCHORED_WITHOUT_SLASH = re.compile(r"~\^\w(?![?*{])[^|]*")
+# A framework's placeholder: `{id}`, `<int:id>`, or a whole segment such as `:id` or `[id]`.
+_PATH_PLACEHOLDER = re.compile(r"\{[A-Za-z_][^/{},]*\}|<[^/<>]+>|(?<=/)(?::[A-Za-z_]\w*|\[\w+\])(?=/|$)")
+_REGEX_SYNTAX = re.compile(r"[\\|^*{\[]|\$$|\.\+|(?<=/)\(")
 _HOST_AND_PORT = re.compile(r"(?:\[([^\]%:]*:[^\]%]*)\]|([^:]+))(?::[0-9]{1,5})?")
 _PLACEHOLDER = re.compile(r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b")
 _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|sec|second|m|min|minute|h|hour|d|day)")
@@ -156,6 +159,41 @@ class PathPattern(ValueType):
 
     def schema(self) -> dict[str, Any]:
         return {"type": "string", "pattern": "^(=?/|~)"}
+
+
+class DeniedPath(PathPattern):
+    """An entry of `deny`. Nobody would notice that it matches nothing, so a doubtful one is an error."""
+
+    def parse(self, value: object) -> str:
+        """Parse a pattern, rejecting placeholders and regular expressions without `~`."""
+        text = PathPattern.parse(self, value)
+        if mistake := find_literal_syntax(text):
+            raise value_error(*mistake)
+        return text
+
+
+def find_literal_syntax(pattern: str) -> tuple[str, str] | None:
+    """Return a message and a hint if a prefix or an exact path has the syntax of another kind of pattern."""
+    path = pattern.removeprefix("=")
+    found = _PATH_PLACEHOLDER.search(path) or _REGEX_SYNTAX.search(path)
+    if found is None or pattern.startswith("~"):
+        return None
+    if "*" in path:
+        hint = _suggest_prefix_or_regex(path)
+    elif found.re is _PATH_PLACEHOLDER:
+        expression = "[^/]+".join(map(re.escape, _PATH_PLACEHOLDER.split(path.rstrip("/"))))
+        hint = suggestion_hint(f"~^{expression}{'$' if pattern.startswith('=') else '(/|$)'}")
+    else:
+        hint = suggestion_hint(f"~{_braces_to_groups(path)}") + " for a regular expression"
+    return (
+        f"{quote_value(found[0])} is literal text in {quote_value(pattern)}, so it may protect nothing",
+        f"{hint}; if the path really has these characters, {suggestion_hint(quote(pattern, safe='/%='))}",
+    )
+
+
+def _braces_to_groups(path: str) -> str:
+    """Convert a shell's `{a,b}` to `(a|b)`, but keep a quantifier such as `{1,3}`."""
+    return re.sub(r"\{([^{},\d][^{},]*,[^{}]*)\}", lambda one: f"({one[1].replace(',', '|')})", path)
 
 
 def _reject_network(pattern: str) -> None:

@@ -1,8 +1,8 @@
 """
 What the guards of rewrites, files and scripts share: the meaning of `exposes`, and their verdict.
 
-A request must have passed every check that protects the target that it finally reaches, unless its route
-names that target in `exposes` (decision 104). An entry waives only the rules that cover all of it.
+If Accord rewrites a path, or chooses a file or script, the site's rules for the result's own URLs apply too,
+unless the route names it in `exposes` (decision 104). An entry waives only the rules that cover all of it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """
-Makes a route that guards a file guard every URL that yields the file's content.
+Makes a route that guards a file guard that file's other URLs too.
 
 The router matches URLs, but several URLs lead to one file: `/report`, `/report.html`,
 `/report.html.gz`, other percent-encodings, symlinks, rewrites, and other routes that serve the same

@@ -152,7 +152,7 @@ def test_a_cached_target_is_public_only_where_and_while_it_is_exposed(daemon: Ma
         assert backend.requests == 1
         assert [status("/admin/help/news"), status("/en/admin/help/news")] == [403, 403]
 
-        one.write(config.replace('exposes = "/admin/help/", ', ""))
+        one.write(config.replace('exposes = "/admin/help/"', 'exposes = "/admin/help/faq/"'))
         assert lb(one, "reload").status == 0
 
         assert status("/help/news") == 403
