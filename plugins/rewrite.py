@@ -39,6 +39,7 @@ class _ReverseMapping:
         internal: The prefix that was added to it, or "".
         nested: The backend's own path starts with `public` too, as in a request for /admin/admin/.
         requested: The path that the client requested.
+        scheme: The scheme that the client used.
     """
 
     host: str
@@ -46,6 +47,7 @@ class _ReverseMapping:
     internal: str
     nested: bool
     requested: str
+    scheme: str
 
     def path(self, path: str) -> str:
         """Return the client's path for an absolute path of the backend."""
@@ -68,6 +70,8 @@ class _ReverseMapping:
                 return url
             # The client cannot reach the backend's own address. Without one, it reuses the request's.
             return "/" + self.path(path or "/").lstrip("/\\\t") + rest
+        if self.scheme == "https" and origin.lower().startswith("http:"):
+            origin = f"https://{self.host}"  # The backend has seen only plain HTTP.
         return origin + self.path(path or "/") + rest if origin or path[:1] == "/" else url
 
     def cookie(self, cookie: str) -> str:
@@ -103,7 +107,9 @@ class Rewrite(Plugin["Rewrite.Config"]):
         )
         host: str | None = option("Host header to send, if the upstream preserves the Host header.", None)
         redirects: bool = option(
-            "Reverse the rewrite in the response's Location, Content-Location and Refresh headers.", False
+            "Reverse the rewrite in the response's Location, Content-Location and Refresh headers, and"
+            " change the site's own `http://` URLs there to `https://` for HTTPS clients.",
+            False,
         )
         cookie_path: bool = option("Reverse the prefix change in the Path of each Set-Cookie header.", False)
 
@@ -114,8 +120,10 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 raise ValueError(
                     "`match` cannot be combined with strip_prefix or add_prefix; remove those settings"
                 )
-            if not (self.match or self.strip_prefix or self.add_prefix or self.host):
-                raise ValueError("no rewrite is configured; set strip_prefix, add_prefix, match or host")
+            if not (self.match or self.strip_prefix or self.add_prefix or self.host or self.redirects):
+                raise ValueError(
+                    "no rewrite is configured; set strip_prefix, add_prefix, match, host or redirects"
+                )
             if self.match is not None:
                 _check_match(self.match, self.to or "")
             if self.to is not None and self.to[:1] not in ("/", "\\"):
@@ -181,7 +189,8 @@ class Rewrite(Plugin["Rewrite.Config"]):
         stripped = is_below(req.path_with_params, rule.strip) or is_below(req.path, rule.strip)
         public = rule.strip if stripped else ""
         nested = is_below(req.path[len(public) :], public)
-        return _ReverseMapping(_without_default_port(req.public_host), public, rule.add, nested, req.path)
+        host = _without_default_port(req.public_host)
+        return _ReverseMapping(host, public, rule.add, nested, req.path, req.scheme)
 
     def _rewrite_response(self, req: Request, res: Response) -> None:
         """The `on_response` hook, if `redirects` or `cookie_path` is set."""

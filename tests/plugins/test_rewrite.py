@@ -149,6 +149,26 @@ def test_redirect_is_mapped_to_the_public_url(config: dict[str, Any], location: 
     assert response_headers(config, f"Refresh: 5; url='{location}'") == [f"5; url='{expected}'"]
 
 
+@pytest.mark.parametrize(
+    ("config", "location", "expected"),
+    [
+        ({}, "http://example.com/a/?b", "https://example.com/a/?b"),
+        ({}, "HTTP://Example.com:80", "https://example.com/"),
+        ({"host": "example.com"}, "http://example.com:443/a", "https://example.com/a"),
+        (STRIP, "http://example.com/a", "https://example.com/app/a"),
+        *(({}, same, same) for same in ("http://other.example/", "http://example.com:81/", "/a")),
+    ],
+)
+def test_https_client_is_not_redirected_to_plain_http(
+    config: dict[str, Any], location: str, expected: str
+) -> None:
+    response = f"302 Found\nLocation: {location}"
+    result = call(
+        PLUGIN, "GET /app/x", config=config | {"redirects": True}, response=response, scheme="https"
+    )
+    assert result.received.headers.all("Location") == [expected]
+
+
 def test_backend_path_may_start_with_the_stripped_prefix() -> None:
     assert response_headers(STRIP, "Location: /app/", target="/app/app") == ["/app/app/"]
 
