@@ -61,6 +61,7 @@ if TYPE_CHECKING:
 COPIED_BYTES_MAX: Final = 8 * 1024  # Up to this size, copying is cheaper than a memoryview.
 _EMPTY: Final[BytesLike] = b""
 CLOSE_RACE_S: Final = 2.0  # A close this soon after a request may be an idle close that crossed it.
+PROMPT_CLOSE_S: Final = 0.25  # After this time, it is more likely that the backend has dropped the request.
 
 
 class ResponsePhase(Enum):
@@ -177,9 +178,7 @@ class BackendConnection(BackendStream):
             # that the backend has stopped reading.
             error = None if ended and isinstance(error, BrokenPipeError) else error
         phase, exchange = self._phase, self._exchange
-        stale = (
-            self.was_pooled and phase is _HEAD and not self._buffer and not self._is_past_idle_close_race()
-        )
+        stale = self.was_pooled and phase is _HEAD and not self._buffer and not self._has_waited(CLOSE_RACE_S)
         if stale or (self.was_pooled and phase is _IDLE):
             self.pool.record_backend_idle_close(self)
         self._phase = _CLOSED
@@ -196,8 +195,10 @@ class BackendConnection(BackendStream):
             return
         if phase is _BODY and self._body is not None and self._body.until_close and not error:
             exchange.on_response_end(monotonic(), reusable=False)
-        elif stale:
+        elif stale and not self._has_waited(PROMPT_CLOSE_S):
             exchange.on_backend_failure(Failure.STALE, "the backend closed an idle keep-alive connection")
+        elif stale and exchange.is_retryable:  # A busy backend may be late in closing an idle connection.
+            exchange.on_backend_failure(Failure.STALE, "the backend closed the connection without responding")
         else:
             self._report_early_close(exchange, is_reset=error is not None)
 
@@ -216,9 +217,9 @@ class BackendConnection(BackendStream):
         """The TLS alert with which the backend ended the connection, or None."""
         return self._transport.alert_error if isinstance(self._transport, TlsTransport) else None
 
-    def _is_past_idle_close_race(self) -> bool:
-        """Whether the request was sent too long ago to have crossed an idle close."""
-        return self._request_done and monotonic() - self._written_at > CLOSE_RACE_S
+    def _has_waited(self, seconds: float) -> bool:
+        """Whether the whole request was sent more than `seconds` ago."""
+        return self._request_done and monotonic() - self._written_at > seconds
 
     def pause_writing(self) -> None:
         self.write_paused = True

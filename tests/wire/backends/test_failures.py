@@ -167,6 +167,21 @@ def test_backend_crash_on_a_reused_connection_gets_no_free_retry() -> None:
     assert len(origin.requests) == 2
 
 
+def test_dropped_request_is_not_reported_as_an_idle_close() -> None:
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.send(response())
+        connection.request()
+        worked = time.monotonic() + 2 * http1.PROMPT_CLOSE_S
+        until(lambda: time.monotonic() > worked)
+
+    with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        assert read_response(sock)[0].startswith(b"HTTP/1.1 200")
+        sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n")
+        assert b"closed the connection before the response was complete" in read_response(sock)[1]
+
+
 def test_backend_that_closes_exactly_at_reuse() -> None:
     """The backend reads the second request and closes. GET is retried; POST is not."""
 
