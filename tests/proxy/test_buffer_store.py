@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from time import monotonic
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +14,7 @@ from harness.waiting import async_until
 from lb.model import Buffer
 from lb.proxy.bodies.buffer import create_buffer_store
 from lb.proxy.bodies.buffer_store import (
+    SLOW_BYTES_PER_S,
     WAITING_FILES_MAX,
     BodyBufferQueue,
     BufferBudget,
@@ -190,3 +193,37 @@ def test_the_disk_budget_holds_two_of_the_largest_bodies(
         return budget.limits.disk
 
     assert asyncio.run(disk_budget()) == budget_gib * 1024**3
+
+
+@pytest.mark.parametrize(
+    ("waiting", "age_s", "expected"),
+    [
+        pytest.param("small", 0, [], id="new bodies"),
+        pytest.param("small", 60, ["large", "small"], id="the largest slow one first"),
+        pytest.param("large", 60, ["large"], id="never for a client that holds more"),
+        pytest.param("small", 1000, ["upload", "large", "small"], id="a stalled upload"),
+    ],
+)
+def test_only_slow_bodies_are_evicted(waiting: str, age_s: float, expected: list[str]) -> None:
+    evicted: list[str] = []
+
+    async def fill() -> None:
+        budget, queues = BufferBudget(asyncio.get_running_loop(), 1), {}
+        for name, size in (("small", 10), ("large", 20), ("upload", 200 * SLOW_BYTES_PER_S)):
+            queue = queues[name] = BodyBufferQueue(
+                budget, name, ByteCounts(1, 2**30), lambda: None, lambda: None, replayable=name == "upload"
+            )
+            queue.on_evicted = partial(evicted.append, name)
+            queue.add(bytes(size))
+        budget.limits.disk = budget.used.disk
+        for _ in queues:
+            queues[waiting].evict_slow_body(monotonic() + age_s)
+
+        for queue in queues.values():
+            queue.close()
+        await async_until(lambda: not budget.files)
+        budget.close()
+
+    asyncio.run(fill())
+
+    assert evicted == expected

@@ -7,6 +7,7 @@ now are never delayed. Compare nginx's proxy_request_buffering and proxy_bufferi
 
 A response that does not fit pauses its backend. PHP has few workers, so a client that has used up its share
 of the buffers could occupy them all by not reading. Its further responses are therefore aborted.
+If several clients have filled the buffers, a script's response evicts their slow bodies.
 """
 
 from __future__ import annotations
@@ -35,6 +36,12 @@ OVER_SHARE_S_MAX = 2.0  # Not Final: tests patch it.
 # One response of a script may fill this fraction of the worker's disk budget, which is half of a client's
 # share. The rest of a response can wait, whereas an upload fails if it finds no space.
 RESPONSE_DISK_DIVISOR: Final = 4
+# A script that waits for shared space looks for it at this interval, or sooner after it has evicted a body.
+SPACE_POLL_S: Final = 0.25
+EVICTION_POLL_S: Final = 0.01
+_EVICTED: Final = Reply(
+    503, "resource_limited", "the client is very slow, and its buffer was needed for others"
+)
 _OVER_SHARE: Final = Reply(503, "resource_limited", "the client has too many responses that it has not read")
 
 
@@ -87,7 +94,7 @@ def create_buffer_store(
     budget, disk = exchange.worker.buffers, limits.disk
     if exchange.script is not None and not replayable:
         disk = min(disk, budget.limits.disk // RESPONSE_DISK_DIVISOR)
-    return BodyBufferQueue(
+    store = BodyBufferQueue(
         budget,
         subscriber_network(exchange.client_info.address),
         ByteCounts(memory, disk),
@@ -95,6 +102,8 @@ def create_buffer_store(
         on_read_error,
         replayable=replayable,
     )
+    store.on_evicted = lambda: exchange.end_early(_EVICTED)
+    return store
 
 
 class BufferedBody(RequestBody):
@@ -117,7 +126,9 @@ class BufferedBody(RequestBody):
         self.size += len(payload)
         if payload:
             self._store.add(as_bytes(payload))
-        if not end_stream and not self._store.can_accept:
+        if end_stream:
+            self._store.on_evicted = None
+        elif not self._store.can_accept:
             self._exchange.pause_request()
 
     def is_done_buffering(self, started: float) -> bool:
@@ -132,6 +143,7 @@ class BufferedBody(RequestBody):
     def data_to_send_with_head(self) -> bytes:
         """Return the bytes to send with the headers. `flush_to` sends the rest."""
         store = self._store
+        store.on_evicted = None  # From now on, the backend sets the pace.
         if store.replayable:
             store.rewind()
         if not self.complete:
@@ -189,7 +201,7 @@ class ResponseBufferFilter(ResponseFilter):
         self._store: BodyBufferQueue | None = None
         self._ended = False  # The backend has sent the whole body.
         self._paused = True  # A plugin that waited may have left the backend paused.
-        self._timer: TimerHandle | None = None  # See `OVER_SHARE_S_MAX`.
+        self._timer: TimerHandle | None = None  # Set while a script waits for shared space.
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         """Forward the headers, and start buffering unless the response is complete or has to be streamed."""
@@ -219,22 +231,23 @@ class ResponseBufferFilter(ResponseFilter):
         if not store.can_accept:
             self._paused = True
             self._exchange.pause_source_of(self)
-            self._limit_wait_if_over_share(store)
+            self._watch_waiting_script(store, 0.0)
 
-    def _limit_wait_if_over_share(self, store: BodyBufferQueue) -> None:
-        if self._timer is None and self._exchange.script is not None and store.is_over_share:
-            now = monotonic()
-            delay = max(0.0, store.note_over_share(now) + OVER_SHARE_S_MAX - now)
-            self._timer = self._exchange.worker.loop.call_later(delay, self._abort_if_script_waits)
+    def _watch_waiting_script(self, store: BodyBufferQueue, delay: float) -> None:
+        is_unwatched = self._timer is None and self._exchange.script is not None
+        if is_unwatched and (store.lacks_shared_space or store.is_over_share):
+            self._timer = self._exchange.worker.loop.call_later(delay, self._free_waiting_script)
 
-    def _abort_if_script_waits(self) -> None:
-        self._timer, store = None, self._store
+    def _free_waiting_script(self) -> None:
+        self._timer, store, now = None, self._store, monotonic()
         if not self._paused or self._ended or store is None:
             return
-        if store.is_over_share:
+        if store.is_over_share and now >= store.note_over_share(now) + OVER_SHARE_S_MAX:
             self._exchange.end_early(_OVER_SHARE)
-        else:
+        elif not (store.lacks_shared_space and store.evict_slow_body(now)):
             self._flush_to_client()  # Other responses may have made room.
+        elif not self._exchange.is_finished:  # The space is free once the disk thread has closed the file.
+            self._timer = self._exchange.worker.loop.call_later(EVICTION_POLL_S, self._free_waiting_script)
 
     def send_end(self, now: float) -> None:
         if self._store is not None and self._store.remaining:
@@ -264,11 +277,12 @@ class ResponseBufferFilter(ResponseFilter):
             self._paused = False
             if not self._exchange.resume_filters_before(self):
                 self._exchange.resume_backend()
-        elif self._paused and store.remaining:
+        elif self._paused:
             # The client's other bodies may have filled its share while this one waited for the disk.
-            self._limit_wait_if_over_share(store)
+            self._watch_waiting_script(store, SPACE_POLL_S)
 
     def close(self) -> None:
+        self._paused = False
         if self._timer is not None:
             self._timer.cancel()
         if self._store is not None:

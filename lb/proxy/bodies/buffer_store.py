@@ -5,7 +5,8 @@ The event loop never touches the disk. A thread does, with at most one job per f
 the limits are reached the sender is paused, as it would be without buffering.
 
 A body gets more memory, disk space or a file only while its client's other bodies hold less of that
-than remains free, so that one client's many bodies cannot take it all.
+than remains free, so that one client's many bodies cannot take it all. Several clients still can, so a
+body that must not wait can evict one whose client transfers it very slowly.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import tempfile
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
+from time import monotonic
 from typing import IO, Final
 
 from lb.proxy.static.io_threads import DiskThreads
@@ -42,6 +44,9 @@ SHARE_FILES_MIN: Final = 8
 WAITING_FILES_MAX: Final = 32
 # None may wait if its uploads hold this fraction of the worker's disk budget, which is half of its share.
 UPLOAD_SHARE_DIVISOR: Final = 4
+# A body may be evicted if it is this old, and its client has transferred it at less than this average rate.
+SLOW_AFTER_S: Final = 2.0
+SLOW_BYTES_PER_S: Final = 32 * 1024
 READ_BYTES: Final = 128 * 1024  # size of one disk read
 DISK_RESERVE_BYTES: Final = 512 * 1024**2  # disk space to leave free for other programs
 TEMP_DIRECTORY: Final = "/var/tmp"  # used if $TMPDIR is unset; /tmp may be in memory
@@ -135,6 +140,7 @@ class BufferBudget:
         self.used = ByteCounts(0, 0)
         self.files = 0
         self.clients: dict[str, _ClientUsage] = {}  # only those that have an open queue
+        self.queues_on_disk: set[BodyBufferQueue] = set()  # FILES_MAX bounds it.
         self._thread = DiskThreads(loop, "buffers", 1)  # FILES_MAX bounds its queue.
         self.submit, self.close = self._thread.submit, self._thread.close
         self._warned = False
@@ -160,6 +166,7 @@ class BodyBufferQueue:
 
     `client` identifies the client whose share of the budget the queue uses.
     `on_progress` is called when a disk operation completes, and `on_read_error` when a disk read fails.
+    While the queue waits for its client, the owner sets `on_evicted` to a function that ends the request.
 
     The bytes are in this order: `_consumed` and `_pieces` in memory, the file from offset
     `_read_offset`, and `_unwritten`, which waits to be written. While `replayable` is set, consumed
@@ -173,6 +180,7 @@ class BodyBufferQueue:
         "_client",
         "_client_usage",
         "_consumed",
+        "_created",
         "_file",
         "_is_upload",
         "_limits",
@@ -187,6 +195,7 @@ class BodyBufferQueue:
         "_used",
         "_write_offset",
         "borrowed_max",
+        "on_evicted",
         "remaining",
         "replayable",
         "total",
@@ -224,6 +233,8 @@ class BodyBufferQueue:
         self._read_wanted = False  # The consumer is waiting for a disk read.
         self._is_upload = replayable  # Only request bodies are ever replayed.
         self.replayable = replayable
+        self._created = monotonic()
+        self.on_evicted: Callable[[], None] | None = None
         self.borrowed_max = 0
         self.remaining = 0  # bytes not yet consumed
         self.total = 0
@@ -255,7 +266,40 @@ class BodyBufferQueue:
             held = self._client_usage.queues if lacks_disk else files
             return (held >= SHARE_FILES_MIN or (lacks_disk and is_hoarding)) and self.is_full
         may_wait = files <= WAITING_FILES_MAX and not is_hoarding
-        return not may_wait and self._used.disk < self._limits.disk and self.is_full
+        return not may_wait and self.lacks_shared_space
+
+    @property
+    def lacks_shared_space(self) -> bool:
+        """Whether the store is full although it has not reached its own limits."""
+        return self._used.disk < self._limits.disk and self.is_full
+
+    def evict_slow_body(self, now: float) -> bool:
+        """
+        Make room by evicting a slow body, which may be this one. Return False if there is none.
+
+        The body is the largest of the client that holds the most. Clients that hold less than this queue's
+        client are spared. `now` is monotonic time.
+        """
+        lacks_disk = self._budget.used.disk >= self._fair_limits().disk
+
+        def held_by_client(queue: BodyBufferQueue) -> int:
+            return queue._client_usage.used.disk if lacks_disk else queue._client_usage.files
+
+        own = held_by_client(self)
+        queues = [self, *self._budget.queues_on_disk]
+        slow = [each for each in queues if held_by_client(each) >= own and each._is_slow(now)]
+        if not slow:
+            return False
+        victim = max(slow, key=lambda each: (held_by_client(each), each._used.disk))
+        evict, victim.on_evicted = victim.on_evicted, None
+        assert evict is not None, "internal error: the body does not wait for its client"
+        evict()
+        return True
+
+    def _is_slow(self, now: float) -> bool:
+        age = now - self._created
+        transferred = self.total if self._is_upload else self.total - self.remaining
+        return self.on_evicted is not None and age >= SLOW_AFTER_S and transferred < age * SLOW_BYTES_PER_S
 
     def note_over_share(self, now: float) -> float:
         """Return when the client first exceeded its share. That is forgotten once it holds few files."""
@@ -277,6 +321,7 @@ class BodyBufferQueue:
                 return
             self._file = _TempFile()
             budget.files += 1
+            budget.queues_on_disk.add(self)
             self._client_usage.files += 1
         self._adjust_usage(0, size)
         self._unwritten.append(data)
@@ -323,6 +368,7 @@ class BodyBufferQueue:
     def close(self) -> None:
         """Release all storage and stop calling the callbacks."""
         del self._on_progress, self._on_read_error  # Break the reference cycle.
+        self.on_evicted = None
         self.remaining = 0
         self._pieces.clear()
         self._consumed.clear()
@@ -381,6 +427,7 @@ class BodyBufferQueue:
         self._read_offset = self._write_offset = 0
         self._read_wanted = False
         budget = self._budget
+        budget.queues_on_disk.remove(self)
 
         def closed(_: bytes | OSError) -> None:
             budget.used.disk -= size

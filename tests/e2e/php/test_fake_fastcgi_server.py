@@ -219,6 +219,39 @@ def test_stalled_uploads_of_one_client_do_not_block_another(site: Daemon) -> Non
         assert send_raw(site, large, "127.0.0.2") == 200
 
 
+def test_clients_that_hold_all_buffer_files_cannot_make_a_script_wait(daemon: Make) -> None:
+    unread, wanted = 600_000, 2 * WITHOUT_FILE_BYTES_MAX
+    finished: list[int] = []
+
+    def run_script(connection: Connection, _: int) -> None:
+        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+        with connection.sock.makefile("rb") as stream:
+            size = int(read_request(stream.read).variables[b"QUERY_STRING"])
+        connection.send(stdout(b"\r\n" + bytes(size)) + END)
+        finished.append(size)
+
+    def request(source: str, size: int) -> socket.socket:
+        sock, count = stack.enter_context(socket.socket()), len(finished)
+        sock.settimeout(WAIT_TIMEOUT_S)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)  # This keeps the send buffer small.
+        sock.bind((source, 0))
+        sock.connect(("127.0.0.1", instance.port))
+        sock.sendall(b"GET /?%d HTTP/1.1\r\nHost: a\r\n\r\n" % size)
+        until(lambda: len(finished) > count, "the script has finished")
+        return sock
+
+    with Origin(run_script) as origin, ExitStack() as stack:
+        config = CONFIG.partition("cache = true")[0].replace("BACKEND", origin.address)
+        instance = daemon(config + 'buffer.response = "1KiB"\n', workers=1).start()
+        for number in range(FILES_MAX + 16):
+            request(f"127.0.1.{1 + number // 4}", unread)
+
+        with http.client.HTTPResponse(request("127.0.2.1", wanted)) as response:
+            response.begin()
+            assert len(response.read()) == wanted
+
+
 def test_a_queued_script_gets_its_whole_body_after_the_timeout(
     site: Daemon, application: Application
 ) -> None:
