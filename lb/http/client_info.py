@@ -98,6 +98,8 @@ class ClientInfo:
         host: The X-Forwarded-Host from a trusted proxy, or None.
         request_id: The X-Request-Id from a trusted proxy, or None.
         certificate: The peer's verified client certificate, or None.
+        unasked_name: The connection's server name (SNI), which may be "", if the peer was not asked for a
+            certificate because of that name. Otherwise None. Only the connection's own object has it.
         tls_version: The TLS version of the peer's connection, such as `TLSv1.3`, or "" without TLS.
         trusted: The peer is a trusted proxy.
         trusted_headers: The lower-case names of the identity headers that the peer may pass on.
@@ -117,6 +119,7 @@ class ClientInfo:
         "tls_version",
         "trusted",
         "trusted_headers",
+        "unasked_name",
         "verified_address",
     )  # fmt: skip
 
@@ -132,6 +135,7 @@ class ClientInfo:
         self.forwarded_for = chain
         self.proto = proto
         self.certificate = certificate
+        self.unasked_name: str | None = None
         self.tls_version = tls_version
         self.real_ip = b"" if address == UNIX else b"\r\nX-Real-IP: " + address.encode()
         self.host: bytes | None = None

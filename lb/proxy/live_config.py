@@ -440,6 +440,7 @@ class LiveConfig:
                 tls = previous.get(name) or ServerTls(self._worker, name, self._tls_revocations)
                 if name in self.addresses.values():
                     tls.configure(listener, listener.tls, tables.certificates[name], self._pem_data)
+                    tls.client_cert_hosts = tables.client_cert_hosts.get(name)
                 self.tls[name] = tls
 
     def _reset_route_cache(self) -> None:

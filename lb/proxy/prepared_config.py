@@ -12,9 +12,11 @@ from typing import Final
 
 from lb.http.access.file_guards import FileGuardFactory
 from lb.http.access.rewrite_guards import RewriteGuardFactory
+from lb.http.routes.client_cert_hosts import ClientCertHosts
+from lb.http.routes.route_patterns import applies_to_listener
 from lb.http.routes.routing import Router, implicit_upstream
 from lb.http.routes.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
-from lb.model import Listener, Respond, Upstream, WorkerConfig
+from lb.model import TCP, Listener, Respond, Upstream, WorkerConfig
 from lb.net.cidr import is_network
 from lb.proxy.sockets.certificate_index import CertificateIndex
 
@@ -30,6 +32,7 @@ class PreparedConfig:
     Attributes:
         guards: The access checks for static files, or None if no route has files or scripts.
         certificates: The certificate index of each TLS listener.
+        client_cert_hosts: The names that need client certificates, if a listener does not ask for all.
         changed_upstreams: The upstreams that are new or have new settings.
     """
 
@@ -42,6 +45,7 @@ class PreparedConfig:
         self.router = Router((), (), ())
         self.guards: FileGuardFactory | None = None
         self.certificates: dict[str, CertificateIndex] = {}
+        self.client_cert_hosts: dict[str, ClientCertHosts] = {}
         self.changed_upstreams: set[str] = set()
         self._listeners = listeners
         self.rewrite_guards = RewriteGuardFactory(self.router, (), ())
@@ -64,6 +68,8 @@ class PreparedConfig:
                 for certificate in listener.tls.certificates:
                     index.add(certificate, may_be_default=listener.tls.has_default)
                     yield None
+                if listener.tls.client_auth == "request" and listener.protocol != TCP:
+                    yield from self._find_client_cert_hosts(listener.name)
             for network in listener.trusted_proxies:
                 is_network(network)  # This memoises the parsing, which is slow for thousands of networks.
                 yield None
@@ -72,6 +78,15 @@ class PreparedConfig:
             if known is not upstream and known != upstream:
                 self.changed_upstreams.add(name)
             yield None
+
+    def _find_client_cert_hosts(self, listener: str) -> Iterator[None]:
+        hosts = ClientCertHosts(self._runtime or RuntimeHosts())
+        for route in self.config.routes:
+            if applies_to_listener(route, listener):
+                hosts.add(route)
+            yield None
+        if not hosts.is_empty:  # Otherwise the certificates are meant for the backends of all names.
+            self.client_cert_hosts[listener] = hosts
 
     def _build_routing(self) -> Iterator[None]:
         config = self.config

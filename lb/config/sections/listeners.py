@@ -136,7 +136,8 @@ class Listener(SectionWithInternalFields):
         'Client certificate authentication (mTLS): "none" disables it, "request" makes a'
         ' certificate optional, and "require" makes it mandatory. The certificate\'s subject and'
         " subject alternative names are sent to backends in the X-Client-Cert-Subject and"
-        " X-Client-Cert-SAN headers.",
+        ' X-Client-Cert-SAN headers. If any sites or routes require a certificate, "request" asks for one'
+        " only for their host names.",
     )
     client_ca: File | None = setting(
         None, "CA certificates (PEM file) for verifying client certificates.", "clients-ca.pem"

@@ -54,6 +54,7 @@ def build_client_info(
     address = peer_address(transport) if addresses is None else addresses.source[0]
     if tls is not None:
         info = direct_client(address, b"https", tls.client_certificate, tls.version)
+        info.unasked_name = tls.unasked_name
     else:
         # nginx, stunnel and AWS load balancers report only the destination port, not whether TLS was
         # used. Assume that a plaintext connection to port 443 had its TLS terminated by that proxy.

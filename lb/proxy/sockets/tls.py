@@ -30,6 +30,7 @@ from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from lb.http.client_info import ClientCertificate
+from lb.net.client_hello import ClientHelloError, ClientHelloReader
 from lb.net.request_queue import Ticket
 from lb.net.tls import alert_name_from_error
 from lb.proxy.sockets.deadlines import NEVER
@@ -123,6 +124,10 @@ class _SharedBuffers(threading.local):
 _BUFFERS: Final = _SharedBuffers()
 
 
+# Returns a context that asks for no client certificate, or None if this server name needs one.
+PublicContextFinder = Callable[[str], ssl.SSLContext | None]
+
+
 class TlsPhase(Enum):
     """The state of a TLS connection."""
 
@@ -146,6 +151,7 @@ class TlsTransport(asyncio.Transport):
         "_error",
         "_first_context",
         "_gate",
+        "_hello",
         "_incoming",
         "_is_read_paused",
         "_no_progress_bytes",
@@ -163,6 +169,7 @@ class TlsTransport(asyncio.Transport):
         "deadline",
         "deferred",
         "hold_handshake",
+        "unasked_name",
     )
 
     def __init__(
@@ -213,6 +220,16 @@ class TlsTransport(asyncio.Transport):
         # If this returns true for a handshake's data, its owner has taken charge of the data.
         self.hold_handshake: Callable[[TlsTransport, bytes], bool] | None = None
         self.client_certificate: ClientCertificate | None = None  # set if the client presented one
+        self.unasked_name: str | None = None  # See `ClientInfo.unasked_name`.
+        self._hello: tuple[ClientHelloReader, PublicContextFinder] | None = None
+
+    def ask_for_certificate_by_name(self, find: PublicContextFinder) -> None:
+        """
+        Read the server name before the handshake starts, and use the context that `find` returns for it.
+
+        The SNI callback comes too late: by then, OpenSSL has fixed the verify mode and accepted a ticket.
+        """
+        self._hello = ClientHelloReader(), find
 
     # Called by the event loop.
 
@@ -424,8 +441,25 @@ class TlsTransport(asyncio.Transport):
         if self._outgoing.pending:
             self._outgoing.read()
 
+    def _choose_context(self, reader: ClientHelloReader, find: PublicContextFinder, data: bytes) -> bool:
+        """Choose the context by the server name. Return False if the ClientHello is still incomplete."""
+        try:
+            name = reader.feed(data)
+        except ClientHelloError:
+            return True  # OpenSSL reports the error, or else asks for a certificate.
+        if name is not None and (context := find(name)) is not None:
+            self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+            self._record_layer = getattr(self._tls, "_sslobj", self._tls)
+            self._first_context, self.unasked_name = context, name
+        return name is not None
+
     def _advance_handshake(self, data: bytes) -> bytes:
         """Continue the handshake with the peer's `data`. Return the bytes that follow its end."""
+        if self._hello is not None:
+            reader, find = self._hello
+            if not self._choose_context(reader, find, data):
+                return b""
+            self._hello, data = None, reader.data
         self._observer.on_handshake_data(data)
         self._claim_buffers()
         self._incoming.write(data)

@@ -4,7 +4,8 @@ SSL contexts for listeners: certificates, SNI, CAs, TLS versions and client auth
 Each listener has a base context, which alone determines the client certificate requirement, the TLS
 versions and the session ticket keys. From the context selected by SNI, OpenSSL takes only the
 server certificate, and the client CAs and cipher suites, which are the same in every context. So no
-server name can bypass `client_auth`.
+server name can bypass `client_auth = "require"`. With "request", the names that need no client
+certificate use a second base context, which does not ask for one and has its own sessions.
 
 A certificate's context takes about a millisecond to build, so it is built when a client first asks
 for it, and is kept until the certificate or the settings change. A change applies to new connections.
@@ -23,6 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from lb.http.client_info import ClientCertificate
 from lb.http.reply import Reply
+from lb.http.routes.client_cert_hosts import ClientCertHosts
 from lb.http.routes.host_patterns import wildcard_for
 from lb.model import TCP, Listener, ListenerTls
 from lb.net.tls import (
@@ -146,9 +148,10 @@ class ServerTls:
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._policy: ListenerTls | None = None
         self._contexts = _Contexts(_Settings("", "", "", (), ()), worker.host_certificates, listener)
-        self._base: ssl.SSLContext
-        self._base_inputs: object = None  # What `_base` was built from.
-        self._tickets: TicketKeys
+        self._bases: dict[str, ssl.SSLContext] = {}  # By the value of `client_auth`.
+        self._base_inputs: object = None  # What `_bases` were built from.
+        self._tickets: list[TicketKeys] = []  # The keys of `_bases`.
+        self.client_cert_hosts: ClientCertHosts | None = None  # None if all names are treated alike.
         self._requests_client_cert = False  # whether client certificates are requested
         # The Unix time at which the first CA certificate behind this worker's tickets expires.
         self._first_issuer_expiry = inf
@@ -202,27 +205,37 @@ class ServerTls:
         if contexts:
             self._worker.loop.call_soon(self._release_gradually, contexts)
 
-    def _current_base_context(self) -> ssl.SSLContext:
-        """Return the base context. Replace it first if its settings or ticket keys have changed."""
+    def _current_base_context(self, client_auth: str) -> ssl.SSLContext:
+        """Return a base context. Replace it first if its settings or ticket keys have changed."""
         contexts, secrets = self._contexts, self._worker.ticket_secrets
         revoked = self._revocations.get(self._listener.encode()) if self._requests_client_cert else 0.0
         # If the controller is down for hours, use a random key, and replace it in every period.
         missed = missed_rotations(secrets, monotonic())
         inputs = contexts, secrets, revoked, missed
         if self._base_inputs != inputs:
+            self._bases, self._tickets, self._base_inputs = {}, [], inputs
+        if client_auth not in self._bases:
             base, settings = contexts.build(()), contexts.settings
+            base.verify_mode = _CLIENT_AUTH[client_auth]
             base.sni_callback = partial(self._select_certificate, contexts)
             # A resumed handshake skips the client certificate check, so a ticket must be valid only
             # where the check is the same. It also keeps its cipher suite, even if that was since removed.
-            checks = (settings.minimum, settings.ciphers, settings.client_auth, settings.client_ca)
+            checks = (settings.minimum, settings.ciphers, client_auth, settings.client_ca)
             scope = (self._listener, *checks, revoked)
-            self._base, self._tickets = base, TicketKeys(base, None if missed else secrets, repr(scope))
-            self._base_inputs = inputs
-        return self._base
+            self._tickets.append(TicketKeys(base, None if missed else secrets, repr(scope)))
+            self._bases[client_auth] = base
+        return self._bases[client_auth]
+
+    def _find_public_context(self, server_name: str) -> ssl.SSLContext | None:
+        hosts = self.client_cert_hosts
+        return None if hosts is None or hosts.includes(server_name) else self._current_base_context("none")
 
     def wrap(self, client: AppProtocol) -> TlsTransport:
         """Return the TLS protocol for a client's socket, with `client` as its application."""
-        transport = TlsTransport(self._current_base_context(), client, self, server=True)
+        base = self._current_base_context(self._contexts.settings.client_auth)
+        transport = TlsTransport(base, client, self, server=True)
+        if self.client_cert_hosts is not None:
+            transport.ask_for_certificate_by_name(self._find_public_context)
         transport.deadline = monotonic() + self.handshake_s
         self._worker.deadlines.watch(transport)
         return transport
@@ -231,7 +244,8 @@ class ServerTls:
 
     def on_handshake_data(self, data: bytes) -> None:
         """Prepare for a ticket from before the last key rotation."""
-        self._tickets.use_key_named_in(data)
+        for keys in self._tickets:
+            keys.use_key_named_in(data)
 
     def on_handshake_done(self, transport: TlsTransport) -> None:
         """Count the handshake, and record the client certificate."""
@@ -335,7 +349,8 @@ class ServerTls:
         self, contexts: _Contexts, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext
     ) -> int | None:
         """Select the certificate by SNI, falling back to the first one. Return an alert on failure."""
-        self._tickets.use_current()
+        for keys in self._tickets:
+            keys.use_current()
         try:
             tls.context = contexts.for_server_name(name)
         except OSError as error:  # For example, the worker has no file descriptor left.

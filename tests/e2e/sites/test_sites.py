@@ -234,6 +234,13 @@ def test_the_client_certificate_is_checked_on_every_request(sites: Sites) -> Non
         assert sites.https("partners.example.com", path).status == 403
 
 
+def test_a_public_site_does_not_ask_for_a_client_certificate(sites: Sites) -> None:
+    context = sites.trust()
+    trustme.CA().issue_cert("employer.test").configure_cert(context)
+
+    assert sites.https("example.com", "/", context=context).status == 200
+
+
 def test_a_private_name_gets_a_self_signed_certificate(sites: Sites) -> None:
     context = ssl.create_default_context(cafile=sites.daemon.data_dir / "self-signed/shop.localhost.pem")
 

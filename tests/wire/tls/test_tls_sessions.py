@@ -279,7 +279,7 @@ def test_first_context_outlives_a_rotation_during_the_handshake() -> None:
     with serving() as (proxy, _), proxy.connect() as raw:
         raw.sendall(outgoing.read())
         assert raw.recv(1)
-        base = weakref.ref(proxy.server.config.tls[LISTENER.name]._base)
+        base = weakref.ref(proxy.server.config.tls[LISTENER.name]._bases["none"])
         visit(proxy, SECOND, trusting_context())
         gc.collect()
         assert base() is not None
