@@ -392,6 +392,7 @@ class Route:
         skips_maintenance: The route stays available while its site is in maintenance mode.
         exposes: The path patterns of the targets that the route may reach without other routes' protection.
         upstream_aliases: Other upstreams with the same targets; see `Config.upstream_aliases`.
+        challenge_listeners: The listeners that pass ACME challenges to the route instead of redirecting them.
     """
 
     name: str
@@ -429,6 +430,7 @@ class Route:
     exposes: tuple[str, ...] = ()
     upstream_aliases: tuple[str, ...] = ()
     priority: int = 0
+    challenge_listeners: tuple[str, ...] = ()
 
     @property
     def mount_path(self) -> str | None:

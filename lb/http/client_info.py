@@ -162,6 +162,12 @@ class ClientInfo:
         info.trusted_headers = self.trusted_headers
         return info
 
+    def as_https(self) -> ClientInfo:
+        """Return a copy for a request that is handled as if it had followed the redirect to HTTPS."""
+        info = self.with_original_host(self.host)
+        info.proto = b"https"
+        return info
+
 
 def direct_client(
     address: str, proto: bytes = b"http", certificate: ClientCertificate | None = None, tls_version: str = ""

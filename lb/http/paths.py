@@ -464,3 +464,8 @@ def _strip_trailing_dots_and_blanks(path: str) -> str:
     """Remove dots and blanks from the end of each segment."""
     ignored = _WHITESPACE + "."
     return _merge_slashes("/".join([segment.rstrip(ignored) for segment in path.split("/")]))
+
+
+def names_acme_challenges(pattern: str) -> bool:
+    """Whether a route's path pattern spells out the directory of ACME HTTP-01 challenges."""
+    return "/.well-known/acme-challenge" in pattern.replace("[.]", ".").replace("\\", "")

@@ -139,6 +139,11 @@ class LiveConfig:
         """Return the listener for `address`, or None if there is none."""
         return self._listeners.get(self._by_address.get(address, ""))
 
+    @property
+    def listeners(self) -> list[Listener]:
+        """The configured listeners, and the removed ones that may still have clients."""
+        return list(self._listeners.values())
+
     def has_listener(self, listener: str) -> bool:
         """Whether the listener is configured, or was removed but may still have clients."""
         return listener in self._listeners

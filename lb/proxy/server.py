@@ -10,6 +10,7 @@ from time import monotonic, thread_time
 from typing import Final
 
 from lb.errors import ClientError
+from lb.http.access.acme_challenges import find_challenge_listener
 from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.client_info import ClientInfo, direct_client
 from lb.http.header_policy import AUTH_CHECK_HEADER, AUTH_CHECK_VIA
@@ -30,6 +31,7 @@ from lb.net.ip import UNIX, client_key, client_network, subscriber_network
 from lb.net.request_queue import anonymous_key, is_anonymous
 from lb.plugin import Table
 from lb.plugin.subrequests import Subrequest, SubrequestResult
+from lb.proxy.acme_challenge import Challenge, ChallengeFilter
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer_store import BufferBudget
 from lb.proxy.clients.admission import AdmissionServer, AnyClient, NewClient
@@ -452,12 +454,16 @@ class ProxyServer(AdmissionServer):
         return anonymous_key(str(connection)) if address == peer.address else client_key(address)
 
     def _route_and_open_exchange(
-        self, client: Client, head: RequestHead, started: float, route_key: RouteKey
+        self,
+        client: Client,
+        head: RequestHead,
+        started: float,
+        route_key: RouteKey,
+        challenge: Challenge | None = None,
     ) -> None:
-        method, path = head.method, head.target
-        if path[:1] != b"/":
-            head, path = _to_origin_form(head)
-        fields, listener = head.fields, client.listener
+        method = head.method
+        head, path = (head, head.target) if head.target[:1] == b"/" else _to_origin_form(head)
+        fields, listener = head.fields, client.listener if challenge is None else challenge.listener
         known = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
         received = known or path.partition(b"?")[0].decode("ascii")
         normalised = known or normalise_path(received)
@@ -492,6 +498,9 @@ class ProxyServer(AdmissionServer):
         sent = head if is_normal else self._with_safe_target(head, listener.name, values, match, chain)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, sent, started)
         exchange.target = head.target  # The access log shows what the client sent.
+        if challenge is not None:
+            exchange.client_info = info.as_https()  # A redirect would hide the backend's response.
+            exchange.set_filters(ChallengeFilter(exchange, challenge))
         _start_exchange(exchange, chain, key, reply, monotonic())
 
     def _with_safe_target(
@@ -639,8 +648,19 @@ class ProxyServer(AdmissionServer):
         is_ordered = host in config.acme_hosts or config.runtime_hosts.needs_certificate(host)
         if not config.acme_thumbprint or not is_ordered:
             return False  # The challenge may be for a backend's own ACME client.
-        key_authorization = f"{challenge[1].decode()}.{config.acme_thumbprint}"
-        self.respond(client, head, started, Reply(200, "ok", body=key_authorization))
+        token, path = challenge[1].decode(), head.target.decode()
+        reply = Reply(200, "ok", body=f"{token}.{config.acme_thumbprint}")
+        values = HeaderCookieQueryLookup(head.fields.block, head.target).get
+        with head.work_budget():
+            listener = find_challenge_listener(
+                config.router, config.listeners, client.listener, host, path, values
+            )
+        if listener is None:
+            self.respond(client, head, started, reply)
+        else:
+            self._route_and_open_exchange(
+                client, head, started, _NO_ROUTE_KEY, Challenge(listener, token, reply)
+            )
         return True
 
     def _respond_as_final_hop(self, client: Client, head: RequestHead, started: float) -> None:

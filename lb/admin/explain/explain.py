@@ -20,6 +20,7 @@ from lb.balance.outlier import Ejected
 from lb.config.sections.schema import Config
 from lb.config.values.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
+from lb.http.access.acme_challenges import find_challenge_listener
 from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.client_info import ClientInfo, direct_client
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
@@ -248,13 +249,25 @@ def _explain_http_request(
         return result | _explain_readiness(stopping=stopping, isolated=config.isolated)
     is_ordered = host in config.acme_hosts or decoded.hosts.needs_certificate(host)
     if is_ordered and ACME_CHALLENGE_PATH.fullmatch(path.encode()):
-        because = "the request is an ACME HTTP-01 challenge, which Accord handles itself"
-        return result | {"action": "respond", "status": 200, "reason": because}
+        return _explain_challenge(request, result, listener, decoded)
 
     client = request.client_on(listener)
     if client.address in decoded.blocked:
         return result | {"action": "refuse", "status": 403, "reason": BLOCKED_REASON}
     return _explain_routing(replace(request, client=client.address), result, listener, decoded, client)
+
+
+def _explain_challenge(
+    request: ExplainRequest, result: dict[str, Any], listener: Listener, decoded: DecodedSnapshot
+) -> dict[str, Any]:
+    """Explain an ACME HTTP-01 challenge for a name whose certificate Accord orders."""
+    router, host, path, values = router_of(decoded), result["host"], result["path"], request.values().get
+    reason = "the request is an ACME HTTP-01 challenge, which Accord handles itself"
+    if target := find_challenge_listener(router, decoded.config.listeners, listener, host, path, values):
+        route = router.find(target.name, host, path, "GET", values).route
+        assert route is not None, "internal error: the challenge has no route"
+        reason += f", unless route {route.name} returns a key authorization for it"
+    return result | {"action": "respond", "status": 200, "reason": reason}
 
 
 def router_of(decoded: DecodedSnapshot) -> Router:

@@ -454,6 +454,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
     inherited: list[str] = internal_field(list, "*inherited")  # The keys whose values come from the site.
     inherits_destination: bool = internal_field(False, "*inherits_destination")
     needs_certificate: bool = internal_field(False, "*needs_certificate")  # The site uses TLS.
+    challenge_listeners: list[str] = internal_field(list, "*challenge_listeners")  # See `lb.model.Route`.
     refusal: str = internal_field("", "*refusal")  # See `lb.model.Route`.
     # Only the route with a site's own name has these. The second lists the site's `tls` by file or name.
     runtime_hosts: RuntimeHosts | None = internal_field(None, "*runtime_hosts")

@@ -12,6 +12,7 @@ from lb.config.sites.output import Expansion, PlacedSite, Table, Written, intern
 from lb.config.sites.plugins import inherited_plugins, site_plugins
 from lb.config.sites.protection import check_nested_route, protected_error_pages
 from lb.config.source.toml_positions import Path
+from lb.http.paths import names_acme_challenges
 from lb.model import DENIED, MAINTENANCE, NO_ROUTE
 
 DESTINATIONS: Final = ("upstream", "files", "respond")
@@ -143,6 +144,8 @@ class SiteRoutes:
         if route.internal:  # It never handles a client's request, so it inherits nothing.
             self._add(name, table, written.path, own)
             return
+        if any(map(names_acme_challenges, route.path)):
+            table |= internal_keys(challenge_listeners=self._site.redirecting)
         inherited: list[str] = []
         if table.keys().isdisjoint(DESTINATIONS):
             inherited = [key for key in destination if key not in table]

@@ -195,6 +195,25 @@ def test_cluster_shares_a_single_order(web: Web, group: MakeGroup, backends: lis
     assert "requesting a certificate from" not in wiped.log().rpartition("serving on")[2]
 
 
+def test_any_member_obtains_a_certificate_beside_a_backends_challenge_route(
+    web: Web, group: MakeGroup, backends: list[Backend]
+) -> None:
+    names = ["a.example", "b.example", "c.example"]
+    three = group(
+        f'{web.authority.section}[listener.plain]\naddress = "HERE:{web.port}"\n'
+        '[listener.web]\naddress = "127.0.0.1:{port}"\ntls = true\n'
+        f'[site.mail]\nhost = {names}\nbackends = "{backends[0].address}"\n'
+        'route.challenge.path = "/.well-known/acme-challenge/"\n'
+    )
+    for number, (name, instance) in enumerate(zip(names, three, strict=True), 1):
+        web.lead(name, f"127.0.0.{number}")
+        instance.write(instance.config.replace("HERE", f"127.0.0.{number}"))
+    three.start()
+    for name in names:
+        serves(three["a"], name, web.authority.root())
+    assert backends[0].requests, "the backend was offered the challenges"
+
+
 def test_certificate_near_expiry_is_renewed_without_a_quorum(
     web: Web, group: MakeGroup, backends: list[Backend]
 ) -> None:

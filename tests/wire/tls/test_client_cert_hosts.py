@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from harness.wire.tls import CLIENT, GET, REQUIRE, UNTRUSTED_CERT, ask, connected, serving, trusting_context
+from http2.harness import Client
 from lb.http.routes.client_cert_hosts import ClientCertHosts
 from lb.http.routes.runtime_hosts import HostRules, RuntimeHosts
 from lb.model import Route, RuntimeHostConfig, RuntimeSite, runtime_pattern
@@ -89,11 +90,22 @@ def test_a_listener_that_requires_certificates_does_so_for_every_name(name: str 
             assert status(sock, PARTNERS) == 200
 
 
+def test_a_shared_http2_connection_gets_421_and_stays_usable() -> None:
+    context = trusting_context(CLIENT)
+    context.set_alpn_protocols(["h2"])
+    with serving(OPTIONAL, routes=ROUTES) as (proxy, _):
+        for name, expected in ((PARTNERS, 200), (SHOP, 421)):
+            with connected(proxy, name, context) as sock, Client(sock) as client:
+                for host, wanted in ((PARTNERS, expected), (SHOP, 200)):
+                    client.authority = host.encode()
+                    assert client.wait(client.send()).status == wanted
+
+
 def test_a_connection_is_closed_once_its_own_name_needs_a_certificate() -> None:
     with serving(OPTIONAL, routes=ROUTES) as (proxy, _):
         with connected(proxy, SHOP, trusting_context(CLIENT)) as sock:
             assert status(sock, SHOP) == 200
-            proxy.install(replace(proxy.config, routes=(protected(SHOP),)))
+            proxy.install(replace(proxy._plans, routes=(protected(SHOP),)))
             assert (status(sock, SHOP), sock.recv(1)) == (421, b"")
         with connected(proxy, SHOP, trusting_context(CLIENT)) as sock:
             assert status(sock, SHOP) == 200

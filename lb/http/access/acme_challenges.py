@@ -1,0 +1,52 @@
+"""Decides whether a backend gets an HTTP-01 challenge (RFC 8555 8.3) for a name that Accord manages."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Iterable
+from typing import Final
+
+from lb.http.paths import names_acme_challenges
+from lb.http.routes.routing import Router
+from lb.http.routes.value_patterns import ValueLookup
+from lb.model import Listener
+
+RESPONSE_BYTES_MAX: Final = 1024  # A key authorization has fewer than 200 bytes.
+_KEY_AUTHORIZATION: Final = re.compile(rb"([A-Za-z0-9_-]+)\.[A-Za-z0-9_-]+")
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+
+
+def find_challenge_listener(
+    router: Router,
+    listeners: Iterable[Listener],
+    arrival: Listener,
+    host: str,
+    path: str,
+    values: ValueLookup,
+) -> Listener | None:
+    """
+    Return the listener on which a challenge matches a route that names the challenge directory, or None.
+
+    That is `arrival`, or a listener to which `arrival` redirects the site's requests. The CA cannot follow
+    that redirect while the name has no certificate.
+    """
+    for listener in (arrival, *listeners):
+        route = router.find(listener.name, host, path, "GET", values).route
+        if route is None or not names_acme_challenges(route.path or ""):
+            continue
+        is_public = listener.tls is None or listener.tls.client_auth != "require"
+        if listener is arrival or (is_public and arrival.name in route.challenge_listeners):
+            return listener
+    return None
+
+
+def parse_key_authorization(body: bytes, token: str) -> str:
+    """Return the key authorization for `token` in a response body, which may be gzipped, or else ""."""
+    if body.startswith(_GZIP_MAGIC):
+        try:
+            body = zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(body, RESPONSE_BYTES_MAX)
+        except zlib.error:
+            return ""
+    found = _KEY_AUTHORIZATION.fullmatch(body.strip())
+    return found[0].decode() if found is not None and found[1].decode() == token else ""
