@@ -168,6 +168,7 @@ class FakeRequestSource:
     request_id: bytes
     backends: tuple[str, ...]
     started: float = field(default_factory=monotonic)
+    site_name: str = ""
 
     def backend_keys(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(map(_backend_key, self.backends)))

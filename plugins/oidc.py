@@ -341,7 +341,8 @@ class Oidc(Plugin["Oidc.Config"]):
     def _signer(self, req: Request) -> Signer:
         config, host = self.config, req.host
         names = self._cookie_names[config.cookie_domain if self.shares_session(host) else "", req.scheme]
-        return Signer(names, split_host_port(host)[0], config.cookie_secret or [self.ctx.cookie_secret])
+        keys = config.cookie_secret or [self.ctx.cookie_secret]
+        return Signer(names, split_host_port(host)[0], keys, req._origin.site_name)
 
     def _read_session(self, req: Request) -> Session | None:
         signer = self._signer(req)

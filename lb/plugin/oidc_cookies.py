@@ -1,8 +1,8 @@
 """
 The cookies of the `oidc` plugin, and the signed tokens in them. This module does no I/O.
 
-A signature covers the issuer, the client, and the host or shared domain, so that a cookie that is copied
-to any other place is invalid there.
+A signature covers the issuer, the client, and either the host with its site or the shared domain, so that a
+cookie that is copied to any other place is invalid there.
 """
 
 from __future__ import annotations
@@ -83,17 +83,18 @@ class CookieNames:
 
 class Signer:
     """
-    Signs and verifies tokens for the cookies `names` of the host name `host`.
+    Signs and verifies tokens for the cookies `names` of the host name `host` in `site`, which may be "".
 
     The first of `secrets` signs, and all of them verify. Each token has a purpose, and is invalid for others.
     """
 
-    def __init__(self, names: CookieNames, host: str, secrets: Sequence[str]) -> None:
+    def __init__(self, names: CookieNames, host: str, secrets: Sequence[str], site: str = "") -> None:
         if not secrets or not all(secrets):
             raise RuntimeError("the cookie secret is not available")
         self.names = names
         self.secrets = secrets
-        self._scope = names.client, names.domain or host
+        # Two sites can have one host name on different ports, and browsers send a cookie to all ports.
+        self._scope = names.client, names.domain or (f"{host} {site}" if site else host)
 
     def mac(self, secret: str, *of: str) -> str:
         """Return an HMAC of the strings, for use as a signature or as a per-login secret."""

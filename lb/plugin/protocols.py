@@ -49,6 +49,8 @@ class RequestSource(Protocol):
     @property
     def route_labels(self) -> tuple[str, str, str]: ...  # listener, route, upstream
     @property
+    def site_name(self) -> str: ...  # "" if the route belongs to no site
+    @property
     def request_id(self) -> bytes: ...
     @property
     def started(self) -> float: ...  # monotonic time, in seconds

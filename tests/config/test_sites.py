@@ -404,3 +404,31 @@ def test_plugin_secrets_of_sites_are_masked(workdir: ConfigDir) -> None:
     problems = workdir.errors(text.replace("HS256", "HS1"))
     assert len(problems) == 2
     assert all(SECRET not in repr(each) and "HS1" in each.source_line for each in problems)
+
+
+def test_sites_with_different_listeners_can_have_one_host(workdir: ConfigDir) -> None:
+    loaded = workdir.load("""
+        [listener]
+        a.address = ":80"
+        b = { address = ":443", tls = true }
+        c.address = ":8080"
+        d = { address = ":8443", tls = true }
+        e.address = ":9090"
+        [site]
+        one = { host = ["example.com", "one.com"], listener = ["a", "b"], backends = "127.0.0.1:1" }
+        two = { host = "example.com", listener = ["c", "d"], backends = "127.0.0.1:2" }
+    """)
+    routes = loaded.config.route
+
+    assert [(each.host, each.listener) for each in routes.values() if each.refusal] == [
+        (["example.com"], ["e"]),
+        (["one.com"], ["c", "d", "e"]),
+    ]
+    ports = [routes[name].plugins[0].settings.get("https_port") for name in ("_https", "_https.2")]
+    assert ports == [None, 8443], "each site redirects to its own port"
+    assert loaded.warnings == ()
+
+
+def test_sites_with_one_host_must_not_share_even_a_redirecting_listener(workdir: ConfigDir) -> None:
+    with pytest.raises(ConfigErrors, match='already belongs to site "shop" on listener "a"'):
+        workdir.load(TWO_LISTENERS + SHOP + PLAIN.replace("shop", "plain") + 'listener = "a"')

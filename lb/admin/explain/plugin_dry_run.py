@@ -48,6 +48,7 @@ class DryRunJob(Message):
     request: SimulatedRequest
     file_rules: PluginFileRules = field(default_factory=PluginFileRules)
     listener: Listener | None = None  # It decides what is accepted from a proxy.
+    site: str = ""  # The site of the request's route.
 
 
 class DryRunResult(Message):
@@ -67,6 +68,7 @@ async def dry_run_plugins(
         code={use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
         request=request,
         listener=listener,
+        site=config.route[request.route].site if request.route in config.route else "",
         file_rules=PluginFileRules(tuple(config.instance.protected), tuple(config.plugins.public_only)),
     )
     process = await asyncio.create_subprocess_exec(
@@ -111,6 +113,7 @@ def _call_request_hooks(job: DryRunJob) -> DryRunResult:
         (request.listener, request.route, request.upstream),
         b"explained",
         (),
+        site_name=job.site,
     )
     req, results, changes = Request(origin), [], None
     plugins = [_start_plugin(job.code[name], name, place, settings) for name, place, settings in job.uses]

@@ -7,7 +7,7 @@ A site `shop` becomes these routes:
     shop.NAME       Each nested route.
     shop._deny      The paths in `deny`.
     shop._redirect  The names in `redirect_from`.
-    shop._closed    The site's names on the listeners that it does not use.
+    shop._closed    The site's names on the listeners on which no site has them.
     _https          The redirect to HTTPS, which sites share.
 
 Every listener thus has a route for all requests of a site, and none falls through to another host.
@@ -47,13 +47,13 @@ def expand_sites(tree: Table, sites: Mapping[str, Site]) -> Expansion:
         expansion.tree[kind] = dict(tables)
     add_implicit_listeners(expansion, sites)
     listeners = http_listeners(expansion.tree)
-    owners: dict[tuple[str, str], str] = {}
     for name, settings in sites.items():
         site = place_site(expansion, name, settings, Written(tree["site"][name], ("site", name)), listeners)
         _check_names(expansion, name, settings)
         expansion.sites.append(site)
-        if claim_hosts(expansion, site, owners):
-            SiteRoutes(expansion, site).add_all(list(listeners))
+    valid = [site for site in expansion.sites if claim_hosts(expansion, site)]
+    for site in valid:  # A site's routes depend on the other sites that have its names.
+        SiteRoutes(expansion, site).add_all(list(listeners))
     add_certificates(expansion)
     enable_http3(expansion)
     _add_https_redirects(expansion)
@@ -81,7 +81,7 @@ def _add_https_redirects(expansion: Expansion) -> None:
         listeners = tuple(site.redirecting)
         runtime = [(each, site.written.get("runtime_hosts").path) for each in site.runtime_patterns]
         for host, path in [*site.written_names(), *runtime] if listeners else ():
-            entry = tuple(https_redirect(expansion.tree, site, host, listeners).items())
+            entry = tuple(https_redirect(expansion, site, host, listeners).items())
             groups.setdefault((listeners, entry, host == ANY_HOST), {})[host] = path
     for number, ((listeners, entry, any_host), hosts) in enumerate(groups.items(), 1):
         table = {

@@ -165,20 +165,22 @@ def _iter_entries(certificates: _Certificates) -> Iterator[Written]:
         yield Written(internal_keys(runtime=True), certificates.runtime)
 
 
-def https_redirect(tree: Table, site: PlacedSite, host: str, listeners: Sequence[str]) -> Table:
+def https_redirect(expansion: Expansion, site: PlacedSite, host: str, listeners: Sequence[str]) -> Table:
     """
     Return the plugin entry that redirects requests for `host` on these plain listeners to HTTPS.
 
     The target is port 443 if the name has an ACME certificate, or if the client used port 80 although
-    no listener has it. Both suggest that the standard ports are forwarded to the listeners.
+    no listener has it. Both suggest that the standard ports are forwarded to the listeners. A
+    certificate does not suggest that if another site has the name on port 443.
     """
-    entries = site.settings.tls
+    tree, entries = expansion.tree, site.settings.tls
     if entries:
         uses_acme = any(each.acme for each in entries)
     else:
         is_internal = needs_self_signed_cert(host, custom_ca=_has_custom_ca(tree))
         uses_acme = host in site.runtime_patterns or not is_internal
-    ports = [] if uses_acme else _ports(tree, site.secure)
+    taken = [listener for listener, owner in expansion.owners.get(host, {}).items() if owner != site.name]
+    ports = [] if uses_acme and 443 not in _ports(tree, taken) else _ports(tree, site.secure)
     if not ports or 443 in ports:
         return {"use": "redirect", "https": True}
     if 80 in _ports(tree, [each for each in listeners if each not in site.proxied]):

@@ -92,6 +92,7 @@ class Expansion:
 
     tree: Table
     sites: list[PlacedSite] = field(default_factory=list)
+    owners: dict[str, dict[str, str]] = field(default_factory=dict)  # Site names, by host and by listener.
     origins: Origins = field(default_factory=Origins)
     errors: list[ConfigErrorAtKey] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)

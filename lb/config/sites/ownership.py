@@ -1,4 +1,4 @@
-"""Checks that each host name belongs to one site, and that no flat route competes with a site."""
+"""Checks that each host name has one site on each listener, and that no flat route competes with a site."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from collections.abc import Iterator
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import describe_protection
 from lb.config.sections.schema import Config, Route
-from lb.config.sections.sites_schema import ANY_HOST
 from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.values.value_types import quote_value
 from lb.http.routes.host_patterns import patterns_that_cover
 
 
-def claim_hosts(expansion: Expansion, site: PlacedSite, owners: dict[tuple[str, str], str]) -> bool:
-    """Add a site's names to `owners`. Report an error and return False if one is already taken."""
+def claim_hosts(expansion: Expansion, site: PlacedSite) -> bool:
+    """Add a site to the owners of its names. Report an error and return False if one is already taken."""
     errors = len(expansion.errors)
     for host, path in site.written_names():
-        # `ANY_HOST` has an owner on each listener. All other names have one in the whole config.
-        keys = [(host, each) for each in site.listeners] if host == ANY_HOST else [(host, "")]
-        owner = next((owners[key] for key in keys if key in owners), None)
-        if owner == site.name:
+        owners = expansion.owners.setdefault(host, {})
+        listener = next((each for each in site.listeners if each in owners), None)
+        if listener is None:
+            owners.update(dict.fromkeys(site.listeners, site.name))
+        elif (owner := owners[listener]) == site.name:
             expansion.fail(path, f"{quote_value(host)} is listed twice in this site", "remove one of them")
-        elif owner is not None:
-            hint = f"move this site's routes into [site.{owner}]"
-            if host == ANY_HOST:
-                hint = "give each of the two sites its own listener"
-            expansion.fail(path, f"{quote_value(host)} already belongs to site {quote_value(owner)}", hint)
         else:
-            owners.update(dict.fromkeys(keys, site.name))
+            expansion.fail(
+                path,
+                f"{quote_value(host)} already belongs to site {quote_value(owner)}"
+                f" on listener {quote_value(listener)}",
+                f"give each site its own listener, or move this site's routes into [site.{owner}]",
+            )
     return len(expansion.errors) == errors
 
 

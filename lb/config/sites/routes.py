@@ -47,7 +47,7 @@ NOT_FOUND: Final = {"respond": {"status": 404}}
 _BEFORE_MAINTENANCE: Final = {"skip": [MAINTENANCE]}  # For refusals and redirects.
 
 
-def _https_redirect_behind_proxy(tree: Table, site: PlacedSite) -> list[Written]:
+def _https_redirect_behind_proxy(expansion: Expansion, site: PlacedSite) -> list[Written]:
     """
     Return the plugin entry that each route of a site behind a proxy runs first, if it needs one.
 
@@ -55,7 +55,7 @@ def _https_redirect_behind_proxy(tree: Table, site: PlacedSite) -> list[Written]
     """
     if not site.redirects_to_https or not site.proxied:
         return []
-    entry = https_redirect(tree, site, [*site.settings.host, *site.runtime_patterns][0], site.proxied)
+    entry = https_redirect(expansion, site, [*site.settings.host, *site.runtime_patterns][0], site.proxied)
     return [Written(entry | internal_keys(owner=f"site.{site.name}#https"), site.written.path)]
 
 
@@ -68,7 +68,7 @@ class SiteRoutes:
         self._written = site.written
         self._plugins = site_plugins(site)
         self._withheld_pages: dict[str, list[str]] = {}  # By route, the statuses that it does not inherit.
-        self._https_redirect = _https_redirect_behind_proxy(expansion.tree, site)
+        self._https_redirect = _https_redirect_behind_proxy(expansion, site)
         self._hosts = [] if site.settings.takes_any_host else [*site.settings.host, *site.runtime_patterns]
 
     def add_all(self, http_listeners: Sequence[str]) -> None:
@@ -84,12 +84,22 @@ class SiteRoutes:
             self._add_deny()
         if site.settings.redirect_from:
             self._add_redirect()
-        others = [each for each in http_listeners if each not in site.listeners]
-        if others and self._hosts:
-            # Without this route, a wildcard or a default upstream would get the site's requests.
-            hosts = [*site.settings.names, *site.runtime_patterns]
-            table = {"listener": others, "host": hosts} | NOT_FOUND | _BEFORE_MAINTENANCE
-            self._add(f"{site.name}._closed", table | internal_keys(refusal=NO_ROUTE), written.path)
+        if self._hosts:
+            self._close_other_listeners(http_listeners)
+
+    def _close_other_listeners(self, http_listeners: Sequence[str]) -> None:
+        """Refuse the names where no site has them. A wildcard or a default upstream would get them there."""
+        site = self._site
+        groups: dict[tuple[str, ...], list[str]] = {}
+        for host in (*site.settings.names, *site.runtime_patterns):
+            owners = self._expansion.owners.get(host) or dict.fromkeys(site.listeners, site.name)
+            others = tuple(each for each in http_listeners if each not in owners)
+            if others and site.name == min(owners.values()):  # One route is enough for a shared name.
+                groups.setdefault(others, []).append(host)
+        for number, (others, hosts) in enumerate(groups.items(), 1):
+            name = f"{site.name}._closed" + (f".{number}" if number > 1 else "")
+            table = {"listener": list(others), "host": hosts} | NOT_FOUND | _BEFORE_MAINTENANCE
+            self._add(name, table | internal_keys(refusal=NO_ROUTE), self._written.path)
 
     def _runtime_host_keys(self) -> Table:
         settings = self._site.settings

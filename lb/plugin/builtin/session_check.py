@@ -106,10 +106,11 @@ class SessionCheck:
         host = canonical_host(state.new_host or state._head.fields.host or b"", scheme)
         domain = self._domain if self._domain and self._verifier.shares_session(host) else ""
         token = join_session(self._parts[domain][scheme], cookies)
-        # A signature is valid only for its domain or host name. The key has nothing else from the host,
+        # A signature is valid only for its domain, or its host name and site. The key has nothing else,
         # because a client could fill the cache with one session by varying the port or the subdomain.
         name = "" if domain else split_host_port(host)[0] if ":" in host else host
-        key = f"{domain} {name} {token}"
+        site = "" if domain else state._origin.site_name
+        key = f"{domain} {name} {site} {token}"
         clock = self._now
         now = clock()
         session = self._cache.get(key, now)

@@ -8,6 +8,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from e2e.conftest import Shared
+from harness.daemons.daemon import free_ports
 from harness.daemons.programs import lb
 from harness.sso import Answer, Browser, Call, Provider, echo_headers, running_provider, stand_in
 from harness.waiting import until
@@ -47,6 +48,23 @@ def test_session_of_one_host_is_invalid_on_another(shared: Shared, sites: Sites)
     browser = Browser(shared(sites.config(wiki=sites.oidc(), apps=sites.oidc())).port)
     assert browser.open(f"{WIKI}/").status == 200
     assert browser.get(f"{APPS}/").status == 302, "this browser sends its cookies to every host"
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+def test_two_sites_with_one_host_share_no_login(shared: Shared, sites: Sites, is_global: bool) -> None:
+    [other] = free_ports(1)
+    own = "" if is_global else sites.oidc()
+    config = sites.config(wiki=f'{own}listener = "web"\n', apps=f'{own}listener = "other"\n')
+    config = (
+        config.replace("apps.example", "wiki.example") + f'[listener.other]\naddress = "127.0.0.1:{other}"\n'
+    )
+    if is_global:
+        config += sites.oidc().replace("plugins", "[plugins]\nuse")
+    browser = Browser(shared(config).port)
+    assert browser.open(f"{WIKI}/").status == 200
+    browser.port = other
+    assert browser.get(f"{WIKI}/").status == 302
+    assert browser.open(f"{WIKI}/").status == 200
 
 
 def test_subdomains_share_one_login_but_keep_their_own_settings(shared: Shared, sites: Sites) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from e2e.conftest import Make
+from e2e.conftest import Make, Shared
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, ask, free_ports, until
 
 pytestmark = pytest.mark.core
@@ -289,3 +289,23 @@ def test_the_access_log_names_the_site(sites: Sites) -> None:
         ("main", "main._deny", "denied"),
         (None, "_https", "ok"),
     ]
+
+
+def test_two_sites_with_one_host_share_no_cached_response(shared: Shared, backends: list[Backend]) -> None:
+    [other] = free_ports(1)
+    common = 'host = "example.com", tls = false, upstream = "app", cache.default_ttl = "1h"'
+    instance = shared(f"""
+        [listener]
+        web.address = "127.0.0.1:{{port}}"
+        other.address = "127.0.0.1:{other}"
+        [upstream.app]
+        backends = "{backends[0].address}"
+        [site]
+        public = {{ listener = "web", deny = "/metrics", {common} }}
+        private = {{ listener = "other", {common} }}
+    """)
+    host = {"Host": "example.com"}
+
+    for port, fetched in ((other, 1), (other, 1), (instance.port, 2), (instance.port, 2)):
+        assert (ask(port, "/", fields=host).status, backends[0].requests) == (200, fetched)
+    assert [ask(port, "/metrics", fields=host).status for port in (other, instance.port)] == [200, 403]
