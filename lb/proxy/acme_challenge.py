@@ -2,7 +2,7 @@
 Lets a backend respond to an ACME HTTP-01 challenge for a name that Accord manages too.
 
 A worker does not know the tokens of Accord's orders, which any member may have placed. It therefore
-treats a token as Accord's unless the backend returns a key authorization for it.
+treats a token as Accord's unless the backend has a response for it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 from lb.balance.retry import Failure
-from lb.http.access.acme_challenges import RESPONSE_BYTES_MAX, parse_key_authorization
+from lb.http.access.acme_challenges import RESPONSE_BYTES_MAX, parse_challenge_response
 from lb.http.local_reply import reply_body
 from lb.http.message import ResponseHead
 from lb.http.reply import Reply
@@ -73,5 +73,5 @@ class ChallengeFilter(ResponseFilter):
         self._exchange.end_early(self._challenge.own_reply)
 
     def _respond(self, status: int, body: bytes) -> None:
-        text = parse_key_authorization(body, self._challenge.token) if status == 200 else ""
+        text = parse_challenge_response(body, self._challenge.token) if status == 200 else ""
         self.next_filter.send_reply(Reply(200, "ok", body=text) if text else self._challenge.own_reply)

@@ -13,7 +13,7 @@ from lb.http.routes.value_patterns import ValueLookup
 from lb.model import Listener
 
 RESPONSE_BYTES_MAX: Final = 1024  # A key authorization has fewer than 200 bytes.
-_KEY_AUTHORIZATION: Final = re.compile(rb"([A-Za-z0-9_-]+)\.[A-Za-z0-9_-]+")
+_WORD: Final = re.compile(rb"[A-Za-z0-9_-]+")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 
@@ -41,12 +41,18 @@ def find_challenge_listener(
     return None
 
 
-def parse_key_authorization(body: bytes, token: str) -> str:
-    """Return the key authorization for `token` in a response body, which may be gzipped, or else ""."""
+def parse_challenge_response(body: bytes, token: str) -> str:
+    """
+    Return the response to a challenge in a body, which may be gzipped, or "" if it has none.
+
+    A response is the key authorization for `token`, or a single word, as in a file that tests the route.
+    Anything else is a page that the backend returns for unknown paths.
+    """
     if body.startswith(_GZIP_MAGIC):
         try:
             body = zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(body, RESPONSE_BYTES_MAX)
         except zlib.error:
             return ""
-    found = _KEY_AUTHORIZATION.fullmatch(body.strip())
-    return found[0].decode() if found is not None and found[1].decode() == token else ""
+    text = body.strip()
+    is_response = len(text) < RESPONSE_BYTES_MAX and _WORD.fullmatch(text.removeprefix(f"{token}.".encode()))
+    return text.decode() if is_response else ""

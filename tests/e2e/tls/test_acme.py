@@ -199,6 +199,7 @@ def test_any_member_obtains_a_certificate_beside_a_backends_challenge_route(
     web: Web, group: MakeGroup, backends: list[Backend]
 ) -> None:
     names = ["a.example", "b.example", "c.example"]
+    backends[0].status = "404 Not Found"
     three = group(
         f'{web.authority.section}[listener.plain]\naddress = "HERE:{web.port}"\n'
         '[listener.web]\naddress = "127.0.0.1:{port}"\ntls = true\n'

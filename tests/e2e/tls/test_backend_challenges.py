@@ -17,6 +17,9 @@ THEIRS = f"{TOKEN}.{'b' * 43}".encode()
 RESPONSES = {
     "known": response(THEIRS + b"\n"),
     "gzip": response(gzip.compress(THEIRS), b"Content-Encoding: gzip"),
+    "word": response(b"test\n"),
+    "json": response(b"{}"),
+    "empty": response(b""),
     "unknown": response(THEIRS, status=b"404 Not Found"),
     "redirect": response(b"", b"Location: /login", status=b"302 Found"),
     "page": response(b"<p>" * 100_000, b"Content-Type: text/html"),
@@ -95,7 +98,9 @@ def test_only_a_route_for_the_challenge_directory_gets_it(
 
 @pytest.mark.parametrize("kind", RESPONSES)
 def test_accord_responds_unless_the_backend_knows_the_token(instance: Daemon, kind: str) -> None:
-    expected = THEIRS if kind in ("known", "gzip") else challenge(instance.port, "unrouted")
+    expected = {"known": THEIRS, "gzip": THEIRS, "word": b"test"}.get(kind) or challenge(
+        instance.port, "unrouted"
+    )
     assert challenge(instance.port, "mail", kind) == expected
 
 
