@@ -46,6 +46,7 @@ class Exchange:
     _client_info: ClientInfo
     request_id: bytes = b"bench"
     route_labels: tuple[str, str, str] = ("web", "api", "app")
+    site_name: str = ""
     started: float = 0.0
 
     @property

@@ -46,6 +46,7 @@ from lb.proxy.clients.connection_limits import (
 from lb.proxy.clients.eviction import Evictor
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.clients.missing_certificate import refuse_without_certificate
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
@@ -70,10 +71,6 @@ TRIM_INTERVAL_S = 15.0
 TRIM_AFTER_CLIENTS = 500
 # The interval is at least this multiple of the time that trimming takes, because that blocks the worker.
 TRIM_SPACING: Final = 5_000
-_NO_CLIENT_CERT: Final = Reply(403, DENIED, "a client certificate is required")
-_NOT_ASKED: Final = Reply(
-    421, DENIED, "this host requires a client certificate, so it needs its own connection"
-)
 _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
 WORKER_FDS: Final = 32  # About as many descriptors are open in a worker without listeners.
@@ -484,7 +481,7 @@ class ProxyServer(AdmissionServer):
         if listener.ready_path and path.decode() == listener.ready_path:
             upstream, reply, chain = None, self._readiness_reply(client), None
         elif route is not None and route.requires_client_cert and client.info.certificate is None:
-            upstream, reply, chain = None, _refuse_without_certificate(client, host), None
+            upstream, reply, chain = None, refuse_without_certificate(client, host), None
         elif route is not None and self.config.maintenance.refuses(route, info.verified_address):
             upstream, reply = None, MAINTENANCE_REPLY
             chain = self.config.maintenance_chain(listener.name, route)
@@ -710,14 +707,6 @@ def _reject_for_client_limit(client: NewClient) -> None:
     setting = f"listener.{listener.name}.limits.connections_per_client"
     detail = f"too many connections from your address: {setting} is {listener.limits.connections_per_client}"
     client.rejection = Reply(429, "client_limited", detail)
-
-
-def _refuse_without_certificate(client: Client, host: str) -> Reply:
-    """Return 403, or 421 if the client could present a certificate on a new connection (RFC 9110 15.5.20)."""
-    server_name = client.info.unasked_name
-    if server_name == host.removesuffix("."):  # A reload has protected the host since the handshake.
-        client.close_after_response()
-    return _NO_CLIENT_CERT if server_name is None else _NOT_ASKED
 
 
 def _to_origin_form(head: RequestHead) -> tuple[RequestHead, bytes]:
