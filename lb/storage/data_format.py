@@ -11,10 +11,6 @@ DATA_FORMAT: Final = 3
 # The format of the release candidates. Their logs followed other rules, and must never be replayed.
 # A backup holds no log, so theirs are still restored.
 CANDIDATE_FORMAT: Final = 2
-CANDIDATE_HINT: Final = (
-    "make a backup with 1.0.0rc7 (`lb backup FILE`), start this version with an empty data_dir (and a new "
-    "path in cluster.store, if that is set), and run `lb restore FILE`"
-)
 
 
 class UnsupportedFormatError(StartError):
@@ -37,14 +33,12 @@ def require_data_format(found: object, subject: str, alternative: str) -> None:
         raise UnsupportedFormatError(
             f"{subject} has format {found}, but this version of Accord reads only format {DATA_FORMAT}; "
             "nothing was changed",
-            unsupported_format_hint(found, alternative),
+            unsupported_format_hint(alternative),
         )
 
 
-def unsupported_format_hint(found: object, alternative: str) -> str:
-    """Return the remedy for data in another format. See `require_data_format` for the arguments."""
-    if found == CANDIDATE_FORMAT:
-        return f"a release candidate wrote it, so {CANDIDATE_HINT}"
+def unsupported_format_hint(alternative: str) -> str:
+    """Return the remedy for data in another format. See `require_data_format` for `alternative`."""
     return f"run the version of Accord that wrote it, or {alternative}"
 
 

@@ -504,7 +504,7 @@ def test_wait_for_entries_fails_immediately_on_close() -> None:
     run_virtually(work())
 
 
-@pytest.mark.parametrize(("number", "hint"), [(1, "run the version"), (2, "make a backup with 1.0.0rc7")])
+@pytest.mark.parametrize(("number", "hint"), [(1, "run the version"), (2, "run the version")])
 def test_store_snapshot_in_an_older_format_is_refused(number: int, hint: str) -> None:
     header, state = JournalState(new_registry("a")).snapshot().encode().split(b"\n", 1)
 

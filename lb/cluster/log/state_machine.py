@@ -159,7 +159,7 @@ def decode_state(data: bytes) -> Registry:
         raise UnreadableSnapshotError(
             f"the saved registry (snapshot) has format {data[0] if data else 'none'}, but "
             f"this version reads format {DATA_FORMAT}",
-            unsupported_format_hint(data[0] if data else None, "restore a backup into a new cluster"),
+            unsupported_format_hint("restore a backup into a new cluster"),
         )
     try:
         return registry_from_dict(orjson.loads(decompress(data[1:], STATE_BYTES_MAX)))

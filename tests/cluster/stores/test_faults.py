@@ -225,5 +225,5 @@ def test_store_of_a_release_candidate_is_refused_and_left_as_it_is(
 
         cluster.start("a", wait=False)
 
-        until(lambda: "make a backup with 1.0.0rc7" in detail(cluster["a"]), "the store is refused")
+        until(lambda: "run the version" in detail(cluster["a"]), "the store is refused")
         assert asyncio.run(stored(url)) == before

@@ -40,7 +40,7 @@ from lb.cluster.membership.peer_diagnosis import ClusterIdAndStore, probe_member
 from lb.cluster.operations.operations import ClusterOperations
 from lb.cluster.transport.connection import PeerRefused
 from lb.cluster.transport.frames import FrameKind, encode_frame
-from lb.cluster.transport.handshake import PROTOCOL_HINT
+from lb.cluster.transport.handshake import UPGRADE_HINT
 from lb.cluster.transport.rpc import (
     Call,
     Done,
@@ -267,7 +267,7 @@ async def test_protocol_1_initiator_is_told_about_the_mismatch(caplog: pytest.Lo
         await old.wait_closed()
 
     detail = "a (Accord 1.0) supports peer protocol 3 to 4, but the other instance supports 1"
-    hint = PROTOCOL_HINT
+    hint = UPGRADE_HINT
     assert (kind, orjson.loads(body)) == (
         FrameKind.REFUSED,
         {"code": "protocol", "detail": detail, "hint": hint},
@@ -292,5 +292,5 @@ async def test_older_responder_is_diagnosed_and_not_declared_lost() -> None:
             await old.wait_closed()
 
     assert diagnosis is not None
-    assert f"b supports peer protocol 2 ({PROTOCOL_HINT})" in diagnosis.reason
+    assert f"b supports peer protocol 2 ({UPGRADE_HINT})" in diagnosis.reason
     assert diagnosis.can_vote
