@@ -53,7 +53,7 @@ UNUSED_FILES = (
     *("lib/terminfo", "lib/python*/config-*", "lib/python*/ensurepip", "lib/python*/idlelib"),
     *("lib/python*/lib-dynload/_t[ek]*", "lib/python*/test", "lib/python*/tkinter"),
     *("lib/python*/turtledemo", "lib/python*/site-packages/pip*", "lib/**/__pycache__"),
-    *(".lock", "lib/python*/pydoc_data", "lib/python*/site-packages/pygments/lexers/[a-z]*"),
+    *(".lock", "lib/python*/pydoc_data"),
 )
 LAUNCHER_SCRIPT = """\
 #!/bin/sh

@@ -16,8 +16,8 @@ LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11
 .PHONY: lock newest oldest audit lock-oldest compat-list transcripts pictures recording simulate mutants mutation-tests soak-deep paths day
 
 lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
-	$(LOCK) pyproject.toml --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
-	$(LOCK) pyproject.toml --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
+	$(LOCK) pyproject.toml --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
+	$(LOCK) pyproject.toml --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
 	$(LOCK) --group bench --group site --group openapi --output-file $(REQUIREMENTS)/tools.txt
 	$(LOCK) pyproject.toml --group release --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/release.txt
 	$(LOCK) --group installer --output-file $(REQUIREMENTS)/uv.txt

@@ -18,8 +18,8 @@ from lb.model import OUTLIER_STATUSES
 class Fault(Enum):
     """What the outcome of an attempt implies about its backend."""
 
-    NEUTRAL = "nobody"  # nothing: the client or proxy ended it, or it never arrived
-    SUCCESS = "well"  # the backend responded normally
+    NEUTRAL = "neutral"  # nothing: the client or proxy ended it, or it never arrived
+    SUCCESS = "success"  # the backend responded normally
     REQUEST = "request"  # only this request failed: balancers penalise it, but no ejection
     BACKEND = "backend"  # other requests may fail too: counts towards outlier ejection
 

@@ -284,8 +284,8 @@ class _CapturingHandler(logging.Handler):
 class DryRunContext:
     """A `Context` without side effects, for dry runs."""
 
-    node = "rehearsal"
-    config_path = "rehearsal"
+    node = "dry-run"
+    config_path = "dry-run"
     instances = 1
     access_rules: tuple[AccessRule, ...] = ()
     private_cookies: frozenset[str] = frozenset()

@@ -27,7 +27,7 @@ address = "127.0.0.1:80"
 plugins = [{ use = "forward_auth", url = "http://127.0.0.1:9/" }]
 [route.a]
 respond = { status = 204 }
-plugins = [{ use = "ip_filter", deny = "10.0.0.0/8" }, { use = "maintenance" }, "request_id"]
+plugins = [{ use = "ip_filter", deny = "10.0.0.0/8" }, { use = "fault", abort = "100%" }, "request_id"]
 """
 
 
@@ -53,14 +53,16 @@ def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
     assert messages == {
         "forward_auth": "not evaluated, because it may call an external service",
         "ip_filter": "allows the request",
-        "maintenance": "returns 503",
+        "fault": "returns 503",
     }
     assert (refused["name"], refused["config_path"], refused["status"]) == ("ip_filter", "route.a", 403)
 
 
 def test_request_changes_are_separated_from_the_results(tmp_path: Path) -> None:
     path = tmp_path / "lb.toml"
-    path.write_text(CONFIG.replace('{ use = "maintenance" }', '{ use = "rewrite", strip_prefix = "/app" }'))
+    path.write_text(
+        CONFIG.replace('{ use = "fault", abort = "100%" }', '{ use = "rewrite", strip_prefix = "/app" }')
+    )
     config = load(str(path), {}).config
     uses = build_worker_config(config, "a", "lb-1").routes[0].plugins
 
@@ -80,7 +82,7 @@ def test_request_changes_are_separated_from_the_results(tmp_path: Path) -> None:
 )
 def test_an_asynchronous_decision_is_not_guessed(tmp_path: Path, plugin: str) -> None:
     path = tmp_path / "lb.toml"
-    path.write_text(CONFIG.replace('{ use = "maintenance" }', plugin).replace(FORWARD_AUTH, ""))
+    path.write_text(CONFIG.replace('{ use = "fault", abort = "100%" }', plugin).replace(FORWARD_AUTH, ""))
     config = load(str(path), {}).config
     uses = build_worker_config(config, "a", "lb-1").routes[0].plugins
 

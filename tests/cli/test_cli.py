@@ -131,7 +131,7 @@ def test_status_command_imports_few_modules() -> None:
     ).stdout.split()
 
     assert "click" in loaded
-    slow = {"pydantic", "aiohttp", "rich", "uvloop", "asyncio", "prometheus_client", "orjson"}
+    slow = {"pydantic", "aiohttp", "uvloop", "asyncio", "prometheus_client", "orjson"}
     assert (slow | {"http.client", "ssl", "email", "tomli", "tomllib"}).isdisjoint(loaded)
 
 

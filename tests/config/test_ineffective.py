@@ -7,6 +7,8 @@ import pytest
 from config.harness import ConfigDir
 from lb.config.display.key_docs import render_config
 
+pytestmark = pytest.mark.usefixtures("maintenance_plugin")
+
 BASE = {
     "listener.web.address": '":8080"',
     "route.r.upstream": '"app"',

@@ -10,6 +10,8 @@ import pytest
 
 from config.harness import ConfigDir
 
+pytestmark = pytest.mark.usefixtures("maintenance_plugin")
+
 NAMED = {
     "include": 'include = "{file}"',
     "admin.tokens": '[admin]\ntokens = {{ name = "ops", role = "read", token_file = "{file}" }}',

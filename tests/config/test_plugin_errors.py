@@ -7,6 +7,8 @@ import pytest
 from config.harness import SMALLEST, ConfigDir
 from lb.config.load import load
 
+pytestmark = pytest.mark.usefixtures("maintenance_plugin")
+
 SECRET = "marker-0123456789-abcdef-0123456789"
 
 

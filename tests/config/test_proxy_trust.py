@@ -18,6 +18,8 @@ from lb.config.source.diagnostics import ConfigErrors
 from lb.ipc.worker_messages import SimulatedRequest
 from lb.net.cidr import ClientNetworks
 
+pytestmark = pytest.mark.usefixtures("maintenance_plugin")
+
 TRUST = 'trusted_proxies = "10.0.0.0/8"\n'
 NAMED = TRUST + 'client_ip_header = "CF-Connecting-IP"'
 

@@ -16,6 +16,8 @@ from lb.config.source.rollout import (
     strip_local_sections,
 )
 
+pytestmark = pytest.mark.usefixtures("maintenance_plugin")
+
 OWN_FILE = """
 [instance]
 name = "a"

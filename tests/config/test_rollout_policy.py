@@ -21,6 +21,8 @@ from lb.plugin.external import read_file
 from lb.support.linux import create_memfd
 from lb.support.safe_open import PluginFileRules, set_plugin_file_rules
 
+pytestmark = pytest.mark.usefixtures("maintenance_plugin")
+
 SECRET = "marker-0123456789-abcdef"
 REFUSED = "a rollout must not use"
 BASE = 'listener.web = { address = ":8080", upstream = "app" }\nupstream.app.backends = "127.0.0.1:9001"\n'

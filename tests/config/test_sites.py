@@ -19,6 +19,8 @@ from lb.config.values.secrets import DUMP_PLAINTEXT
 from lb.registry.splits import Split
 from lb.registry.values import Actor, ChangeStamp
 
+pytestmark = pytest.mark.usefixtures("maintenance_plugin")
+
 SHOP = '[site.shop]\nhost = "example.com"\nbackends = "127.0.0.1:8000"\n'
 PLAIN = f"{SHOP}tls = false\n"
 OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'

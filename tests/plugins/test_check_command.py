@@ -35,7 +35,6 @@ class Raises(Plugin[None]):
         ("headers", 'response = { set = { x-a = "{id} {backend}" } }'),
         ("ip_filter", 'deny = "10.0.0.0/8"'),
         ("jwt", 'algorithms = "RS256"\njwks_url = "http://127.0.0.1:1/"'),
-        ("maintenance", ""),
         ("mirror", CLOSED_URL),
         ("rate_limit", 'rate = "10/s"'),
         ("redirect", "https = true"),

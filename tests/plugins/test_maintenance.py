@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 
+from harness.example_plugin import MAINTENANCE_PLUGIN as PLUGIN
 from lb.errors import OperatorError
 from lb.support.file_stamp import file_stamp
 from lb.testing import FakeContext, call, make
-
-PLUGIN = Path(__file__).parents[2] / "plugins" / "maintenance.py"
 
 
 def test_returns_503_with_retry_after() -> None:

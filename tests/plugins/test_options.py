@@ -73,7 +73,6 @@ def test_reference_page_lists_every_option(name: str) -> None:
             "x-a",
         ),
         ("redirect", {"to": "/é€"}, "GET /", "location", "/%C3%A9%E2%82%AC"),
-        ("maintenance", {"exempt_paths": "/%7eops//up"}, "GET /~ops/up", "content-type", "image/x-a"),
     ],
 )
 def test_unusual_but_valid_setting_has_an_effect(

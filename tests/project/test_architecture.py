@@ -95,7 +95,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "lb/admin/framework/middleware.py error_middleware": "a bug becomes a logged 500, never a dead admin",
 }
 
-WORKERS_NEVER = {"pydantic", "aiohttp", "click", "rich", "cryptography", "prometheus_client", "dns"}
+WORKERS_NEVER = {"pydantic", "aiohttp", "click", "cryptography", "prometheus_client", "dns"}
 COROUTINES_ALLOWED = {"lb/proxy/listener.py", "lb/proxy/sockets/tls.py", "lb/proxy/worker.py"}
 VAGUE_NAMES = {"utils", "util", "common", "helpers", "helper", "manager", "misc", "core", "base"}
 UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")  # unfinished-words: this line may.

@@ -52,7 +52,6 @@ LOWEST = {
     "pydantic": ("2.11", "2.10 cannot generate the config's JSON schema"),
     "pyjwt": ("2.13", "older versions have security advisories"),
     "redis": ("5.1", UNTESTED),
-    "rich": ("13.9.4", UNTESTED),
     "tomli": ("2.3.2", UNTESTED),
     "typing-extensions": ("4.14", UNTESTED),
     "uvloop": ("0.21", UNTESTED),

@@ -237,11 +237,26 @@ STEPS = st.one_of(
 @given(st.lists(STEPS, max_size=30))
 def test_tokens_increase_and_free_locks_have_no_waiters(steps: list[Any]) -> None:
     registry, newest = EMPTY, {"x": 0, "y": 0}
-    for step in steps:
+    for step in [take("a", "x"), take("b", "x", wait=9.0), take("c", "x", wait=9.0), *steps]:
+        before = registry.locks
         registry, _ = run(registry, step)
-        for name, lock in registry.locks.items():
-            assert newest[name] <= lock.token <= registry.revision
-            newest[name] = lock.token
+        ended = step.requests if isinstance(step, EndLocks) else ()
+        for name in "xy":
+            old, new = before.get(name), registry.locks.get(name)
+            queue = [
+                each.request for each in (old.waiting if old else ()) if (name, each.request) not in ended
+            ]
+            if new is None:
+                assert queue == []
+                continue
+            requests = [each.request for each in (new.holder, *new.waiting)]
+            if old is not None and old.holder.request == new.holder.request:
+                assert new.token == old.token
+                queue.insert(0, old.holder.request)
+            else:
+                assert newest[name] < new.token == registry.revision
+            assert requests[: len(queue)] == queue  # No waiter is lost or overtaken.
+            newest[name] = new.token
 
 
 # --- The leader's clock -----------------------------------------------------------------------

@@ -47,7 +47,7 @@ class MaintenanceHandlers(WriteHandlers):
         if name not in sites:
             hint = "use the NAME of a [site.NAME] table, not a host name"
             if not sites:
-                hint = "for routes outside a site, use the maintenance plugin"
+                hint = "to close a route outside a site, give it respond = { status = 503 } and reload"
             raise ApiProblem(
                 "not-found",
                 f"the config has no site {truncate_for_error(name)}",

@@ -15,8 +15,6 @@ from lb.cli.toolkit.options import get_option
 from lb.errors import AccordError, OperatorError, UsageError, format_cli_error
 from lb.support.sanitize import sanitize, to_safe_json
 
-RICH_COLUMN_EXTRA = 3  # Width that rich's box adds to each column.
-
 # Delimits coloured spans. It is random, so that other text cannot forge it.
 _COLOUR_MARKER = os.urandom(8).hex()
 _COLOURED_SPAN = re.compile(f"{_COLOUR_MARKER}([a-z]+):(.*?){_COLOUR_MARKER}")
@@ -138,40 +136,13 @@ def can_use_colour() -> bool:
 
 
 def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print an aligned table. On a terminal, use rich if it is installed."""
+    """Print an aligned table."""
     rows = [[sanitize(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
-    table_width = sum(widths) + RICH_COLUMN_EXTRA * len(widths)
-    # rich would truncate addresses in a table that is too wide; plain lines just wrap.
-    if sys.stdout.isatty() and table_width <= _terminal_width() and _try_print_rich_table(headers, rows):
-        return
     for row in (headers, *rows):
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
         cells = [colourize_state(cell.strip(), cell) for cell in cells]
         echo("  ".join(cells).rstrip())
-
-
-def _terminal_width() -> int:
-    import shutil  # noqa: PLC0415  # It imports three compression libraries.
-
-    return shutil.get_terminal_size().columns
-
-
-def _try_print_rich_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
-    try:
-        from rich import box  # noqa: PLC0415  # optional, and takes 67 ms to import
-        from rich.console import Console  # noqa: PLC0415
-        from rich.table import Table  # noqa: PLC0415
-        from rich.text import Text  # noqa: PLC0415
-    except ImportError:
-        return False
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, header_style="bold")
-    for header in headers:
-        table.add_column(header)
-    for row in rows:
-        table.add_row(*(Text(cell, style=COLOURS.get(cell, "")) for cell in row))
-    Console().print(table)
-    return True
 
 
 def format_count(number: int, noun: str) -> str:

@@ -36,7 +36,7 @@ from lb.config.sections.plugin_sections import PluginEntry, Plugins, iter_plugin
 from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import Problem, trim_source_line
 from lb.config.source.toml_positions import Path as KeyPath
-from lb.config.validation.migration_hints import BALANCE_HINTS
+from lb.config.validation.migration_hints import BALANCE_HINTS, MAINTENANCE_HINT
 from lb.config.validation.table_cache import fingerprint
 from lb.config.values.section import Section
 from lb.config.values.value_types import NAME, NAME_MAX, quote_value
@@ -323,6 +323,7 @@ def _unknown_name_finding(key_path: KeyPath, name: str, names: list[str], noun: 
     known = BALANCE_HINTS.get(name, "") if noun == "balancer" else ""
     available = f"available: {', '.join(names)}"
     if noun == "plugin":
+        known = MAINTENANCE_HINT if name == "maintenance" else ""
         available += f'; to load a file such as plugins/{name}.py, set plugins.dirs = ["plugins"]'
     hint = known or did_you_mean(name, names) or available
     return ConfigErrorAtKey(key_path, f"unknown {noun} {quote_value(name)}", hint)

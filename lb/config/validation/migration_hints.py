@@ -9,16 +9,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+MAINTENANCE_HINT: Final = "to show a maintenance page, run `lb maintenance on SITE`"
+_USE_AUTO: Final = 'remove this key: the default, "auto", avoids busy, slow and failing backends'
+
 BALANCE_HINTS: Final[Mapping[str, str]] = {
-    "least_conn": 'write "least_requests"',
-    "leastconn": 'write "least_requests"',
-    "least_time": 'write "peak_ewma"',
+    "least_conn": f'{_USE_AUTO}; the closest equivalent is "least_requests"',
+    "leastconn": f'{_USE_AUTO}; the closest equivalent is "least_requests"',
+    "least_time": f'{_USE_AUTO}; the closest equivalent is "peak_ewma"',
     "ip_hash": 'write "hash"; its hash_by is "client_ip" by default',
     "source": 'write "hash"; its hash_by is "client_ip" by default',
     "uri": 'write "hash", and hash_by = "path"',
     "wrr": 'write "round_robin", which takes weights into account',
     "static-rr": 'write "round_robin", which takes weights into account',
-    "p2c": 'write "two_choices"',
+    "p2c": f'{_USE_AUTO}; the closest equivalent is "two_choices"',
     "first": 'write "round_robin", and set backup = true on the standby backends',
     "cookie": 'write plugins = ["sticky"] in the route',
     "maglev": 'write "hash"',
@@ -58,13 +61,13 @@ _PLUGINS: Final[Mapping[str, str]] = {
         name: name
         for name in (
             "basic_auth", "compress", "cors", "forward_auth", "headers", "ip_filter", "jwt",
-            "maintenance", "mirror", "oidc", "rate_limit", "rewrite", "sticky",
+            "mirror", "oidc", "rate_limit", "rewrite", "sticky",
         )
     },
 }  # fmt: skip
 _PLUGIN_HINTS: Final = {
     word: f'use a plugin: plugins = [{{ use = "{name}", ... }}]' for word, name in _PLUGINS.items()
-}
+} | {"maintenance": MAINTENANCE_HINT}
 
 # Hints for invalid values that have no hint of their own, by key.
 VALUE_HINTS: Final[Mapping[str, str]] = {"access_log": "to log to a file, set output in [access_log]"}

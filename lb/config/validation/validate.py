@@ -35,7 +35,7 @@ from lb.support.error_text import did_you_mean
 
 FINDINGS_MAX = 1000  # Further errors are only counted.
 SALVAGE_ROUNDS_MAX = 4
-# Plugin settings that name files without being called `file` or `*_file`: those of `maintenance`.
+# Plugin settings that name files without being called `file` or `*_file`, as in the examples.
 SERVED_PLUGIN_FILES = ("page",)
 
 

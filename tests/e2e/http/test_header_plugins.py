@@ -12,6 +12,7 @@ import pytest
 from e2e.conftest import Make, Shared
 from e2e.http.test_builtin_plugins import Recorder, clean, recording
 from harness.daemons.daemon import Backend, Daemon, free_ports, until
+from harness.example_plugin import install_maintenance_plugin
 
 ASKED = "Access-Control-Request-Method"
 
@@ -95,6 +96,7 @@ def test_maintenance_blocking_and_fault_injection(daemon: Make, backends: list[B
                 "/asked": '{ use = "fault", header = "x-fault" }',
             },
         )
+        + install_maintenance_plugin(made.directory)
     )
     made.start()
 
@@ -153,7 +155,7 @@ def test_client_sticks_to_its_backend(shared: Shared, backends: list[Backend]) -
 @pytest.mark.parametrize(
     ("plugin", "message"),
     [
-        ('{ use = "maintenance", page = "/no/such/page" }', "/no/such/page cannot be read"),
+        ('{ use = "basic_auth", file = "/no/such/page" }', "/no/such/page cannot be read"),
         ('{ use = "redirect", to = "https://a.example{query}" }', "choose the host"),
         ('{ use = "headers", request = { set = { Host = "a" } } }', "Accord manages this header"),
     ],

@@ -1,4 +1,4 @@
-"""This version refuses the data directory of the real 1.0.0rc7, changes none of it, and restores its backup."""
+"""This version refuses the data directory of the real 1.0.0rc7, leaves it alone, and restores its backup."""
 
 from __future__ import annotations
 

@@ -46,7 +46,6 @@ EXEMPTIONS = {
     "skip-prefix": f"plugins = {_IP_FILTER}\nroute.open = {{ path = '/public/', skip = 'ip_filter' }}",
     "skip-exact": f"plugins = {_IP_FILTER}\nroute.open = {{ path = '=/public/page', skip = 'ip_filter' }}",
     "skip-regex": f"plugins = {_IP_FILTER}\nroute.open = {{ path = '~^/public/.', skip = 'ip_filter' }}",
-    "maintenance": "plugins = { use = 'maintenance', status = 403, exempt_paths = '/public/' }",
     "forward-auth": "plugins = { use = 'forward_auth', url = 'http://AUTHORIZER/' }",
 }
 

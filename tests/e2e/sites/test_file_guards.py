@@ -12,6 +12,7 @@ import pytest
 
 from e2e.conftest import Make
 from harness.daemons.daemon import TOKEN, Daemon, until
+from harness.example_plugin import install_maintenance_plugin
 
 SECRET = "staff only"
 HASH = "$2b$04$" + "a" * 53
@@ -169,6 +170,7 @@ def test_a_rolled_out_page_cannot_be_swapped_for_a_private_file(daemon: Make) ->
             (directory / each).chmod(mode)
         config = one.config.replace("{port}", str(one.port))
         config += f'plugins = {{ use = "maintenance", page = "{directory}/page" }}\n'
+        config += install_maintenance_plugin(directory)
         assert one.admin("/v1/rollouts", "POST", body={"config": config}).status == 201
         until(lambda: one.ask().text == "back soon", "the page")
         (directory / "next").symlink_to("key")

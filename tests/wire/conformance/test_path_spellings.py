@@ -15,6 +15,7 @@ import pytest
 from aiohttp import web
 from plugins.web_harness import serving, stop_plugin
 
+from harness.example_plugin import MAINTENANCE_PLUGIN
 from harness.wire.proxy import Origin, Proxy, response, response_script
 from http2.harness import connect
 from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, explain_request
@@ -144,7 +145,7 @@ GUARDS: Final[dict[str, Callable[[str], Awaitable[Outcome]]]] = {
     ),
     "forward_auth allowlist": lambda path: run_forward_auth(lambda uri: uri.startswith("/a/"), path),
     "redirect": with_plugin(plugin("redirect"), match="^/admin/", to="/login"),
-    "maintenance": with_plugin(plugin("maintenance"), exempt_paths=["/a"]),
+    "maintenance": with_plugin(MAINTENANCE_PLUGIN, exempt_paths=["/a"]),
 }
 
 
