@@ -54,9 +54,9 @@ class FakeContext:
     """
 
     def __init__(
-        self, *, node: str = "test", config_path: str = "route.r", instances: int = 1, seed: int = 0
+        self, *, instance_name: str = "test", config_path: str = "route.r", instances: int = 1, seed: int = 0
     ) -> None:
-        self.node = node
+        self.instance_name = instance_name
         self.config_path = config_path
         self.log: logging.Logger = logging.getLogger("lb.plugin.test")
         self.rng = random.Random(seed)

@@ -206,7 +206,7 @@ class Trace(Plugin["Trace.Config"]):
             self._sending = False
 
     def _build_export_request(self, spans: list[dict[str, Any]]) -> dict[str, Any]:
-        resource = {"service.name": self.config.service, "service.instance.id": self.ctx.node}
+        resource = {"service.name": self.config.service, "service.instance.id": self.ctx.instance_name}
         scope = {"scope": {"name": "accord"}, "spans": spans}
         return {
             "resourceSpans": [

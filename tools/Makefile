@@ -52,7 +52,7 @@ $(AUDIT)/.installed: $(REQUIREMENTS)/audit.txt $(VENV)/pyvenv.cfg
 	@$(AUDIT)/bin/pip install --quiet --require-hashes --requirement $<
 	@touch $@
 
-compat-list: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible
+compat-list: $(VENV)/.installed-dev ## Add new interfaces to the list of those that must stay compatible
 	PYTHONPATH=tests $(BIN)/python -m compat.current
 	PYTHONPATH=tests $(BIN)/python -m registry.recorded
 

@@ -478,7 +478,7 @@ class Context(Protocol):
     """A random number generator. It is not suitable for secrets."""
 
     @property
-    def node(self) -> str:
+    def instance_name(self) -> str:
         """The name of this instance."""
         ...
 

@@ -284,7 +284,7 @@ class _CapturingHandler(logging.Handler):
 class DryRunContext:
     """A `Context` without side effects, for dry runs."""
 
-    node = "dry-run"
+    instance_name = "dry-run"
     config_path = "dry-run"
     instances = 1
     access_rules: tuple[AccessRule, ...] = ()

@@ -1,8 +1,8 @@
 """
 List the current public interface, one item per line: a key, path or name, and its type.
 
-`python -m compat.current` (`make -f tools/Makefile compat-list`) records the list, and later versions
-are tested against it.
+`python -m compat.current` (`make -f tools/Makefile compat-list`) adds new items to the recorded list,
+against which later versions are tested. It never changes or removes a line.
 """
 
 from __future__ import annotations
@@ -11,15 +11,18 @@ import dataclasses
 import inspect
 import json
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import click
 
 import lb.plugin
+import lb.plugin.external
 import lb.testing
 from harness.registries import new_registry
+from lb.admin.alarms.messages import KINDS, NotifiedEvent, WebhookBody
 from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.endpoints.deploys import _parse_settings
 from lb.admin.server import openapi_document
@@ -28,7 +31,10 @@ from lb.cluster.log.state_machine import AppliedEntry
 from lb.cluster.membership.bootstrap import DEFAULT_ELECTION
 from lb.config.display.key_docs import describe_key, list_keys
 from lb.config.plugins.discovery import discover_plugins
+from lb.config.plugins.plugin_settings import build_settings_section
 from lb.config.sections.upstreams import PRIMARY_DEFAULTS, WAITING_DEFAULTS
+from lb.config.values.section import Section, config_keys, find_section_type
+from lb.discovery import container_labels
 from lb.errors import ExitCode
 from lb.plugin.loader import load_plugin_class
 from lb.raft.membership import MemberChange
@@ -38,28 +44,54 @@ from lb.telemetry.metric_names import FAMILIES
 
 # These classes also hold private state of the data path.
 OURS_WITHIN = (lb.plugin.Request, lb.plugin.Response, lb.plugin.Headers)
-# Not guaranteed: the dashboard ships with the daemon that it queries, and demos are throwaway.
-UNPROMISED = ("/", "/v1/traffic", "/v1/overview", "/v1/overview/sites", "/v1/session")
-UNPROMISED_COMMAND = " demo"
+# The compatibility policy in CHANGELOG.md explains why these parts are unstable.
+UNSTABLE_PATHS = ("/", "/v1/traffic", "/v1/overview", "/v1/overview/sites", "/v1/session")
+UNSTABLE_SCHEMAS = {"Explanation", "Request", "Requests", "TrafficShare", "TrafficTotals", "VersionFigures"}
+UNSTABLE_COMMANDS = (" demo", " top")
+UNSTABLE_NAMES = re.compile(r"http3|^plugin (Balancer|Candidate|balancer)\b")
+STABLE_HELPERS = ("follow", "normalise_setting_path", "read_file")  # In `lb.plugin.external`.
+ROOT = Path(__file__).parents[2]
 RECORD = Path(__file__).with_name("recorded.txt")
+HEADER = """\
+# The stable interfaces of 1.0. `make -f tools/Makefile compat-list` only adds lines.
+# Deleting a line withdraws a promise: see "Changing a stable interface" in docs/internals/development.md.
+"""
+ADVICE = """
+Operators rely on these interfaces, so restore them. If the change is deliberate, delete their lines from
+tests/compat/recorded.txt by hand, add a `breaking` fragment to changelog.d, and run
+`make -f tools/Makefile compat-list` again. After a release, that needs a major version or a security fix."""
 
 
 def promises() -> dict[str, str]:
     """Return the current guarantees by name."""
-    sorts = (_config, _defaults, _api, _events, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
-    return dict(sorted(promise for sort in sorts for promise in sort()))
+    sorts = (
+        _config, _defaults, _plugin_settings, _api, _events, _logs, _metrics, _notifications, _commands,
+        _exit_codes, _environment, _labels, _plugins, _testing,
+    )  # fmt: skip
+    return dict(sorted(each for sort in sorts for each in sort() if not UNSTABLE_NAMES.search(each[0])))
 
 
-def recorded() -> dict[str, str]:
+def recorded(file: Path = RECORD) -> dict[str, str]:
     """Return the recorded guarantees by name."""
-    lines = RECORD.read_text().splitlines()
+    lines = file.read_text().splitlines()
     return dict(line.split(" = ", 1) for line in lines if line and not line.startswith("#"))
 
 
-def write() -> None:
-    """Record the current guarantees."""
-    head = "# The stable interfaces of 1.0, written by `make -f tools/Makefile compat-list`.\n"
-    RECORD.write_text(head + "".join(f"{name} = {shape}\n" for name, shape in promises().items()))
+def describe_broken(before: dict[str, str], now: dict[str, str]) -> str:
+    """Return the error message for the guarantees in `before` that have changed or gone, or ""."""
+    lines = [
+        f"{name} has changed from {shape!r} to {now[name]!r}" if name in now else f"{name} has gone"
+        for name, shape in before.items()
+        if now.get(name) != shape
+    ]
+    return "\n".join([*lines, ADVICE]) if lines else ""
+
+
+def extend(file: Path, now: dict[str, str]) -> None:
+    """Add new guarantees to the list in `file`. Exit without writing if a recorded one is broken."""
+    if message := describe_broken(recorded(file), now):
+        sys.exit(message)
+    file.write_text(HEADER + "".join(f"{name} = {shape}\n" for name, shape in now.items()))
 
 
 def _config() -> Iterator[tuple[str, str]]:
@@ -101,10 +133,46 @@ def _dataclass_defaults(settings: Any) -> Iterator[tuple[str, object]]:
             yield each.name, default
 
 
+def _plugin_settings() -> Iterator[tuple[str, str]]:
+    def walk(section: type[Section], prefix: str) -> Iterator[tuple[str, str]]:
+        for key, field in config_keys(section).items():
+            yield prefix + key, "may be written"
+            if inner := find_section_type(field.annotation):
+                yield from walk(inner, f"{prefix}{key}.")
+
+    plugins = discover_plugins([], [])
+    for name in plugins.names("plugin"):
+        cls = load_plugin_class(plugins.files["plugin", name].to_dict(), name)
+        yield f"setting {name}", "a plugin"
+        yield from walk(build_settings_section(cls), f"setting {name} ")
+
+
+def _notifications() -> Iterator[tuple[str, str]]:
+    yield from ((f"alarm {name}", "is there") for name in KINDS)
+    for prefix, body in (("", WebhookBody), ("events.", NotifiedEvent)):
+        for field, kind in get_type_hints(body).items():
+            yield f"webhook {prefix}{field}", kind.__name__
+
+
+def _environment() -> Iterator[tuple[str, str]]:
+    """Yield the variables that the code reads or sets, and those that the shipped files expand."""
+    names = set()
+    for path in (ROOT / "lb").rglob("*.py"):
+        # A name within a longer string is only mentioned. `in os.environ` does not use its value.
+        names.update(re.findall(r'"(LB_[A-Z_]+)"(?! in )', path.read_text()))
+    for path in (ROOT / "conf").glob("lb*.*"):
+        names.update(re.findall(r"\$\{?(LB_[A-Z_]+)", path.read_text()))
+    yield from ((f"environment {name}", "is there") for name in names)
+
+
+def _labels() -> Iterator[tuple[str, str]]:
+    yield from ((f"label lb.{key}", "of a container") for key in container_labels.KEYS)
+
+
 def _api() -> Iterator[tuple[str, str]]:
     api = openapi_document()
     for path, methods in api["paths"].items():
-        if path in UNPROMISED:
+        if path in UNSTABLE_PATHS:
             continue
         for method, operation in methods.items():
             if method == "parameters":
@@ -113,7 +181,7 @@ def _api() -> Iterator[tuple[str, str]]:
             for each in operation.get("parameters", ()):
                 yield f"api {method.upper()} {path} {each['name']}", f"in {each['in']}"
     schemas = api["components"]["schemas"]
-    promised = [each for path, each in api["paths"].items() if path not in UNPROMISED]
+    promised = [each for path, each in api["paths"].items() if path not in UNSTABLE_PATHS]
     for name in _referenced(promised, schemas) | {"Token"}:  # The login body is guaranteed.
         for field, shape in schemas[name]["properties"].items():
             yield f"api {name}.{field}", _shape(shape)
@@ -133,8 +201,8 @@ def event_kinds() -> list[str]:
 
 
 def _referenced(node: object, schemas: dict[str, Any]) -> set[str]:
-    """Return the names of the schemas that `node` refers to, directly or indirectly."""
-    names = set(re.findall(r"#/components/schemas/(\w+)", str(node)))
+    """Return the names of the stable schemas that `node` refers to, directly or indirectly."""
+    names = set(re.findall(r"#/components/schemas/(\w+)", str(node))) - UNSTABLE_SCHEMAS
     return names.union(*(_referenced(schemas[name], schemas) for name in names))
 
 
@@ -163,7 +231,7 @@ def _metrics() -> Iterator[tuple[str, str]]:
 
 def _commands() -> Iterator[tuple[str, str]]:
     def walk(found: click.Command, path: str) -> Iterator[tuple[str, str]]:
-        if path == UNPROMISED_COMMAND:
+        if path in UNSTABLE_COMMANDS:
             return
         if isinstance(found, click.Group):
             context = click.Context(found)
@@ -193,6 +261,8 @@ def _exit_codes() -> Iterator[tuple[str, str]]:
 
 
 def _plugins() -> Iterator[tuple[str, str]]:
+    for name in STABLE_HELPERS:
+        yield f"plugin external.{name}", str(inspect.signature(getattr(lb.plugin.external, name)))
     for name in lb.plugin.__all__:
         value = getattr(lb.plugin, name)
         if not inspect.isclass(value):
@@ -228,4 +298,4 @@ def _testing() -> Iterator[tuple[str, str]]:
 
 
 if __name__ == "__main__":
-    write()
+    extend(RECORD, promises())

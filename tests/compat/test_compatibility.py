@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from compat.current import promises, recorded
+from compat.current import describe_broken, extend, promises, recorded
 from lb.errors import EXIT_CODE_MEANINGS, ExitCode
 
 pytestmark = pytest.mark.pure_only("compiled functions have no annotations")
-
-HINT = """
-Whoever upgrades relies on these. Put them back; or, before 1.0, `make -f tools/Makefile compat-list`,
-and from the first release on a `breaking` fragment for the changelog. From 1.0 on that is for the next
-major version.
-"""
 
 
 @pytest.fixture(scope="module")
@@ -22,31 +18,40 @@ def now() -> dict[str, str]:
 
 
 def test_recorded_interfaces_are_unchanged(now: dict[str, str]) -> None:
-    broken = [
-        f"{name}: was {shape!r}, is {now.get(name, 'gone')!r}"
-        for name, shape in recorded().items()
-        if now.get(name) != shape
-    ]
+    message = describe_broken(recorded(), now)
 
-    assert not broken, "\n".join(broken) + HINT
+    assert not message, message
 
 
-def test_every_kind_of_interface_is_recorded() -> None:
-    sorts = {name.split()[0] for name in recorded()}
+def test_every_kind_of_interface_is_recorded(now: dict[str, str]) -> None:
+    assert {name.split()[0] for name in recorded()} == {name.split()[0] for name in now}
 
-    assert sorts == {
-        "config",
-        "default",
-        "api",
-        "event",
-        "access",
-        "metric",
-        "command",
-        "exit",
-        "plugin",
-        "testing",
-    }
-    assert len(recorded()) > 500
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "alarm configs-differ",
+        "webhook events.severity",
+        "setting rate_limit rate",
+        "label lb.port",
+        "environment LB_LOCK_TOKEN",
+    ],
+)
+def test_a_rename_is_reported(now: dict[str, str], name: str) -> None:
+    renamed = {f"{each}2" if each == name else each: shape for each, shape in now.items()}
+
+    assert f"{name} has gone" in describe_broken(recorded(), renamed)
+
+
+def test_regenerating_only_adds(tmp_path: Path) -> None:
+    file = tmp_path / "recorded.txt"
+    file.write_text("a = 1\n")
+    extend(file, {"a": "1", "b": "2"})
+
+    with pytest.raises(SystemExit, match="a has gone\nb has changed from '2' to '3'"):
+        extend(file, {"b": "3"})
+
+    assert recorded(file) == {"a": "1", "b": "2"}
 
 
 def test_every_exit_code_has_a_meaning() -> None:

@@ -81,7 +81,7 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         ("[route.a]\nproxy_set_header = { A = 'b' }", 'use = "headers"'),
         ("[upstream.app]\nkeepalive = 32", "write keepalive = { idle_max = 32 }"),
         ("[upstream.app]\ntimeouts = { server = '50s' }", 'response_header = "50s"'),
-        (f'{LISTENER}[upstream.app]\nbalance = "least_conn"', 'write "least_requests"'),
+        (f'{LISTENER}[upstream.app]\nbalance = "least_conn"', 'the default, "auto"'),
         (f'{LISTENER}[upstream.app]\nbalance = "least_tme"', 'did you mean "least_requests"?'),
     ],
 )

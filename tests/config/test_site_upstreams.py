@@ -83,7 +83,7 @@ def test_keys_are_validated_together_with_the_defaults(workdir: ConfigDir) -> No
         ('upstream = "x"\n', "retries.attempts = 3", "retries has no effect with upstream"),
         (BACKENDS + ROUTE, 'timeouts.connect = "1s"', "timeouts has no effect without backends"),
         (BACKENDS + ROUTE, "backend_tls.verify = false", "backend_tls has no effect without backends"),
-        (BACKENDS, 'balance = "least_conn"', 'write "least_requests"'),
+        (BACKENDS, 'balance = "least_conn"', 'the default, "auto"'),
         (BACKENDS, 'hash_by = "path"', "hash_by has no effect"),
         (BACKENDS, "retries.attempts = 0", "between 1 and 10"),
         (BACKENDS, "timeouts = 3", "is not a table"),

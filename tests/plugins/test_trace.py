@@ -123,7 +123,7 @@ def test_exported_spans_are_valid_otlp(path: str) -> None:
 
     async def tell() -> FakeContext:
         async with serving(collect) as url:
-            bench = FakeContext(node="a")
+            bench = FakeContext(instance_name="a")
             plugin = make(PLUGIN, {"endpoint": url + path}, bench)
             raw_request = f"GET /a?b=c\ntraceparent: 00-{TRACE}-{PARENT}-01"
             for _ in range(2):

@@ -49,9 +49,10 @@ LOWEST = {
     "kazoo": ("2.10", UNTESTED),
     "orjson": ("3.11.6", "older versions have a security advisory"),
     "prometheus-client": ("0.21", UNTESTED),
-    "pydantic": ("2.11", "2.10 cannot generate the config's JSON schema"),
+    "pydantic": ("2.12", "an upgrade needs the `extra` argument of model_validate"),
     "pyjwt": ("2.13", "older versions have security advisories"),
     "redis": ("5.1", UNTESTED),
+    "requests": ("2.32.4", UNTESTED),
     "tomli": ("2.3.2", UNTESTED),
     "typing-extensions": ("4.14", UNTESTED),
     "uvloop": ("0.21", UNTESTED),
@@ -80,3 +81,11 @@ def test_every_requirement_is_pinned_within_its_bounds() -> None:
 
         assert found, f"{requirement.name} is not pinned; run `make -f tools/Makefile lock`"
         assert [pin for pin in found if not requirement.specifier.contains(pin[0])] == [], requirement
+
+
+@pytest.mark.parametrize("name", ["acme", "aiohttp", "requests"])
+def test_library_whose_private_attributes_are_used_excludes_its_next_minor_version(name: str) -> None:
+    [requirement] = [each for each in SHIPPED if each.name == name]
+    [pin] = re.findall(rf"^{name}==(\S+)", (ROOT / "requirements/run.txt").read_text(), re.MULTILINE)
+
+    assert not requirement.specifier.contains(f"{Version(pin).major}.{Version(pin).minor + 1}")

@@ -163,7 +163,7 @@ _UPSTREAM_HINTS: Final[Mapping[str, str]] = {
     "targets": "write backends",
     "lb_policy": "write balance",
     "strategy": "write balance",
-    "least_conn": 'write balance = "least_requests"',
+    "least_conn": 'remove it: the default, balance = "auto", already avoids busy backends',
     "ip_hash": 'write balance = "hash"',
     "health_uri": 'write health = { path = "/healthz" }',
     "healthCheck": 'write health = { path = "/healthz" }',

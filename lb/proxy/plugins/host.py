@@ -93,8 +93,8 @@ class WorkerContext:
         self.own_rule: AccessRule | None = None
 
     @property
-    def node(self) -> str:
-        return self._host.node
+    def instance_name(self) -> str:
+        return self._host.instance_name
 
     @property
     def instances(self) -> int:
@@ -201,7 +201,7 @@ class PluginHost:
         self.loop = worker.loop
         self.meters = worker.meters
         self.table = table
-        self.node = ""
+        self.instance_name = ""
         self.instances = 1
         self.cookie_secret = ""
         self.balancers: dict[str, type[Any]] = {}
@@ -235,7 +235,7 @@ class PluginHost:
         according to `on_error` until a retry succeeds.
         """
         set_plugin_file_rules(PluginFileRules(config.protected, config.public_only))
-        self.node = config.instance_name
+        self.instance_name = config.instance_name
         self.instances = config.instances
         self._code = {each.name: each for each in config.code}
         self._classes = {}
