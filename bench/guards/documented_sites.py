@@ -15,7 +15,7 @@ FILES: Final = ("index.php", "index.html", "api.php", "a.css", "admin/index.php"
 # The settings that affect routing or a guard, and that need nothing outside the config.
 _KEPT: Final = frozenset((
     "cache_control", "cookie", "deny", "exposes", "external_symlinks", "fallback", "fastcgi", "header",
-    "method", "path", "query", "respond",
+    "method", "path", "priority", "query", "respond",
 ))  # fmt: skip
 _LOGINS: Final = ("basic_auth", "forward_auth", "jwt", "oidc", "ip_filter", "authorize")
 _RULES: Final = r"""
