@@ -3,7 +3,8 @@ Compresses responses with zstd, Brotli or gzip, according to Accept-Encoding.
 
 A response is compressed only if it has a listed media type, is large enough, is not a partial
 response, is not already encoded, and does not have `no-transform`. A body of unknown length may be
-a stream, so the compressor is flushed after each chunk and nothing is delayed.
+a stream, so the compressor is flushed after each chunk and nothing is delayed. Public static
+files and cache hits are compressed once, and the result is reused.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any, Final, Literal
 from lb.http.header_lists import LIST_ITEMS_MAX, split_list_header
 from lb.plugin import Headers, Plugin, Request, Response, Size, Transform, option
 from lb.plugin.builtin.compress_gate import CompressGate
+from lb.plugin.builtin.compressed_bodies import ReusableCompression
 from lb.plugin.external import ClientSlots, missing_package_error
 from lb.plugin.message_state import request_headers
 
@@ -29,8 +31,8 @@ WINDOW_BITS_MAX: Final = 18  # Limits the window, and so the memory use, of Brot
 CODINGS: Final = ("zstd", "br", "gzip")
 MODULES: Final = {"zstd": "zstandard", "br": "brotli", "gzip": "zlib"}
 LEVELS_MAX: Final = {"zstd": 9, "br": 6, "gzip": 9}  # Higher levels take too long per chunk.
-# ISA-L is at least twice as fast as zlib, but its best level, 3, only comes close to zlib's level 4.
-ISAL_REPLACES_LEVELS: Final = {1: 1, 2: 2, 3: 3, 4: 3}
+# ISA-L is several times as fast as zlib. Its level 3 takes twice as long as 2, and saves only 1 to 7 %.
+ISAL_LEVEL_MAX: Final = 3
 EVENT_STREAM: Final = "text/event-stream"
 TYPES: Final = (
     "text/*",
@@ -61,7 +63,9 @@ class Levels:
         "Brotli compression level, from 0 to 6.", 4, schema={"minimum": 0, "maximum": LEVELS_MAX["br"]}
     )
     gzip: int = option(
-        "gzip compression level, from 1 to 9.", 4, schema={"minimum": 1, "maximum": LEVELS_MAX["gzip"]}
+        "gzip compression level, from 1 to 9. Levels above 3 are several times slower.",
+        2,
+        schema={"minimum": 1, "maximum": LEVELS_MAX["gzip"]},
     )
 
 
@@ -75,7 +79,9 @@ class Compress(Plugin["Compress.Config"]):
         """The settings of this plugin."""
 
         encodings: list[Literal["zstd", "br", "gzip"]] | None = option(
-            "Encodings to offer, in order of preference. The default is all installed ones.", None
+            "Encodings to offer, in order of preference. The default is all installed ones."
+            " For a stream, `br` comes last.",
+            None,
         )
         types: list[str] = option(
             'MIME types to compress, such as "text/css", "text/*" or "*+json".', list(TYPES)
@@ -120,7 +126,10 @@ class Compress(Plugin["Compress.Config"]):
         self._factories: dict[str, Callable[[int | None, bool], Transform]] = {
             each: COMPRESSORS[each](getattr(config.levels, each)) for each in codings
         }
-        self._coding_cache: dict[str, str] = {}  # The preferred coding or "", by Accept-Encoding.
+        self._settings = {str(each): f"{each} {getattr(config.levels, each)}".encode() for each in codings}
+        # Some clients, such as httpx, hold back the end of a flushed Brotli block until the next one arrives.
+        self._stream_codings = tuple(sorted(codings, key=lambda each: each == "br"))
+        self._coding_cache: dict[str, tuple[str, str]] = {}  # By Accept-Encoding.
         self._type_cache: dict[str, bool] = {}  # Whether to compress, by Content-Type.
         self._exact = {each for each in config.types if "*" not in each}
         self._families = {each[:-1] for each in config.types if each.endswith("/*")}
@@ -139,7 +148,7 @@ class Compress(Plugin["Compress.Config"]):
         headers = req.headers
         if "if-match" in headers:
             _strengthen_if_match(req)
-        req.state[self._state] = self._choose_coding(headers)
+        req.state[self._state] = self._choose_codings(headers)
         if self.config.offload and any(headers.all("accept-encoding")):
             headers.remove("accept-encoding")
 
@@ -161,9 +170,10 @@ class Compress(Plugin["Compress.Config"]):
         ):
             return
         _vary_on_encoding(headers)
-        coding = req.state.get(self._state)
-        if coding is None:
-            coding = self._choose_coding(request_headers(req._head))  # A later plugin may have changed it.
+        # A later plugin may have changed Accept-Encoding, so use the header as it was received.
+        codings = req.state.get(self._state) or self._choose_codings(request_headers(req._head))
+        is_stream = length is None or (headers.get("content-type") or "").lower().startswith(EVENT_STREAM)
+        coding = codings[1] if is_stream else codings[0]
         if not coding or not res.has_body:
             return
         if not self._slots.take(req.client):
@@ -176,14 +186,18 @@ class Compress(Plugin["Compress.Config"]):
         etag = headers.get("etag")
         if etag is not None and etag.startswith('"'):
             headers.set("ETag", f"W/{etag}")
-        events = (headers.get("content-type") or "").lower().startswith(EVENT_STREAM)
-        res.transform_body(self._factories[coding](length, length is None or events))
+        make = partial(self._factories[coding], length, is_stream)
+        res.transform_body(ReusableCompression(self._settings[coding], make))
 
-    def _choose_coding(self, headers: Headers) -> str:
+    def _choose_codings(self, headers: Headers) -> tuple[str, str]:
+        """Return the coding for a body of known length and that for a stream. "" means no compression."""
         accepted = ",".join(headers.all("accept-encoding"))
         cached = self._coding_cache.get(accepted)
         if cached is None:
-            cached = negotiate_coding(accepted, tuple(self._factories))
+            cached = (
+                negotiate_coding(accepted, tuple(self._factories)),
+                negotiate_coding(accepted, self._stream_codings),
+            )
             if len(accepted) <= CACHE_KEY_CHARS_MAX:
                 if len(self._coding_cache) >= CACHE_SIZE:
                     self._coding_cache.clear()
@@ -289,8 +303,8 @@ class CompressedBody:
 
 def _gzip_factory(level: int) -> Callable[[int | None, bool], Transform]:
     zlib: Any = importlib.import_module("zlib")
-    if level in ISAL_REPLACES_LEVELS and importlib.util.find_spec("isal") is not None:
-        zlib, level = importlib.import_module("isal.isal_zlib"), ISAL_REPLACES_LEVELS[level]
+    if level <= ISAL_LEVEL_MAX and importlib.util.find_spec("isal") is not None:
+        zlib = importlib.import_module("isal.isal_zlib")
 
     def make(length: int | None, flushed: bool) -> Transform:
         window = 16 + _window_bits(length, 9, 15)  # Adding 16 selects the gzip container.

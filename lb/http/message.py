@@ -203,9 +203,13 @@ class ResponseHead:
 
     `text` is the status code and reason phrase, as received. `effective_status` is the status for
     passive health checks. It differs from `status` for gRPC, which returns 200 even for errors.
+
+    `body_version` is set if the body is a whole static file or a cached response for all clients. Equal
+    versions mean equal bodies. A copy of the head has no version.
     """
 
     __slots__ = (
+        "body_version",
         "effective_status",
         "fields",
         "hpack_memo",
@@ -224,6 +228,7 @@ class ResponseHead:
         self.text = text
         self.fields = fields
         self.effective_status = fields.grpc_status or status
+        self.body_version = b""
         self.memo = self.memo_key = b""  # used by `forwarding.encode_head_cached`
         self.hpack_memo: HpackMemo | None = None  # used by `translate.reusable_header_block`
 

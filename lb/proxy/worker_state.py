@@ -16,6 +16,7 @@ from lb.http2.memory_budget import MemoryBudget
 from lb.ipc.load_memory import map_load_memory
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import Listener, TicketSecrets
+from lb.plugin.builtin.compressed_bodies import CompressedBodies
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.backends.connection_limit import ConnectionPoller
 from lb.proxy.bodies.buffer_store import BufferBudget
@@ -78,6 +79,7 @@ class WorkerState:
         self.budget = MemoryBudget()  # limits the memory held for HTTP/2 clients
         self.undelivered_bodies = 0  # of requests that have ended, but whose FastCGI scripts need them
         self.transform_turns = TransformTurns(loop)
+        self.compressed_bodies = CompressedBodies()
         self.date = b""
         # The listener and headers of the first request on the most recent connection.
         self.last_first_request: tuple[Listener | None, RequestHead | None] = None, None
@@ -110,6 +112,7 @@ class WorkerState:
         self.date = format_date_time(wall).encode()
         self.budget.enforce_limits(now)
         self.transform_turns.queue.on_tick(now)
+        self.compressed_bodies.on_tick(now)
         self.own_sockets.on_tick()
         self.monitor.on_tick(wall)
         self.meters.flush()

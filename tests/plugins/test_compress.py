@@ -101,6 +101,16 @@ def test_encoding_follows_accept_encoding(accepted: str | None, coding: str | No
         assert len(outcome.received.body) < len(TEXT) / 4
 
 
+@pytest.mark.parametrize(
+    ("accepted", "coding"), [("gzip, br", "gzip"), (ALL, "zstd"), ("br", "br"), ("br, gzip;q=0.5", "br")]
+)
+@pytest.mark.parametrize("offload", [False, True])
+def test_brotli_comes_last_for_a_stream(accepted: str, coding: str, offload: bool) -> None:
+    outcome = got(accepted, body=[TEXT, TEXT], plugin=made(offload=offload))
+
+    assert (coding_of(outcome), unpacked(outcome)) == (coding, TEXT * 2)
+
+
 def test_repeated_accept_encoding_headers_are_combined() -> None:
     assert coding_of(got(None, request="GET /\nAccept-Encoding: gzip\nAccept-Encoding: br")) == "br"
 

@@ -10,6 +10,7 @@ All times are monotonic seconds, which are the same in all workers.
 from __future__ import annotations
 
 import marshal
+import struct
 from abc import abstractmethod
 from time import monotonic
 from typing import Final
@@ -39,6 +40,7 @@ OBJECTS_BYTES: Final = 2048  # approximate memory overhead per entry
 COPIED_TAIL: Final = 3 * CHUNK_BYTES
 
 _ABORTED: Final = Reply(503, "resource_limited", "the client stalled while cache.memory was full")
+_VERSION: Final = struct.Struct("16sdd4s")  # The key's digest, two times, and the body's checksum.
 _COMPLETE_BODY: Final = ContentLengthReader(0)
 ResponseRange = tuple[ResponseHead, int, int]  # response headers, and the start and end offsets in the body
 
@@ -237,8 +239,16 @@ class CacheEntry(LocalOrigin):
             extra = b"\r\nAge: %d\r\nCache-Status: %b; hit; ttl=%d" % (age, via, ttl)
             lines, length = self.lines + tags + extra, self.length
             head = self._head = build_response_head(self.status, self.text, lines, length, has_date=True)
+            head.body_version = self._body_version()
             self._age, self._via, self._head_tags = age, via, tags
         return head
+
+    def _body_version(self) -> bytes:
+        """Identify the fetch that stored the body. Return b"" unless it is stored, and is for all clients."""
+        record = self.record
+        if record is None or not self.allows_identity(b""):
+            return b""
+        return _VERSION.pack(record.digest, self.fetched_at, self.stored_at, record.checksums[-4:])
 
     def select_head_and_range(
         self, exchange: BackendExchange, request: RequestHead, now: float

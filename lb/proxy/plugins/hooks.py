@@ -502,6 +502,8 @@ class PluginHooks(HookFilter):
         """Forward a response with the plugins' changes applied."""
         if res.transforms and body is not None:
             stage = TransformFilter(self._exchange, res.transforms, self._response_transform_failed)
+            if head.body_version and self._is_public(res):
+                stage.reuse_compression(head)
             self._exchange.insert_filter_after(self, stage)
         changed = res._headers is not None and res._headers.changed
         if changed or res.new_status or res.resized:
@@ -509,6 +511,13 @@ class PluginHooks(HookFilter):
         self.next_filter.send_head(head, body, payload, now)
         if self._deferred is None:
             self._exchange.remove_filter(self)
+
+    def _is_public(self, res: ResponseState) -> bool:
+        """Whether any client could get this response. Otherwise, its speed must not reveal earlier ones."""
+        if self._chain.restricts_clients or self.verified_user:
+            return False
+        directives = ",".join(res.headers.all("cache-control")).lower()
+        return "private" not in directives and "no-store" not in directives
 
     # Async hooks.
 

@@ -13,6 +13,7 @@ from lb.net.ip import client_key
 from lb.net.request_queue import Ticket
 from lb.net.transform_queue import PIECE_BYTES_MAX
 from lb.plugin import Transform
+from lb.plugin.builtin.compressed_bodies import ReusableCompression
 from lb.plugin.loader import PLUGIN_FAILURES
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 
@@ -25,7 +26,7 @@ class TransformFilter(ResponseFilter):
     """
 
     __slots__ = (
-        "_client", "_exchange", "_has_ended", "_is_paused", "_on_failure", "_pieces", "_ticket",
+        "_client", "_exchange", "_has_ended", "_is_paused", "_on_failure", "_pieces", "_reused", "_ticket",
         "_transforms", "_turns",
     )  # fmt: skip
 
@@ -45,6 +46,14 @@ class TransformFilter(ResponseFilter):
         self._ticket: Ticket | None = None
         self._has_ended = False  # The source has sent the whole body, and the end is not yet passed on.
         self._is_paused = False  # The client or the next filter wants no more data.
+        self._reused: ReusableCompression | None = None
+
+    def reuse_compression(self, head: ResponseHead) -> None:
+        """Compress the body with this `body_version` only once, unless another transform gets it first."""
+        first = self._transforms[0]
+        if isinstance(first, ReusableCompression):
+            first.reuse(self._exchange.worker.compressed_bodies, head.body_version, head.fields.length)
+            self._reused = first
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         self._add_pieces(payload)
@@ -70,6 +79,8 @@ class TransformFilter(ResponseFilter):
         return self._ticket is not None
 
     def close(self) -> None:
+        if self._reused is not None:
+            self._reused.close(monotonic())
         queue = self._turns.queue
         if self._ticket is not None:
             queue.remove(self._ticket)
