@@ -58,6 +58,7 @@ DATA_PATH_MODULES: Final = (
     "lb/plugin/message_state.py",
     "lb/support/charset.py",
     "lb/support/file_stamp.py",
+    "lb/support/private_paths.py",
 )
 DATA_PATH_PATTERNS: Final = (*(f"{package}/**/*.py" for package in DATA_PATH_PACKAGES), *DATA_PATH_MODULES)
 _RARELY_RUN: Final = "runs once per connection, timer tick or reload, or for few requests"

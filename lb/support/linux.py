@@ -127,6 +127,15 @@ def _read_nowait_with_libc(fd: int, buffer: bytearray, offset: int) -> int:
     return int(preadv2(fd, iovec, 1, ctypes.c_int64(offset), _RWF_NOWAIT))
 
 
+def file_system_type(path: str) -> int:
+    """Return the magic number of the file system that holds `path`; see statfs(2). May raise OSError."""
+    import ctypes  # noqa: PLC0415  # takes 20 ms, and is rarely needed
+
+    fields = (ctypes.c_ulong * 32)()  # This is larger than `struct statfs`, which starts with the type.
+    call_libc("statfs", os.fsencode(path), fields)
+    return int(fields[0])
+
+
 def open_pidfd(pid: int) -> int:
     """Return a descriptor that becomes readable when a process exits. The caller must close it."""
     try:
@@ -258,7 +267,7 @@ def _libc() -> object:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def call_libc(name: str, *args: int | bytes) -> int:
+def call_libc(name: str, *args: object) -> int:
     """Call a libc function. Raise OSError if it returns a negative value."""
     import ctypes  # noqa: PLC0415  # takes 20 ms, and is rarely needed
 

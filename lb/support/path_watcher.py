@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 import os
+import select
 import struct
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from lb.support.linux import call_libc
+from lb.support.linux import call_libc, file_system_type
 
 SYMLINKS_MAX: Final = 40  # The kernel's limit for one path.
 READ_BYTES_MAX: Final = 1024 * 1024  # More than the kernel's default queue holds with ordinary names.
@@ -19,6 +20,19 @@ _EVENT: Final = struct.Struct("iIII")  # The watch, the mask, a cookie, and the 
 _MODIFY, _ATTRIB, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
 _ONLYDIR: Final = 0x1000000
 _CHANGES: Final = _MODIFY | _ATTRIB | _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
+# The file systems that only this kernel changes, so that it reports every change. See <linux/magic.h>.
+_LOCAL_FILE_SYSTEMS: Final = {
+    0x9123683E: "btrfs",
+    0xE0F5E1E2: "erofs",
+    0x0000EF53: "ext2, ext3 and ext4",
+    0xF2F52010: "f2fs",
+    0x794C7630: "overlay",
+    0x858458F6: "ramfs",
+    0x73717368: "squashfs",
+    0x01021994: "tmpfs",
+    0x58465342: "xfs",
+    0x2FC12FC1: "zfs",
+}
 
 
 class PathWatcher:
@@ -124,6 +138,105 @@ class _Walk:
                     raise OSError(error.errno, error.strerror, path) from None
                 self._watches[path] = None  # The watch of its parent reports when it appears.
         return self._watches[path]
+
+
+class EntryWatcher:
+    """
+    Reports every change to the mounts, and to the files that some directory entries name.
+
+    Unlike `PathWatcher`, it ignores the content of files, and refuses an entry whose changes it could miss.
+    Hold `lock` from a call of `current_version` until the last `watch` for that version.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self._version = 0
+        self._is_outdated = False
+        self._inotify = self._mounts = -1
+        self._poller = select.poll()
+        self._watches: dict[str, int] = {}  # By the real path of the directory.
+        self._names: dict[int, set[str]] = {}  # The folded names, by the watch of their directory.
+
+    def current_version(self) -> int:
+        """
+        Return a number that grows after each change. A new version starts with no watched entries.
+
+        Raises:
+            OSError: inotify is unavailable, or one of its limits has been reached.
+        """
+        if self._inotify < 0:
+            self._open()
+        was_outdated, self._is_outdated = self._is_outdated, True  # An error must not lose a change.
+        if self._take_changes() or was_outdated:
+            self._version += 1
+            watches, self._watches, self._names = self._names, {}, {}
+            for watch in watches:
+                with suppress(OSError):  # The kernel removes the watch of a deleted directory.
+                    call_libc("inotify_rm_watch", self._inotify, watch)
+        self._is_outdated = False
+        return self._version
+
+    def watch(self, directory: str, name: str) -> None:
+        """
+        Watch an entry, which need not exist. The entries that lead to `directory` must already be watched.
+
+        Raises:
+            OSError: The directory is unreadable or not on a local file system, or there are too many watches.
+        """
+        if directory not in self._watches:
+            if file_system_type(directory) not in _LOCAL_FILE_SYSTEMS:
+                raise OSError(errno.EREMOTE, "not on a local file system", directory)
+            events = (_CHANGES & ~_MODIFY) | _ONLYDIR
+            self._watches[directory] = call_libc(
+                "inotify_add_watch", self._inotify, os.fsencode(directory), events
+            )
+        self._names.setdefault(self._watches[directory], set()).add(_fold(name))
+
+    def forget(self) -> None:
+        """Have the next call drop all watches, because some are no longer needed. It never blocks."""
+        self._is_outdated = True
+
+    def close(self) -> None:
+        """Close the descriptors until the next use, unless another thread is using them."""
+        if self.lock.acquire(blocking=False):
+            if self._inotify >= 0:
+                os.close(self._inotify)
+                os.close(self._mounts)
+            self._inotify, self._names, self._is_outdated = -1, {}, True
+            self.lock.release()
+
+    def _open(self) -> None:
+        self._mounts = os.open("/proc/self/mounts", os.O_RDONLY)
+        try:
+            self._inotify = call_libc("inotify_init1", os.O_NONBLOCK | os.O_CLOEXEC)
+        except OSError:
+            os.close(self._mounts)
+            raise
+        self._poller = select.poll()
+        self._poller.register(self._mounts, select.POLLPRI)  # See proc_pid_mounts(5).
+        self._poller.register(self._inotify, select.POLLIN)
+
+    def _take_changes(self) -> bool:
+        has_changed = False
+        for fd, _ in self._poller.poll(0):
+            has_changed |= fd == self._mounts or self._take_events()
+        return has_changed
+
+    def _take_events(self) -> bool:
+        events = os.read(self._inotify, READ_BYTES_MAX)
+        if len(events) > READ_BYTES_MAX // 2:  # More events may be waiting.
+            return True
+        # An event without a name is about the directory itself, or means that events were lost.
+        return any(
+            _fold(name) in self._names.get(watch, ()) if name else watch < 0 or watch in self._names
+            for watch, name in _parse_events(events)
+        )
+
+
+def _fold(name: str) -> str:
+    """Return one spelling for the names that a directory may treat as equal."""
+    folded = name.casefold()
+    return folded if folded.isascii() else "?"  # Unicode also has several normal forms.
 
 
 def _parse_events(data: bytes) -> Iterator[tuple[int, str]]:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
-from fnmatch import fnmatchcase
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from lb.support.fast_dataclass import dataclass
 
@@ -20,9 +17,7 @@ FIRST_READ_BYTES = 16 * 1024
 _NONBLOCK_FLAGS: Final = os.O_NONBLOCK | os.O_NOCTTY  # The path may be a FIFO or a terminal.
 OUTPUTS: Final = ("/proc/self/fd/1", "/proc/self/fd/2")  # Logs may be redirected to a file.
 OPEN_ATTEMPTS_MAX: Final = 3  # A deploy may replace a file between opening and checking it.
-_DELETED: Final = " (deleted)"  # The kernel appends this to the path of an unlinked file.
-_SEPARATORS: Final = ".-_~ #"  # Between a file's name and the suffix of a copy.
-_ROTATION: Final = re.compile(r"[._-][0-9]")
+DELETED: Final = " (deleted)"  # The kernel appends this to the path of an unlinked file.
 
 # The errors that prove that Accord's user cannot reach a file by a path. Any other leaves that open.
 _UNREACHABLE: Final = (
@@ -35,6 +30,8 @@ _UNREACHABLE: Final = (
 )
 
 FileId = tuple[int, int]  # device and inode
+# Whether an open file must not be served, given the path that was opened, its real path and its identity.
+PrivateCheck = Callable[[str, str, FileId], bool]
 
 PROTECTED_ENTRIES_MAX: Final = 200_000  # Entries of protected directories to search for a hard link.
 PROTECTED_REASON: Final = (
@@ -67,7 +64,7 @@ class ProtectedFiles:
 
     @cached_property
     def _ids(self) -> set[FileId]:
-        return set(filter(None, map(_file_id, self._paths)))
+        return set(filter(None, map(file_id, self._paths)))
 
     def check_path(self, name: str) -> None:
         """Raise ProtectedFileError if `name`, which need not exist, leads to a protected path."""
@@ -83,7 +80,7 @@ class ProtectedFiles:
         info, real_path = os.fstat(fd), fd_path(fd)
         identity, is_regular = (info.st_dev, info.st_ino), stat.S_ISREG(info.st_mode)
         # Through /proc, the daemon can read its environment, and the memory files with its keys.
-        if _file_id(real_path) != identity or (is_regular and _is_procfs_or_sysfs_file(fd, info)):
+        if file_id(real_path) != identity or (is_regular and _is_procfs_or_sysfs_file(fd, info)):
             raise ProtectedFileError("a rollout must not use a file that has no path or is in /proc or /sys")
         self._check_location(real_path)
         if identity in self._ids or (is_regular and info.st_nlink > 1 and identity in self._list_contents()):
@@ -91,7 +88,7 @@ class ProtectedFiles:
 
     def _check_location(self, real_path: str) -> None:
         for each in (real_path, *map(str, Path(real_path).parents)):
-            if each in self._paths or _file_id(each) in self._ids:
+            if each in self._paths or file_id(each) in self._ids:
                 raise ProtectedFileError
 
     def _list_contents(self) -> set[FileId]:
@@ -106,7 +103,7 @@ class ProtectedFiles:
             listed = list(islice(names, PROTECTED_ENTRIES_MAX + 1))
             if len(listed) > PROTECTED_ENTRIES_MAX:
                 raise ProtectedFileError("the data directory is too large to rule out a hard link into it")
-            self._contents = set(filter(None, map(_file_id, listed)))
+            self._contents = set(filter(None, map(file_id, listed)))
         return self._contents
 
 
@@ -205,20 +202,22 @@ def _check_or_reopen(fd: int, check: Callable[[int], None], reopen: Callable[[],
     """
     attempts = 1
     while True:
-        with ExitStack() as refused:
-            refused.callback(os.close, fd)
+        checked, has_passed = fd, False
+        try:
+            check(fd)
+            has_passed = True
+        except (PermissionError, FileNotFoundError) as refusal:
+            if attempts == OPEN_ATTEMPTS_MAX or not fd_path(fd).endswith(DELETED):
+                raise
             try:
-                check(fd)
-            except (PermissionError, FileNotFoundError) as refusal:
-                if attempts == OPEN_ATTEMPTS_MAX or not fd_path(fd).endswith(_DELETED):
-                    raise
-                try:
-                    fd, attempts = reopen(), attempts + 1
-                except OSError:
-                    raise refusal from None
-            else:
-                refused.pop_all()
-                return fd
+                fd, attempts = reopen(), attempts + 1
+            except OSError:
+                raise refusal from None
+        else:
+            return fd
+        finally:
+            if not has_passed:
+                os.close(checked)
 
 
 def check_world_readable(fd: int) -> None:
@@ -235,7 +234,7 @@ def check_world_readable(fd: int) -> None:
         and not _is_procfs_or_sysfs_file(fd, info)
         # Modes prove nothing unless this path leads to the file. It does not for a memfd, a deleted
         # file or another mount namespace, all of which the daemon can reach through /proc.
-        and _file_id(real_path) == (info.st_dev, info.st_ino)
+        and file_id(real_path) == (info.st_dev, info.st_ino)
         and all(os.stat(each).st_mode & stat.S_IXOTH for each in Path(real_path).parents)
     ):
         raise PermissionError(errno.EACCES, "the file is not world-readable")
@@ -247,18 +246,26 @@ def _is_procfs_or_sysfs_file(fd: int, info: os.stat_result) -> bool:
     return nominal and not info.st_blocks and not os.fstatvfs(fd).f_blocks
 
 
+class ServableFile(NamedTuple):
+    """An open file, which the caller must close. `real_path` is relative if it is inside the directory."""
+
+    fd: int
+    real_path: str
+    info: os.stat_result
+
+
 def open_beneath(
-    directory: str, name: str, *, links: bool = False, public: bool = False, private: Sequence[str] = ()
-) -> int:
+    directory: str, name: str, *, is_private: PrivateCheck, links: bool = False, public: bool = False
+) -> ServableFile:
     """
-    Open a file under `directory` for serving to untrusted clients, and return its descriptor.
+    Open a file under `directory` for serving to untrusted clients.
 
     Args:
         directory: The directory, which may itself be a symlink.
         name: A relative path without `..`.
+        is_private: Recognises the files that are never served; see `lb.support.private_paths`.
         links: Allow symlinks that lead outside the directory.
         public: Require the file to be world-readable.
-        private: Absolute paths of files and directories that are never served; see `_matches_private_paths`.
 
     Raises:
         FileNotFoundError: The file is missing, outside the directory, barred, not a regular file,
@@ -267,6 +274,7 @@ def open_beneath(
         PermissionError: The file is unreadable, or `public` is set and it is not world-readable.
     """
     root_path = ""
+    found: list[ServableFile] = []
 
     def open_file() -> int:
         nonlocal root_path  # A deploy may also replace the directory between two attempts.
@@ -278,22 +286,22 @@ def open_beneath(
             os.close(root)
 
     def check(fd: int) -> None:
-        _check_servable(fd, "/" if links else root_path, private)
+        real_path, info = fd_path(fd), os.fstat(fd)
+        if real_path.endswith(DELETED) and not info.st_nlink:
+            raise FileNotFoundError(errno.ENOENT, "the file has been deleted or has no path")
+        is_outside = not _is_within(real_path, "/" if links else root_path)
+        if is_outside or is_private(f"{directory}/{name}", real_path, (info.st_dev, info.st_ino)):
+            raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
+        _check_regular(fd, info)
         if public:
             check_world_readable(fd)
+        found.append(ServableFile(fd, real_path.removeprefix(root_path.rstrip("/") + "/"), info))
 
-    return _check_or_reopen(open_file(), check, open_file)
+    _check_or_reopen(open_file(), check, open_file)
+    return found[0]
 
 
-def _check_servable(fd: int, root_path: str, private: Sequence[str]) -> None:
-    real_path = fd_path(fd)
-    info = os.fstat(fd)
-    if real_path.endswith(_DELETED) and not info.st_nlink:
-        raise FileNotFoundError(errno.ENOENT, "the file has been deleted or has no path")
-    if not _is_within(real_path, root_path) or _matches_private_paths(
-        real_path, (info.st_dev, info.st_ino), private
-    ):
-        raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
+def _check_regular(fd: int, info: os.stat_result) -> None:
     if stat.S_ISDIR(info.st_mode):
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
     if not stat.S_ISREG(info.st_mode) or _is_procfs_or_sysfs_file(fd, info):
@@ -305,74 +313,13 @@ def fd_path(fd: int) -> str:
     return os.readlink(f"/proc/self/fd/{fd}")
 
 
-def relative_fd_path(directory: str, fd: int) -> str:
-    """Return an open file's path without symlinks: relative to `directory` if inside it."""
-    return fd_path(fd).removeprefix(os.path.realpath(directory).rstrip("/") + "/")
-
-
 def _is_within(real_path: str, root_path: str) -> bool:
     """Whether the path `real_path` is `root_path` or is inside it."""
     return real_path == root_path or real_path.startswith(root_path.rstrip("/") + "/")
 
 
-def _matches_private_paths(real_path: str, identity: FileId, private: Sequence[str]) -> bool:
-    """
-    Whether the open file at `real_path` is one of `private`, is inside one, or is a copy of one.
-
-    The paths are resolved now, because a deploy may have swapped a symlink since the config was
-    loaded. Comparing inodes also covers hard links and bind mounts. The last segment of a path may
-    be a glob pattern.
-    """
-    if not private:
-        return False
-    parent_ids = [_file_id(each) for each in Path(real_path).parents]
-    inside = {identity, *parent_ids} - {None}
-    name = os.path.basename(real_path).removeprefix("#")
-    for each in private:
-        if _file_id(each) in inside:
-            return True
-        for path in _path_and_link_target(each):
-            directory, _, original = path.rpartition("/")
-            rotated = _is_rotated_name(name, original)  # logrotate may move it to a subdirectory.
-            if (rotated or _is_backup_name(name, original)) and (
-                _file_id(directory or "/") in (inside if rotated else inside & {*parent_ids[:1]})
-            ):
-                return True
-    return False
-
-
-def _path_and_link_target(path: str) -> tuple[str, ...]:
-    """Return a path and, if it is a symlink, the path of its target."""
-    if not os.path.islink(path):
-        return (path,)
-    target = os.path.realpath(path).removesuffix(_DELETED)
-    # An output that is still open may have been renamed by log rotation: "lb.log.1".
-    return (target, target.rstrip("0123456789.-_")) if path in OUTPUTS else (path, target)
-
-
-def _is_backup_name(name: str, original: str) -> bool:
-    """Whether `name` is `original`, or that with a suffix, as in "lb.toml.old" and "lb.toml~"."""
-    if not original:
-        return False
-    if name.startswith(original):
-        return name[len(original) : len(original) + 1] in _SEPARATORS
-    return any(char in original for char in "*?[") and fnmatchcase(name, original)
-
-
-def _is_rotated_name(name: str, original: str) -> bool:
-    """Whether `name` is `original` with a number or date: "a.log.2.gz" or "a-20260101.log"."""
-    if not original:
-        return False
-    if name.startswith(original) and _ROTATION.match(name, len(original)):
-        return True
-    stem, extension = os.path.splitext(original)
-    rest = name[len(stem) :]
-    return bool(
-        extension and name.startswith(stem) and _ROTATION.match(rest) and f"{extension}." in f"{rest}."
-    )
-
-
-def _file_id(path: str | os.PathLike[str]) -> FileId | None:
+def file_id(path: str | os.PathLike[str]) -> FileId | None:
+    """Return a file's identity, or None if it is unreachable. Raise ProtectedFileError if that is unknown."""
     try:
         info = os.stat(path)
     except OSError as error:

@@ -13,7 +13,7 @@ from lb.http.conditional import ConditionalHeaders, evaluate_conditions
 from lb.http.files.static_paths import accepted_precompressed_encodings, is_hidden, wants_fallback_page
 from lb.model import Files
 from lb.proxy.cache.cache import REQUEST_BYTES_MAX
-from lb.proxy.static.file_cache import FileCache, MissingFile
+from lb.proxy.static.file_cache import FileCache, MissingFile, SharedFileState
 from lb.support.file_stamp import file_stamp
 
 
@@ -41,7 +41,7 @@ def test_accepted_encodings_are_parsed(value: str, taken: bool) -> None:
 def test_long_request_values_are_parsed_quickly() -> None:
     """Parsing runs on the event loop, where it delays all other requests."""
     loop = asyncio.new_event_loop()
-    directory = FileCache(loop, Files("/"), ())
+    directory = FileCache(loop, Files("/"), lambda *_: False, SharedFileState())
     directory._missing = {"a": MissingFile("a", "/", None)}
     etags = b"\r\nIf-None-Match: " + b'"a" ' * 7000
     name = b"\r\n" + b"cooki" * (REQUEST_BYTES_MAX // 5) + b": 1"
@@ -57,7 +57,7 @@ def test_long_request_values_are_parsed_quickly() -> None:
 
 def test_event_loop_avoids_lookups_in_directories_that_may_be_uncached(tmp_path: Path) -> None:
     loop = asyncio.new_event_loop()
-    directory = FileCache(loop, Files(str(tmp_path)), ())
+    directory = FileCache(loop, Files(str(tmp_path)), lambda *_: False, SharedFileState())
     missing = directory._missing["a"] = MissingFile("a", str(tmp_path), file_stamp(str(tmp_path)))
     began = missing.used_at
     loop.close()

@@ -56,6 +56,7 @@ LOWEST = {
     "tomli": ("2.3.2", UNTESTED),
     "typing-extensions": ("4.14", UNTESTED),
     "uvloop": ("0.21", UNTESTED),
+    "xxhash": ("3.5", UNTESTED),
     "zstandard": ("0.23", UNTESTED),
 }
 

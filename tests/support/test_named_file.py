@@ -20,7 +20,7 @@ def test_a_memory_file_is_not_public() -> None:
         with pytest.raises(PermissionError):
             read_regular_file(f"/proc/self/fd/{file.fileno()}", 10, public=True)
         with pytest.raises(FileNotFoundError):
-            open_beneath("/", f"proc/self/fd/{file.fileno()}")
+            open_beneath("/", f"proc/self/fd/{file.fileno()}", is_private=lambda *_: False)
 
 
 def test_procfs_is_not_public() -> None:
@@ -28,22 +28,11 @@ def test_procfs_is_not_public() -> None:
     with pytest.raises(PermissionError):
         read_regular_file("/proc/self/maps", 10, public=True)
     with pytest.raises(FileNotFoundError):
-        open_beneath("/proc", "self/maps", links=True)
+        open_beneath("/proc", "self/maps", is_private=lambda *_: False, links=True)
 
 
 def test_an_ordinary_file_is_public() -> None:
     assert read_regular_file("/etc/passwd", 0, public=True)
-
-
-def test_a_private_symlink_is_followed_when_a_file_is_opened(tmp_path: Path) -> None:
-    """Certbot and Kubernetes replace keys by pointing a symlink at a new file."""
-    for name in ("first", "second"):
-        (tmp_path / name).write_text("key")
-    (tmp_path / "live.key").symlink_to("second")
-    barred = [str(tmp_path / "live.key")]
-    os.close(open_beneath(str(tmp_path), "first", private=barred))
-    with pytest.raises(FileNotFoundError):
-        open_beneath(str(tmp_path), "second", private=barred)
 
 
 @pytest.mark.parametrize("function", ["stat", "scandir"])
@@ -114,5 +103,5 @@ def test_a_served_file_whose_release_is_replaced_during_its_check_comes_from_the
 
     monkeypatch.setattr(os, "open", open_and_deploy)
 
-    with open(open_beneath(str(tmp_path / "current"), "page")) as file:
+    with open(open_beneath(str(tmp_path / "current"), "page", is_private=lambda *_: False).fd) as file:
         assert file.read() == "new"

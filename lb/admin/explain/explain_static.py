@@ -19,7 +19,8 @@ from lb.http.routes.route_patterns import path_matches
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.http.work_budget import WorkBudget
 from lb.model import Route, WorkerConfig
-from lb.support.safe_open import describe_read_error, open_beneath, relative_fd_path
+from lb.support.private_paths import matches_private_paths
+from lb.support.safe_open import describe_read_error, open_beneath
 
 LOOKUP_TIMEOUT_S: Final = 2.0  # Timeout for the file lookup.
 _PHP_SOURCE: Final = "PHP scripts are not served on a site with backends"
@@ -104,18 +105,17 @@ def _find_file(
             reason = reason or _PHP_SOURCE
             continue
         try:
-            found = open_beneath(
+            found, real, _ = open_beneath(
                 files.directory,
                 full,
                 links=files.external_symlinks,
                 public=files.public_files,
-                private=private,
+                is_private=lambda _, path, identity: matches_private_paths(private, path, identity),
             )
         except OSError as error:
             reason = reason or describe_read_error(error)
         else:
             try:
-                real = relative_fd_path(files.directory, found)
                 is_copy = has_withheld_php_content(files, full, partial(os.pread, found, START_BYTES, 0))
             finally:
                 os.close(found)

@@ -29,7 +29,7 @@ def with_never_served_paths(config: Config, named: Iterable[str], *, rolled_out:
     name. A directory's path ends with a slash. With `rolled_out`, only world-readable files are
     served.
 
-    Workers resolve these paths again whenever they open a file. The paths as resolved now are
+    Workers resolve these paths again whenever one of them changes. The paths as resolved now are
     listed too, so that the files of this release stay private after a symlink swap.
     """
     served = {each.files: os.path.realpath(each.files) for each in config.route.values() if each.files}

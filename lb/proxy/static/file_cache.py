@@ -13,10 +13,8 @@ import asyncio
 import errno
 import logging
 import os
-import time
 from collections import Counter
 from collections.abc import Callable
-from hashlib import blake2b
 from time import monotonic
 from typing import Final, TypeVar
 from wsgiref.handlers import format_date_time
@@ -43,11 +41,13 @@ from lb.http.local_reply import REASONS
 from lb.http.message import ResponseHead, build_response_head
 from lb.model import Files
 from lb.net.ip import client_key
+from lb.proxy.static.cache_space import CacheSpace, Share
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
-from lb.proxy.static.precompressed import COMPARED_BYTES_MAX, decompresses_to_original
+from lb.proxy.static.precompressed import COMPARED_BYTES_MAX
+from lb.proxy.static.validators import CACHED_BYTES_MAX, Validators, content_version
 from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.log_throttle import LogThrottle
-from lb.support.safe_open import describe_read_error, fd_path, open_beneath, relative_fd_path
+from lb.support.safe_open import PrivateCheck, ServableFile, describe_read_error, open_beneath
 
 log = logging.getLogger(__name__)
 
@@ -57,25 +57,15 @@ T = TypeVar("T")
 THREADS_MAX: Final = 4
 ENTRIES_MAX: Final = 4_096  # cache entries per directory, and as many for missing files
 NAME_CACHED_MAX: Final = 256  # longest missing name that is cached, in characters
-# Limits per worker, divided equally among its directories.
+# Limits per worker, which its directories share; see `CacheSpace`.
 MEMORY_BYTES_MAX: Final = 32 * 1024**2
 OPEN_MAX: Final = 256  # Maximum number of open files.
 
-CACHED_BYTES_MAX: Final = 64 * 1024  # largest file whose content is cached in memory
-# ETags come from the content, because mtimes differ between instances and are all equal in many images.
-HASHED_BYTES_MAX: Final = 8 * 1024**2  # largest file whose ETag is a hash of all its content
-# Replaces HASHED_BYTES_MAX for a file with a placeholder mtime.
-UNDATED_HASHED_BYTES_MAX: Final = 256 * 1024**2
-_SAMPLES: Final = 8  # pieces of a larger file that its ETag covers
-_SAMPLE_BYTES: Final = 16 * 1024
-HASH_READ_BYTES: Final = 1024**2  # read size for hashing
 RECHECK_S: Final = 1.0  # recheck interval for precompressed variants and remote files
 WARM_S: Final = 60.0  # how long a name is assumed to stay in the kernel's dentry cache
 STAT_INTERVAL_S: Final = 0.01  # minimum interval between `stat` calls; no deployment finishes sooner
-_RECENT_CHANGE_NS: Final = 100_000_000  # a change this soon after another may leave the timestamps the same
 _PLACEHOLDER_MTIME_MAX: Final = 315_619_200  # 1980: images and archives use dates up to this for "no date"
 _DATES_END: Final = 253_402_300_800  # the year 10000, which an HTTP date cannot express
-_TAG_BYTES: Final = 12
 _UNKNOWN_TYPE_LINE: Final = f"\r\nContent-Type: {UNKNOWN_TYPE}\r\n".encode()
 _INVALID_NAME: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
 # Opening a socket fails with ENXIO.
@@ -88,6 +78,7 @@ class Representation:
     """One representation of a file: the original, or a precompressed variant next to it."""
 
     __slots__ = (
+        "_head_304",
         "body",
         "checked_at",
         "deployed_at",
@@ -96,7 +87,6 @@ class Representation:
         "full_selection",
         "has_type",
         "head",
-        "head_304",
         "lines",
         "modified",
         "name",
@@ -106,7 +96,11 @@ class Representation:
         "stamp",
         "status",
         "suffix",
+        "version",
     )  # fmt: skip
+
+    head: ResponseHead  # `build_head` sets these two.
+    full_selection: StatusAndRange
 
     def __init__(self, name: str, path: str, stamp: FileStamp, lines: bytes, modified: bytes) -> None:
         self.name = name  # relative to the directory
@@ -114,6 +108,7 @@ class Representation:
         self.real_path = path  # without symlinks; relative if it is inside the directory
         self.suffix = ""  # what was added to the requested name, such as ".html.gz"
         self.stamp = stamp
+        self.version = content_version(stamp)
         self.checked_at = 0.0
         self.size = stamp[2]
         self.lines = lines  # response header lines, except ETag
@@ -123,16 +118,28 @@ class Representation:
         self.status = OK
         self.body = b""  # the content of a small file; a large one is kept open in `file`
         self.file: OpenFile | None = None
-        self.set_etag(b"")
+        self.etag = b""
+        self._head_304: ResponseHead | None = None
 
-    def set_etag(self, etag: bytes) -> None:
-        """Set the ETag, and rebuild the response headers."""
-        self.etag = etag
-        tag = b"\r\nETag: " + etag if etag else b""
+    def build_head(self) -> None:
+        """Build the response headers, once the other attributes are final."""
+        tag = b"\r\nETag: " + self.etag
         text = b"%d %b" % (self.status, REASONS[self.status])
         self.head = build_response_head(self.status, text, self.lines + tag, self.size, has_date=False)
-        self.head_304 = partial_or_conditional_head(self.head, StatusAndRange(NOT_MODIFIED, 0, 0))
+        self.head.body_version = self.version and self.version + self.etag
         self.full_selection = StatusAndRange(self.status, 0, self.size)
+
+    @property
+    def head_304(self) -> ResponseHead:
+        """The headers of a 304 response."""
+        if self._head_304 is None:
+            self._head_304 = partial_or_conditional_head(self.head, StatusAndRange(NOT_MODIFIED, 0, 0))
+        return self._head_304
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether it is a small file that was left open, because no request has needed its content."""
+        return self.file is not None and self.size <= CACHED_BYTES_MAX
 
     def head_with_type(self, kind: str) -> ResponseHead:
         """Return `head` with this MIME type. Call it only if `has_type` is false."""
@@ -160,7 +167,7 @@ class Representation:
 class CachedFile:
     """A cache entry: the variants of one file by content coding, with "" for the original."""
 
-    __slots__ = ("checked_at", "original", "remote", "second_chance", "unused", "used_at", "variants")
+    __slots__ = ("checked_at", "original", "remote", "unused", "used_at", "variants", "was_reused")
 
     def __init__(
         self, variants: dict[str, Representation], unused: dict[str, FileStamp | None], *, remote: bool
@@ -170,7 +177,7 @@ class CachedFile:
         self.unused = unused  # missing or outdated files that invalidate this entry if they change
         self.remote = remote  # on a file system where `stat` may hang
         self.checked_at = self.used_at = monotonic()
-        self.second_chance = False
+        self.was_reused = False  # the reference bit for second-chance eviction
 
     @property
     def size(self) -> int:
@@ -202,32 +209,49 @@ class NeedsTrailingSlash:
 LookupResult = CachedFile | MissingFile | NeedsTrailingSlash
 
 
+class SharedFileState:
+    """What the file caches of a worker share."""
+
+    def __init__(self) -> None:
+        self.memory = CacheSpace(MEMORY_BYTES_MAX)
+        self.open_files = CacheSpace(OPEN_MAX)
+        self.validators = Validators()
+
+
 class FileCache:
     """One directory with one set of settings. Methods run on the event loop unless noted."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, settings: Files, private: tuple[str, ...]) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        settings: Files,
+        is_private: PrivateCheck,
+        shared: SharedFileState,
+    ) -> None:
         self.settings = settings
-        self.private = private
-        self._barred = (*private, *settings.internal_directories)
-        self.memory_max, self.open_max = MEMORY_BYTES_MAX, OPEN_MAX  # its share of the limits
+        self._prefix = os.path.join(settings.directory, "")
+        self._is_private = is_private
+        self._validators = shared.validators
         self.responses = [0] * 6  # responses by status class since the last tick
         self.types = dict(settings.types)
         self._entries: dict[str, CachedFile] = {}
         self._missing: dict[str, MissingFile] = {}
-        self._memory = self._open_files = 0
-        self._hashes: dict[FileStamp, bytes] = {}
-        # Comparison results, keyed by the stamps of the original and the copy.
-        self._comparisons: dict[tuple[FileStamp, FileStamp], bool | None] = {}
+        # Its shares of memory, open files and entries. A closed cache has none.
+        spaces = shared.memory, shared.open_files, CacheSpace(ENTRIES_MAX)
+        self._shares = [Share(space, self._evict_or_spare) for space in spaces]
         self.disk = DiskThreads(loop, "files", THREADS_MAX)
         self._lookups: Counter[str] = Counter()  # The pending lookups of each client.
         self._devices: dict[int, bool] = {}
         self._log_throttle = LogThrottle(60.0)
         self._next_dotfile_check = 0.0
         self._reported_unverified = False
-        self._closed_at = 0.0
+        self._swept_at = 0.0
 
     def close(self) -> None:
-        """Stop the disk threads."""
+        """Give up the cache's space, and stop the disk threads. Pending lookups still finish."""
+        for name in list(self._entries):
+            self._evict(name)
+        self._shares = []
         self.disk.close()
 
     # Cache lookups.
@@ -238,7 +262,7 @@ class FileCache:
         if entry is None:
             return self._get_cached_missing(name, now) if self._missing else None
         since, idle = now - entry.checked_at, now - entry.used_at
-        entry.used_at = now
+        entry.used_at, entry.was_reused = now, True
         if since < RECHECK_S:
             return entry
         if entry.remote or idle > WARM_S:
@@ -259,17 +283,13 @@ class FileCache:
             variant.checked_at = now
         return current
 
-    def close_idle_files(self) -> None:
-        """Close large files that are not being requested, so deleted ones free their disk space."""
+    def evict_idle_files(self) -> None:
+        """Evict files that are not being requested, which frees memory and the disk space of deleted ones."""
         now = monotonic()
-        if not self._open_files or now < self._closed_at + WARM_S:
+        if not self._entries or now < self._swept_at + WARM_S:
             return
-        self._closed_at = now
-        idle = [
-            (name, entry)
-            for name, entry in self._entries.items()
-            if entry.open_files and now - entry.used_at > WARM_S
-        ]
+        self._swept_at = now
+        idle = [(name, entry) for name, entry in self._entries.items() if now - entry.used_at > WARM_S]
         for name, _ in idle:
             self._evict(name)
         if idle:  # Use a thread, because the last close of a large deleted file frees its blocks.
@@ -311,8 +331,14 @@ class FileCache:
         self.disk.submit(job, on_result)
         return True
 
-    def look_up(self, name: str, address: str, on_done: Callable[[LookupResult | OSError], None]) -> bool:
-        """Look up `name` and cache the result. The other arguments and the result are those of `submit`."""
+    def look_up(
+        self, name: str, address: str, on_done: Callable[[LookupResult | OSError], None], *, read: bool = True
+    ) -> bool:
+        """
+        Look up `name` and cache the result. `address`, `on_done` and the result are those of `submit`.
+
+        If `read` is false, the response probably has no body, so a file whose ETag is known is not read.
+        """
 
         def on_result(result: LookupResult | OSError) -> None:
             if isinstance(result, CachedFile):
@@ -325,7 +351,7 @@ class FileCache:
                 self.log_error(name, result)
             on_done(result)
 
-        return self.submit(address, lambda: self._look_up_blocking(name), on_result)
+        return self.submit(address, lambda: self._look_up_blocking(name, read), on_result)
 
     def log_dotfile_hint(self, name: str) -> None:
         """Log a hint, at most once a minute, if a requested dotfile exists and looks like an asset."""
@@ -358,37 +384,38 @@ class FileCache:
 
     def _insert(self, name: str, entry: CachedFile) -> None:
         self._evict(name)
-        if any(_is_recently_modified(variant.stamp) for variant in entry.variants.values()):
+        if not self._shares or not all(variant.version for variant in entry.variants.values()):
             return
         self._entries[name] = entry
-        self._memory += entry.size
-        self._open_files += entry.open_files
-        while (
-            self._memory > self.memory_max
-            or self._open_files > self.open_max
-            or len(self._entries) > ENTRIES_MAX
-        ):
-            first = next(iter(self._entries))
-            oldest = self._entries[first]
-            if oldest.used_at > oldest.checked_at and not oldest.second_chance:
-                oldest.second_chance = True  # It was requested again, so it gets a second chance.
-                self._entries[first] = self._entries.pop(first)
-            else:
-                self._evict(first)
+        memory, open_files, entries = self._shares
+        memory.add(name, entry.size)
+        open_files.add(name, entry.open_files)
+        entries.add(name, 1)
+        for share in self._shares:
+            share.space.enforce()
+
+    def _evict_or_spare(self, name: str) -> None:
+        entry = self._entries[name]
+        if entry.was_reused:
+            entry.was_reused = False
+        else:
+            self._evict(name)
 
     def _evict(self, name: str) -> None:
-        entry = self._entries.pop(name, None)
-        if entry is not None:
-            self._memory -= entry.size
-            self._open_files -= entry.open_files
+        if self._entries.pop(name, None) is not None:
+            for share in self._shares:
+                share.remove(name)
 
     # The following methods run in disk threads.
 
-    def _look_up_blocking(self, name: str) -> LookupResult:
+    def _look_up_blocking(self, name: str, read: bool) -> LookupResult:
         found = self._load_file_index_or_html(name)
         if isinstance(found, CachedFile):
             for variant in found.variants.values():
                 variant.suffix = variant.path[len(self._full_path(name)) :]
+                if variant.file is not None and variant.is_unread and read:
+                    self._read_content(variant, variant.file)
+                variant.build_head()
         return found
 
     def _load_file_index_or_html(self, name: str) -> LookupResult:
@@ -414,16 +441,20 @@ class FileCache:
 
     def _load_variants(self, name: str) -> CachedFile:
         """Return a cache entry for a file and those precompressed variants that are up to date."""
-        file = self._open(name)
-        first = self._load_variant(file, name, "", "")
+        file, found = self._open(name)
+        first = self._load_variant(file, found, name, "", "")
         variants = {"": first}
         unused: dict[str, FileStamp | None] = {}
         for coding, suffix in CODINGS:
             path = self._full_path(name + suffix)
+            if not os.access(path, os.F_OK, effective_ids=True):  # This costs much less than an exception.
+                unused[path] = None
+                continue
             try:
-                copy = self._open(name + suffix)
-                variant = self._load_variant(copy, name, coding, suffix)
-                same = self._precompressed_matches_original(coding, copy, variant.stamp, file, first.stamp)
+                copy, found = self._open(name + suffix)
+                variant = self._load_variant(copy, found, name, coding, suffix)
+                versions = first.version, variant.version
+                same = self._validators.compare(versions, coding, copy, file, first.stamp[2])
             except OSError:
                 unused[path] = file_stamp(path)
                 continue
@@ -443,52 +474,37 @@ class FileCache:
         if len(variants) > 1:
             for variant in variants.values():
                 variant.lines += b"\r\nVary: Accept-Encoding"
-                variant.set_etag(variant.etag)
         return CachedFile(variants, unused, remote=self.is_remote_device(first.stamp[0]))
 
     def _full_path(self, name: str) -> str:
-        return os.path.join(self.settings.directory, name)
+        return self._prefix + name
 
-    def _precompressed_matches_original(
-        self, coding: str, copy: OpenFile, copy_stamp: FileStamp, file: OpenFile, stamp: FileStamp
-    ) -> bool | None:
-        """Return `decompresses_to_original` for these files, remembered while both are unchanged."""
-        same = self._comparisons.get((stamp, copy_stamp))
-        if same is None:
-            same = decompresses_to_original(coding, copy, file, stamp[2])
-            if len(self._comparisons) >= ENTRIES_MAX:
-                self._comparisons.clear()
-            if not (_is_recently_modified(stamp) or _is_recently_modified(copy_stamp)):
-                self._comparisons[stamp, copy_stamp] = same
-        return same
-
-    def _open(self, name: str) -> OpenFile:
+    def _open(self, name: str) -> tuple[OpenFile, ServableFile]:
         files = self.settings
         if is_withheld_php_source(files, name):  # Opening an unreadable script would result in 403.
             raise FileNotFoundError(errno.ENOENT, "is a PHP script")
-        file = OpenFile(
-            open_beneath(
-                files.directory,
-                name,
-                links=files.external_symlinks,
-                public=files.public_files,
-                private=self._barred,
-            )
+        found = open_beneath(
+            files.directory,
+            name,
+            is_private=self._is_private,
+            links=files.external_symlinks,
+            public=files.public_files,
         )
-        if is_withheld_php_source(files, fd_path(file.fd)):
+        file = OpenFile(found.fd)
+        if is_withheld_php_source(files, found.real_path):
             raise FileNotFoundError(errno.ENOENT, "is a symlink to a PHP script")
         if has_withheld_php_content(files, name, lambda: os.pread(file.fd, START_BYTES, 0)):
             raise FileNotFoundError(errno.ENOENT, "is a copy of a PHP script")
-        return file
+        return file, found
 
-    def _load_variant(self, file: OpenFile, name: str, coding: str, suffix: str) -> Representation:
-        settings, fd = self.settings, file.fd
-        found = os.fstat(fd)
-        stamp = stamp_from_stat(found)
+    def _load_variant(
+        self, file: OpenFile, found: ServableFile, name: str, coding: str, suffix: str
+    ) -> Representation:
+        settings, stamp = self.settings, stamp_from_stat(found.info)
         lines = f"\r\nContent-Type: {mime_type(name, self.types)}"
         if coding:
             lines += f"\r\nContent-Encoding: {coding}"
-        modified = format_mtime(found.st_mtime)
+        modified = format_mtime(found.info.st_mtime)
         if modified:
             lines += f"\r\nLast-Modified: {modified}"
         lines += "\r\nAccept-Ranges: bytes"
@@ -499,22 +515,24 @@ class FileCache:
         variant = Representation(
             name + suffix, self._full_path(name + suffix), stamp, lines.encode("latin-1"), modified.encode()
         )
-        variant.real_path = relative_fd_path(settings.directory, fd)
+        variant.real_path = found.real_path
         if name == settings.fallback and name.endswith(NOT_FOUND):
             variant.status = 404
-        if stamp[2] <= CACHED_BYTES_MAX:
-            variant.body = file.read(stamp[2] + 1, 0)
-            if len(variant.body) != stamp[2]:  # The file is being written, so serve what was read.
-                variant.size = len(variant.body)
-            variant.set_etag(_format_etag(blake2b(variant.body, digest_size=_TAG_BYTES).hexdigest()))
-            return variant
         variant.file = file
-        hashed = stamp[2] <= (HASHED_BYTES_MAX if modified else UNDATED_HASHED_BYTES_MAX)
-        changed_ns = stamp[3] if modified else stamp[4]  # A placeholder mtime identifies no version.
-        variant.set_etag(
-            self._compute_etag(file, stamp) if hashed else _sampled_etag(file, stamp[2], changed_ns)
-        )
+        variant.etag = self._validators.known_etag(variant.version, variant.size)
+        if not variant.etag and variant.size > CACHED_BYTES_MAX:
+            variant.etag = self._validators.hash_file(variant.version, file, stamp, is_dated=bool(modified))
+        elif not variant.etag or not variant.size:  # An empty file is not worth a descriptor.
+            self._read_content(variant, file)
         return variant
+
+    def _read_content(self, variant: Representation, file: OpenFile) -> None:
+        """Replace the descriptor of a small file with its content."""
+        variant.body, variant.file = file.read(variant.size + 1, 0), None
+        if len(variant.body) != variant.size:  # The file is being written, so serve what was read, once.
+            variant.size, variant.version = len(variant.body), b""
+        # This takes a few microseconds, and keeps the ETag right if the file has changed since it was opened.
+        variant.etag = self._validators.hash_body(variant.version, variant.body)
 
     def _needs_no_cache_header(self, name: str) -> bool:
         """Whether the file is a page that any release may change, even if assets are immutable."""
@@ -522,21 +540,6 @@ class FileCache:
         return name == settings.fallback or (
             "immutable" in settings.cache_control and name.endswith(HTML_SUFFIX)
         )
-
-    def _compute_etag(self, file: OpenFile, stamp: FileStamp) -> bytes:
-        """Return an ETag from the content, because all files in an image may have one mtime."""
-        if (cached := self._hashes.get(stamp)) is not None:
-            return cached
-        digest, at = blake2b(digest_size=_TAG_BYTES), 0
-        while piece := file.read(HASH_READ_BYTES, at):
-            digest.update(piece)
-            at += len(piece)
-        etag = _format_etag(digest.hexdigest())
-        if len(self._hashes) >= ENTRIES_MAX:
-            self._hashes.clear()
-        if not _is_recently_modified(stamp):
-            self._hashes[stamp] = etag
-        return etag
 
     def _first_missing_component(self, name: str) -> MissingFile:
         """Find the first missing path component. Everything below it is missing too."""
@@ -550,7 +553,7 @@ class FileCache:
                 break
             part = "/".join(parts[: at + 1])
             if not os.path.lexists(self._full_path(part)):
-                recent = _is_recently_modified(stamp) or self.is_remote_device(stamp[0])
+                recent = not content_version(stamp) or self.is_remote_device(stamp[0])
                 # If NAME.html exists, only the paths below NAME are missing, so do not cache.
                 unsure = recent or os.path.lexists(self._full_path(part + HTML_SUFFIX))
                 return MissingFile(part, parent, None if unsure else stamp)
@@ -561,24 +564,6 @@ class FileCache:
         if device not in self._devices:
             self._devices[device] = _is_remote_mount(device)
         return self._devices[device]
-
-
-def _is_recently_modified(stamp: FileStamp) -> bool:
-    """Whether a file changed so recently that another change could leave its stamp the same."""
-    return stamp[4] + _RECENT_CHANGE_NS > time.time_ns()
-
-
-def _sampled_etag(file: OpenFile, size: int, changed_ns: int) -> bytes:
-    """
-    Return an ETag for a large file from its size, its time of change and a few pieces of its content.
-
-    It does not depend on the process, the machine or the inode, so a download can resume wherever
-    the file has the same time. The pieces tell apart most releases in which all files have one mtime.
-    """
-    digest = blake2b(b"%d %d" % (size, changed_ns), digest_size=_TAG_BYTES)
-    for index in range(_SAMPLES):
-        digest.update(file.read(_SAMPLE_BYTES, (size - _SAMPLE_BYTES) * index // (_SAMPLES - 1)))
-    return _format_etag(digest.hexdigest())
 
 
 def _is_remote_mount(device: int) -> bool:
@@ -596,7 +581,3 @@ def format_mtime(modified: float) -> str:
     if _PLACEHOLDER_MTIME_MAX < modified < _DATES_END:
         return format_date_time(int(modified))
     return ""
-
-
-def _format_etag(digits: str) -> bytes:
-    return b'"%b"' % digits.encode()

@@ -105,7 +105,7 @@ class StaticHandler:
             ):
                 exchange.try_cache_or_proxy(monotonic())
 
-        if not self._cache.look_up(name, exchange.client_info.address, on_done):
+        if not self._cache.look_up(name, exchange.client_info.address, on_done, read=_needs_body(exchange)):
             self._send_reply(exchange, BUSY)
 
     def _on_lookup_done(
@@ -156,9 +156,9 @@ class StaticHandler:
         self, exchange: FilterExchange, entry: CachedFile, now: float, *, fresh: bool = False
     ) -> bool:
         """
-        Send the best variant for Accept-Encoding. Return False if the cache entry is stale.
+        Send the best variant for Accept-Encoding. Return False if the entry is stale or lacks the content.
 
-        `fresh` skips that check, for an entry that has just been read from disk.
+        `fresh` skips those checks, for an entry that has just been read from disk.
         """
         fields = exchange.head.fields
         variant = choose_variant(entry, fields.block)
@@ -170,6 +170,8 @@ class StaticHandler:
         ):
             variant = entry.original
         if not (fresh or self._cache.is_current(entry, variant, now)):
+            return False
+        if variant.is_unread and not fresh and _needs_body(exchange):
             return False
         refusal = None if guards is None else self._refusal_of(guards, exchange, entry.original)
         if refusal is not None:
@@ -212,3 +214,8 @@ class StaticHandler:
             return None
         log_refusal(refusal)
         return NOT_FOUND
+
+
+def _needs_body(exchange: FilterExchange) -> bool:
+    """Whether a request needs the whole content of a file, whatever its validators are."""
+    return exchange.method == b"GET" and request_conditions(exchange.head.fields) is UNCONDITIONAL

@@ -12,11 +12,13 @@ from lb.proxy.fastcgi.loader import load_hook_factory
 from lb.proxy.plugins.target_check import RateLimitHook
 from lb.proxy.route_context import StaticHook
 from lb.proxy.static.accel_redirect import AccelRedirectTargets, InternalRoute
-from lb.proxy.static.file_cache import MEMORY_BYTES_MAX, OPEN_MAX, FileCache
+from lb.proxy.static.file_cache import FileCache, SharedFileState
 from lb.proxy.static.handler import StaticHandler
+from lb.support.path_watcher import EntryWatcher
+from lb.support.private_paths import PrivatePaths
 from lb.telemetry.metrics import MetricsWriter
 
-FORMER_PRIVATE_MAX: Final = 64  # paths that only earlier configs listed; each costs a `stat`
+FORMER_PRIVATE_MAX: Final = 64  # paths that only earlier configs listed
 
 
 class StaticRoots:
@@ -28,6 +30,9 @@ class StaticRoots:
         self._caches: dict[Files, FileCache] = {}
         self._guards: FileGuardFactory | None = None
         self._private: tuple[str, ...] = ()
+        self._watcher = EntryWatcher()
+        self._checks: dict[tuple[str, ...], PrivatePaths] = {}  # By `Files.internal_directories`.
+        self._shared: SharedFileState | None = None
         self._internal: list[Route] = []
 
     def apply_config(self, config: WorkerConfig, guards: FileGuardFactory | None) -> None:
@@ -38,21 +43,26 @@ class StaticRoots:
         # A reload does not make the previous release's config, or a log that is still open, public.
         current = set(config.private)
         former = [each for each in self._private if each not in current][:FORMER_PRIVATE_MAX]
-        private = self._private = (*config.private, *former)
+        private = (*config.private, *former)
+        is_same, self._private = private == self._private, private
+        self._checks = {}
+        if not is_same:
+            self._watcher.forget()
         self._internal = sorted([each for each in config.routes if each.internal_files], key=_precedence)
         settings = [route.files or route.internal_files for route in config.routes]
         for files in dict.fromkeys(each for each in settings if each):
-            cache = previous.pop(files, None)
-            if cache is not None and cache.private != private:
-                cache.close()
-                cache = None
-            self._caches[files] = cache or FileCache(self._loop, files, private)
+            cache = previous.pop(files, None) if is_same else None
+            self._caches[files] = cache or self._create_cache(files)
         self._guards = guards
         for cache in previous.values():
             cache.close()
-        for cache in self._caches.values():
-            cache.memory_max = MEMORY_BYTES_MAX // len(self._caches)
-            cache.open_max = OPEN_MAX // len(self._caches)
+
+    def _create_cache(self, files: Files) -> FileCache:
+        internal = files.internal_directories
+        if internal not in self._checks:
+            self._checks[internal] = PrivatePaths((*self._private, *internal), self._watcher)
+        self._shared = self._shared or SharedFileState()
+        return FileCache(self._loop, files, self._checks[internal].matches, self._shared)
 
     def handler_for(self, listener: str, route: Route | None, limit: RateLimitHook) -> StaticHook | None:
         """Return the handler for a route's files and scripts on a listener, or None if it has neither."""
@@ -92,9 +102,9 @@ class StaticRoots:
         return {files.directory for files in self._caches}
 
     def on_tick(self) -> None:
-        """Publish the response counts, and close idle files."""
+        """Publish the response counts, and evict idle files."""
         for files, cache in self._caches.items():
-            cache.close_idle_files()
+            cache.evict_idle_files()
             for status_class, count in enumerate(cache.responses):
                 if count:
                     cache.responses[status_class] = 0
@@ -103,7 +113,8 @@ class StaticRoots:
                     self._meters.view[slot] += count
 
     def close(self) -> None:
-        """Stop all disk threads."""
+        """Stop all disk threads, and stop watching the private paths."""
+        self._watcher.close()
         for cache in self._caches.values():
             cache.close()
 

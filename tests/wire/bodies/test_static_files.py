@@ -36,8 +36,9 @@ from harness.wire.tls import PEM_FILES, TLS, connected
 from http2.harness import connect
 from lb.model import Files, Route
 from lb.proxy.static import precompressed
-from lb.proxy.static.file_cache import HASHED_BYTES_MAX, STAT_INTERVAL_S, format_mtime
-from lb.support.safe_open import open_beneath
+from lb.proxy.static.file_cache import STAT_INTERVAL_S, format_mtime
+from lb.proxy.static.validators import HASHED_BYTES_MAX
+from lb.support.safe_open import ServableFile, open_beneath
 
 pytestmark = pytest.mark.core
 
@@ -463,7 +464,7 @@ def test_large_files_are_streamed_over_http2_and_tls(workdir: Path) -> None:
 def test_hung_disk_read_does_not_block_other_requests(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     may_respond, requested = threading.Event(), threading.Event()
 
-    def open_slowly(top: str, name: str, **how: bool) -> int:
+    def open_slowly(top: str, name: str, **how: bool) -> ServableFile:
         if name.startswith("docs"):
             requested.set()
             may_respond.wait(DEADLINE_S)
@@ -613,7 +614,7 @@ async def on_response(self, req, res):
 def test_disk_result_after_a_timeout_is_ignored(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     may_respond, opened = threading.Event(), threading.Event()
 
-    def open_slowly(top: str, name: str, **how: bool) -> int:
+    def open_slowly(top: str, name: str, **how: bool) -> ServableFile:
         may_respond.wait(DEADLINE_S)
         opened.set()
         return open_beneath(top, name, **how)  # type: ignore[arg-type]
@@ -681,14 +682,27 @@ def test_unused_large_file_is_closed(workdir: Path) -> None:
     with serving(workdir) as proxy:
         [served] = proxy.server.config._static_roots._caches.values()
         until(
-            lambda: ask(proxy, "/s/many.bin")[0] == 200 and proxy.call(lambda: served._open_files),
+            lambda: ask(proxy, "/s/many.bin")[0] == 200 and proxy.call(lambda: len(served._entries)),
             "a file that is no longer new, and stays open",
         )
 
         def an_hour_later() -> None:
             served._entries["many.bin"].used_at -= 3600.0
-            served._closed_at -= 3600.0  # A check for idle files may have just run.
+            served._swept_at -= 3600.0  # A check for idle files may have just run.
 
         proxy.call(an_hour_later)
-        until(lambda: proxy.call(lambda: served._open_files) == 0, "no file open")
+        until(lambda: proxy.call(lambda: len(served._entries)) == 0, "no file open")
         assert ask(proxy, "/s/many.bin")[0] == 200
+
+
+def test_file_that_was_reopened_for_its_headers_is_still_served(workdir: Path) -> None:
+    with serving(workdir) as proxy:
+        [files] = proxy.server.config._static_roots._caches.values()
+        until(lambda: ask(proxy, "/s/a.css")[2] == CSS and files._entries, "a cached file")
+        proxy.call(lambda: files._evict("a.css"))
+        tag = ask(proxy, "/s/a.css", "HEAD")[1]["etag"]
+        assert ask(proxy, "/s/a.css", If_None_Match=tag)[0] == 304
+        assert ask(proxy, "/s/a.css", If_None_Match='"old"')[2] == CSS
+        assert ask(proxy, "/s/a.css", Range="bytes=5-5")[2] == b"{"
+        assert files._entries["a.css"].original.is_unread
+        assert ask(proxy, "/s/a.css")[2] == files._entries["a.css"].original.body == CSS

@@ -6,13 +6,15 @@ import asyncio
 from pathlib import Path
 
 from lb.model import Files
-from lb.proxy.static.file_cache import FileCache
+from lb.proxy.static.file_cache import FileCache, SharedFileState
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX
 
 
 def test_one_client_cannot_fill_the_queue(tmp_path: Path) -> None:
     async def scenario() -> None:
-        files = FileCache(asyncio.get_running_loop(), Files(str(tmp_path)), ())
+        files = FileCache(
+            asyncio.get_running_loop(), Files(str(tmp_path)), lambda *_: False, SharedFileState()
+        )
         results: asyncio.Queue[object] = asyncio.Queue()
 
         def accepted(address: str, count: int) -> int:

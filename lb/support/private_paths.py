@@ -1,0 +1,278 @@
+"""
+Decides whether an open file is one that Accord never serves, such as a key, a config file or a log.
+
+`matches_private_paths` defines the answer. It resolves every private path, because a deploy may have
+replaced a symlink since the config was loaded. `PrivatePaths` gives the same answer at a cost that does not
+depend on the number of paths, by reusing the resolved paths. It trusts no timestamp and no clock, and it
+remembers no verdict: every file is compared after it has been opened.
+
+The resolved paths are safe to reuse for these reasons:
+
+1. What a path resolves to depends only on the mounts, and on the directory entries along the way.
+2. `_resolve` visits each of those entries. An entry is watched before it is read, and so are the mounts.
+3. The kernel reports a change before the system call that makes it returns. A check collects the reports
+   after the file was opened, under a lock, and any report discards all resolved paths. Lost reports count as
+   a change. So a check takes account of every call that returned before the file was opened.
+4. A call that has not returned can be visible, but not yet reported. If the request would have reached the
+   file without that call, the answer is the one for a moment earlier. Otherwise, the call has changed an
+   entry on the way to the file, as when a deploy switches both `current/` and `current/lb.toml`. So a check
+   reads those entries before it collects the reports. It uses `matches_private_paths` if one of them differs
+   from what step 2 saw, or if they do not lead to the open file.
+5. A path with an entry that cannot be watched is resolved for every check. The two `OUTPUTS` are such
+   entries, but a worker never reopens them, so a check only reads their current names. The entries along
+   those names are watched.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import re
+import stat
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from typing import Final
+
+from lb.support.path_watcher import SYMLINKS_MAX, EntryWatcher
+from lb.support.safe_open import DELETED, OUTPUTS, FileId, file_id
+
+log = logging.getLogger(__name__)
+
+_SEPARATORS: Final = ".-_~ #"  # Between a file's name and the suffix of a copy.
+_SEPARATOR: Final = re.compile(f"[{re.escape(_SEPARATORS)}]")
+_ROTATION: Final = re.compile(r"[._-][0-9]")
+_MISSING: Final = (-1, -1)
+
+# The identity of a directory entry, and its target if it is a symlink.
+_Entry = tuple[FileId, str]
+
+
+def matches_private_paths(private: Sequence[str], real_path: str, identity: FileId) -> bool:
+    """
+    Whether the open file at `real_path` is one of `private`, is inside one, or is a copy of one.
+
+    Comparing inodes also covers hard links and bind mounts. The paths are absolute, and their last segment
+    may be a glob pattern.
+
+    Raises:
+        ProtectedFileError: An error hides a file that may be private.
+    """
+    parts = real_path.split("/")
+    parents = [file_id("/".join(parts[:end]) or "/") or _MISSING for end in range(1, len(parts))]
+    return _Index(private).matches(parts[-1], [*parents, identity])
+
+
+class PrivatePaths:
+    """The paths for `matches_private_paths`, which are resolved again when `watcher` reports a change."""
+
+    def __init__(self, paths: tuple[str, ...], watcher: EntryWatcher) -> None:
+        self._paths = paths
+        self._outputs: list[str] = [each for each in OUTPUTS if each in paths]
+        self._watcher = watcher
+        self._root = _read_entry("/")[0]
+        self._snapshot: _Snapshot | None = None
+        self._has_reported = False
+
+    def matches(self, path: str, real_path: str, identity: FileId) -> bool:
+        """Return `matches_private_paths` for the file that was opened as `path`. It may block on a disk."""
+        if not self._paths:
+            return False
+        way: list[tuple[FileId, str, FileId]] = []
+
+        def read(directory: str, parent: FileId, name: str) -> _Entry:
+            entry = _read_entry(f"{directory}/{name}")
+            way.append((parent, name, entry[0]))
+            return entry
+
+        try:
+            reached, lineage = _resolve(path, self._root, read)
+            snapshot = self._current_snapshot()
+        except OSError:
+            return matches_private_paths(self._paths, real_path, identity)
+        if reached != real_path or lineage[-1] != identity or not snapshot.agrees_with(way):
+            return matches_private_paths(self._paths, real_path, identity)
+        name = real_path.rpartition("/")[2]
+        return snapshot.index.matches(name, lineage) or (
+            bool(snapshot.unwatched) and _Index(snapshot.unwatched).matches(name, lineage)
+        )
+
+    def _current_snapshot(self) -> _Snapshot:
+        with self._watcher.lock:
+            outputs = {each: os.readlink(each) for each in self._outputs}
+            try:
+                version, snapshot = self._watcher.current_version(), self._snapshot
+            except OSError as error:
+                self._report_once(f"inotify: {error.strerror}")
+                raise
+            if snapshot is None or snapshot.version != version or snapshot.outputs != outputs:
+                snapshot = self._snapshot = _Snapshot(self._paths, outputs, self._watcher, version)
+                if snapshot.problem:
+                    self._report_once(snapshot.problem)
+        return snapshot
+
+    def _report_once(self, problem: str) -> None:
+        if not self._has_reported:
+            self._has_reported = True
+            log.info(
+                "files: cannot watch all private paths (%s), so opening a static file takes longer; keep them"
+                " in readable directories on a local disk, and check the limits in /proc/sys/fs/inotify",
+                problem,
+            )
+
+
+class _Snapshot:
+    """The private paths as they were resolved at one version of a watcher. It does not change afterwards."""
+
+    def __init__(
+        self, paths: Sequence[str], outputs: dict[str, str], watcher: EntryWatcher, version: int
+    ) -> None:
+        self.version = version
+        self.outputs = outputs  # The target of each of `OUTPUTS`.
+        root = _read_entry("/")[0]
+        self.unwatched: list[str] = []
+        self.problem = ""  # Why the last of those cannot be watched.
+        # A bind mount gives a directory several paths, so the key has its identity.
+        self._seen: dict[tuple[FileId, str], FileId] = {}
+        entries: dict[str, _Entry] = {}
+
+        def watch_and_read(directory: str, parent: FileId, name: str) -> _Entry:
+            path = f"{directory}/{name}"
+            if path not in entries:
+                watcher.watch(directory or "/", name)
+                entries[path] = _read_entry(path)
+                self._seen.setdefault((parent, name), entries[path][0])
+            return entries[path]
+
+        watched: list[str] = []
+        for each in paths:
+            try:
+                if each not in outputs:
+                    _resolve(each, root, watch_and_read)
+                elif outputs[each].startswith("/"):  # Pipes and sockets have no path.
+                    _resolve(outputs[each], root, watch_and_read)
+            except OSError as error:
+                self.unwatched.append(each)
+                self.problem = f"{each}: {error.strerror}"
+            else:
+                watched.append(each)
+        self.index = _Index(watched)
+
+    def agrees_with(self, way: list[tuple[FileId, str, FileId]]) -> bool:
+        """Whether it saw none of these entries in another state. Each has a directory, a name and a file."""
+        return all(self._seen.get((parent, name), identity) == identity for parent, name, identity in way)
+
+
+def _resolve(path: str, root: FileId, read: Callable[[str, FileId, str], _Entry]) -> tuple[str, list[FileId]]:
+    """
+    Follow a path as in path_resolution(7), up to its end or its first missing entry.
+
+    Args:
+        path: An absolute path.
+        root: The identity of "/".
+        read: Reads an entry, given its directory's real path ("" for "/") and identity, and its name.
+
+    Returns:
+        The real path that was reached, and the identities from "/" down to it.
+    """
+    if not path.startswith("/"):
+        raise OSError(errno.EINVAL, "the path is not absolute")
+    reached, lineage, links = "", [root], 0
+    pending = path.split("/")[::-1]
+    while pending and lineage[-1] != _MISSING:
+        name = pending.pop()
+        if name == "..":
+            reached, lineage = reached.rpartition("/")[0], lineage[:-1] or [root]
+        elif name and name != ".":
+            identity, target = read(reached, lineage[-1], name)
+            if not target:
+                reached = f"{reached}/{name}"
+                lineage.append(identity)
+                continue
+            links += 1
+            if links > SYMLINKS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            if target.startswith("/"):
+                reached, lineage = "", [root]
+            pending += target.split("/")[::-1]
+    return reached, lineage
+
+
+def _read_entry(path: str) -> _Entry:
+    try:
+        info = os.lstat(path)
+    except FileNotFoundError:
+        return _MISSING, ""
+    return (info.st_dev, info.st_ino), os.readlink(path) if stat.S_ISLNK(info.st_mode) else ""
+
+
+class _Index:
+    """What the private paths lead to at the time of its creation."""
+
+    def __init__(self, private: Sequence[str]) -> None:
+        self._ids: set[FileId] = set()
+        # The private names by their first word, which copies share, and then by their directory.
+        self._names: dict[str, dict[FileId, list[str]]] = {}
+        self._patterns: dict[FileId, list[str]] = {}
+        names: dict[str, list[str]] = {}
+        for each in private:
+            if (identity := file_id(each)) is not None:
+                self._ids.add(identity)
+            for path in _path_and_link_target(each):
+                directory, _, name = path.rpartition("/")
+                if name:
+                    names.setdefault(directory or "/", []).append(name)
+        for directory, inside in names.items():
+            if (identity := file_id(directory)) is not None:
+                self._add_names(identity, inside)
+
+    def _add_names(self, directory: FileId, names: list[str]) -> None:
+        for name in names:
+            self._names.setdefault(_first_word(name), {}).setdefault(directory, []).append(name)
+            if any(char in name for char in "*?["):
+                self._patterns.setdefault(directory, []).append(name)
+
+    def matches(self, name: str, lineage: list[FileId]) -> bool:
+        """Whether a file is private. `lineage` has the identities from "/" down to the file itself."""
+        if not self._ids.isdisjoint(lineage):
+            return True
+        name, parent = name.removeprefix("#"), lineage[-2:][0]
+        if any(fnmatchcase(name, each) for each in self._patterns.get(parent, [])):
+            return True
+        similar = self._names.get(_first_word(name))
+        if similar is None:
+            return False
+        # logrotate may move a log to a subdirectory.
+        return any(_is_backup_name(name, each) for each in similar.get(parent, [])) or any(
+            _is_rotated_name(name, each) for directory in lineage for each in similar.get(directory, [])
+        )
+
+
+def _first_word(name: str) -> str:
+    separator = _SEPARATOR.search(name)
+    return name if separator is None else name[: separator.start()]
+
+
+def _path_and_link_target(path: str) -> tuple[str, ...]:
+    """Return a path and, if it is a symlink, the path of its target."""
+    if not os.path.islink(path):
+        return (path,)
+    target = os.path.realpath(path).removesuffix(DELETED)
+    # An output that is still open may have been renamed by log rotation: "lb.log.1".
+    return (target, target.rstrip("0123456789.-_")) if path in OUTPUTS else (path, target)
+
+
+def _is_backup_name(name: str, original: str) -> bool:
+    """Whether `name` is `original`, or that with a suffix, as in "lb.toml.old" and "lb.toml~"."""
+    return name.startswith(original) and name[len(original) : len(original) + 1] in _SEPARATORS
+
+
+def _is_rotated_name(name: str, original: str) -> bool:
+    """Whether `name` is `original` with a number or date: "a.log.2.gz" or "a-20260101.log"."""
+    if name.startswith(original) and _ROTATION.match(name, len(original)):
+        return True
+    stem, extension = os.path.splitext(original)
+    rest = name[len(stem) :]
+    return bool(
+        extension and name.startswith(stem) and _ROTATION.match(rest) and f"{extension}." in f"{rest}."
+    )

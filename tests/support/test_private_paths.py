@@ -1,0 +1,204 @@
+"""Reusing the resolved private paths never changes which files are served."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lb.support.path_watcher import EntryWatcher
+from lb.support.private_paths import PrivatePaths, matches_private_paths
+from lb.support.safe_open import PrivateCheck, open_beneath
+
+LAYOUT = """
+mkdir -p www/sub etc/live data releases/1 releases/2
+touch www/a www/sub/key etc/live/key etc/log data/state releases/1/lb.toml releases/2/lb.toml
+ln -s releases/1 current
+"""
+PRIVATE = ("etc/live/key", "etc/log", "etc/later/key", "data/", "current/lb.toml", "www/conf/*.toml")
+# A change, and a file that is private afterwards.
+CHANGES = [
+    ("ln -sf ../../www/a etc/live/key", "www/a"),
+    ("ln -f www/a etc/live/key", "www/a"),
+    ("touch new && mv new etc/live/key && ln etc/live/key www/b", "www/b"),
+    ("mv etc/live etc/old && ln -s ../www/sub etc/live", "www/sub/key"),
+    ("mkdir etc/later && ln -s $PWD/www/a etc/later/key", "www/a"),
+    ("mv data www/data && ln -s www/data data", "www/data/state"),
+    ("mv www/sub data/sub && ln -s ../data/sub www/sub", "www/sub/key"),
+    ("mv etc/log etc/live/log.1", "etc/live/log.1"),
+    ("mv etc old && mkdir etc && touch etc/#log#", "etc/#log#"),
+    ("mkdir www/conf && touch www/conf/new.toml", "www/conf/new.toml"),
+    ("ln -s releases/2 next && mv -T next current", "releases/2/lb.toml"),
+]
+
+
+@pytest.fixture
+def watcher() -> Iterator[EntryWatcher]:
+    with closing(EntryWatcher()) as created:
+        yield created
+
+
+@pytest.fixture
+def check(tmp_path: Path, watcher: EntryWatcher) -> PrivateCheck:
+    shell(tmp_path, LAYOUT)
+    return PrivatePaths(tuple(f"{tmp_path}/{each}" for each in PRIVATE), watcher).matches
+
+
+def shell(directory: Path, commands: str) -> None:
+    subprocess.run(["sh", "-ec", commands], cwd=directory, check=True)
+
+
+def is_served(directory: Path, name: str, check: PrivateCheck) -> bool:
+    assert (directory / name).is_file()
+    try:
+        os.close(open_beneath(str(directory), name, is_private=check).fd)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def fail(*_: object) -> int:
+    raise OSError(errno.ENOSPC, "a limit has been reached")
+
+
+@pytest.mark.parametrize("obstacle", ["none", "no inotify", "network file system"])
+@pytest.mark.parametrize(("change", "name"), CHANGES)
+def test_a_change_applies_to_the_next_file(
+    tmp_path: Path,
+    check: PrivateCheck,
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+    name: str,
+    obstacle: str,
+) -> None:
+    if obstacle == "no inotify":
+        monkeypatch.setattr("lb.support.path_watcher.call_libc", fail)
+    elif obstacle == "network file system":
+        monkeypatch.setattr("lb.support.path_watcher.file_system_type", lambda _: 0x6969)
+        monkeypatch.setattr(EntryWatcher, "_take_changes", lambda _: False)
+    assert is_served(tmp_path, "www/a", check)
+
+    shell(tmp_path, change)
+
+    assert not is_served(tmp_path, name, check)
+
+
+def test_a_deploy_that_is_not_yet_reported_does_not_expose_its_config(
+    tmp_path: Path, check: PrivateCheck, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not is_served(tmp_path / "current", "lb.toml", check)
+    monkeypatch.setattr(EntryWatcher, "_take_changes", lambda _: False)
+
+    shell(tmp_path, "ln -s releases/2 next && mv -T next current")
+
+    assert not is_served(tmp_path / "current", "lb.toml", check)
+
+
+def test_a_change_is_noticed_if_its_event_was_lost(tmp_path: Path, check: PrivateCheck) -> None:
+    assert is_served(tmp_path, "www/a", check)
+    shell(tmp_path, "touch 0 1")
+    for number in range(int(Path("/proc/sys/fs/inotify/max_queued_events").read_text()) + 1):
+        os.utime(f"{tmp_path}/{number % 2}")  # The kernel merges equal events that follow each other.
+
+    shell(tmp_path, "ln -f www/a etc/live/key")
+
+    assert not is_served(tmp_path, "www/a", check)
+
+
+IN_ANOTHER_PROCESS = """
+import os, subprocess, sys
+from lb.support.path_watcher import EntryWatcher
+from lb.support.private_paths import PrivatePaths
+from lb.support.safe_open import OUTPUTS, file_id
+
+private = PrivatePaths((os.path.abspath("data"), *OUTPUTS), EntryWatcher())
+path = os.path.abspath("www/a")
+assert not private.matches(path, path, file_id(path))
+subprocess.run(sys.argv[1], shell=True, check=True)
+assert private.matches(path, path, file_id(path))
+"""
+
+
+def test_a_new_mount_applies_to_the_next_file(tmp_path: Path) -> None:
+    unshare = ["unshare", "--mount", "--map-root-user"]
+    if subprocess.run([*unshare, "true"], check=False).returncode:
+        pytest.skip("needs a mount namespace")
+    shell(tmp_path, LAYOUT)
+    command = [*unshare, sys.executable, "-c", IN_ANOTHER_PROCESS, "mount --bind www data"]
+
+    assert subprocess.run(command, cwd=tmp_path, check=False).returncode == 0
+
+
+def test_a_renamed_output_makes_its_other_generations_private(tmp_path: Path) -> None:
+    shell(tmp_path, LAYOUT)
+    command = [sys.executable, "-c", IN_ANOTHER_PROCESS, "mv out www/a.1"]
+
+    with (tmp_path / "out").open("w") as output:
+        assert subprocess.run(command, cwd=tmp_path, stdout=output, check=False).returncode == 0
+
+
+def test_the_number_of_system_calls_does_not_depend_on_the_private_paths(
+    tmp_path: Path, watcher: EntryWatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shell(tmp_path, LAYOUT)
+    calls: list[object] = []
+
+    def counted(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(path: object, **options: object) -> Any:
+            calls.append(path)
+            return function(path, **options)
+
+        return call
+
+    def cost(keys: int) -> int:
+        paths = (f"{tmp_path}/etc/log", *(f"{tmp_path}/etc/{number}.key" for number in range(keys)))
+        check = PrivatePaths(paths, watcher).matches
+        assert is_served(tmp_path, "www/a", check)
+        shell(tmp_path, "echo line >>etc/log && touch www/upload etc/unrelated")
+        calls.clear()
+        assert is_served(tmp_path, "www/upload", check)
+        return len(calls)
+
+    monkeypatch.setattr(os, "stat", counted(os.stat))
+    monkeypatch.setattr(os, "lstat", counted(os.lstat))
+
+    # A mount elsewhere on the machine makes one check more expensive.
+    assert min(cost(100) for _ in range(3)) == min(cost(0) for _ in range(3))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_random_changes_give_the_same_answers_as_resolving_every_path(
+    tmp_path: Path, watcher: EntryWatcher, seed: int
+) -> None:
+    rng, words = random.Random(seed), ("a", "b", "c", "a.1", "b~")
+    names = [*words, *(f"{one}/{other}" for one in words[:3] for other in words)]
+    paths = [f"{tmp_path}/{each}" for each in names]
+    private = (f"{tmp_path}/a/b", f"{tmp_path}/b/a", f"{tmp_path}/c/c/")
+    reusing, answers = PrivatePaths(private, watcher), set()
+    changes: list[Callable[[str, str], object]] = [
+        os.rename,
+        os.link,
+        os.symlink,
+        lambda target, path: os.symlink(os.path.basename(target), path),
+        lambda _, path: os.mkdir(path),
+        lambda _, path: os.mknod(path),
+        *[lambda _, path: os.unlink(path)] * 2,
+    ]
+    for _ in range(1000):
+        with suppress(OSError):
+            rng.choice(changes)(*rng.sample(paths, 2))
+        if os.path.isfile(path := rng.choice(paths)):
+            real_path, info = os.path.realpath(path), os.stat(path)
+            expected = matches_private_paths(private, real_path, (info.st_dev, info.st_ino))
+            assert reusing.matches(path, real_path, (info.st_dev, info.st_ino)) == expected
+            answers.add(expected)
+
+    assert answers == {True, False}

@@ -1,0 +1,99 @@
+"""What a worker's file caches keep of more files than fit into them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import pytest
+
+from harness.wire.proxy import until
+from lb.model import Files
+from lb.proxy.static.cache_space import CacheSpace
+from lb.proxy.static.file_cache import CachedFile, FileCache, Representation, SharedFileState
+from lb.proxy.static.validators import Validators, content_version
+from lb.support.file_stamp import stamp_from_stat
+
+
+def write_files(directory: Path, sizes: list[int]) -> None:
+    """Create files with numbers as their names, and wait until they are old enough to be cached."""
+    for number, size in enumerate(sizes):
+        (directory / str(number)).write_bytes(bytes([number]) * size)
+    newest = stamp_from_stat((directory / str(len(sizes) - 1)).stat())
+    until(lambda: content_version(newest), "files that are no longer new")
+
+
+def open_cache(directory: Path, shared: SharedFileState) -> FileCache:
+    return FileCache(asyncio.get_running_loop(), Files(str(directory)), lambda *_: False, shared)
+
+
+async def look_up(cache: FileCache, number: int, *, read: bool = True) -> Representation:
+    done: asyncio.Future[object] = asyncio.Future()
+    cache.look_up(str(number), "192.0.2.1", done.set_result, read=read)
+    found = await done
+    assert isinstance(found, CachedFile)
+    return found.original
+
+
+def test_a_directory_uses_free_space_until_another_needs_its_share(tmp_path: Path) -> None:
+    write_files(tmp_path, [1000] * 12)
+    shared = SharedFileState()
+    shared.memory = CacheSpace(10_000)
+
+    async def scenario() -> None:
+        caches = [open_cache(tmp_path, shared) for _ in range(3)]
+        for busy, expected in ((0, [10, 0, 0]), (1, [5, 5, 0]), (0, [5, 5, 0])):
+            for number in range(12):
+                await look_up(caches[busy], number)
+            assert [len(each._entries) for each in caches] == expected
+        for each in caches:
+            each.close()
+        await look_up(caches[0], 0)  # A lookup may finish after a reload.
+
+    asyncio.run(scenario())
+    assert (shared.memory.free, shared.memory.shares) == (10_000, set())
+
+
+def test_large_files_do_not_evict_small_ones(tmp_path: Path) -> None:
+    write_files(tmp_path, [10, 70_000, 70_000, 70_000])
+    shared = SharedFileState()
+    shared.open_files = CacheSpace(2)
+
+    async def scenario() -> None:
+        cache = open_cache(tmp_path, shared)
+        for number in range(4):
+            await look_up(cache, number)
+        assert list(cache._entries) == ["0", "2", "3"]
+        cache.close()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("size", [1000, 300_000])
+def test_an_evicted_file_is_read_for_its_etag_only_if_it_has_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    write_files(tmp_path, [size])
+    shared, path = SharedFileState(), tmp_path / "0"
+    before = path.stat()
+
+    async def etag() -> bytes:
+        cache = open_cache(tmp_path, shared)
+        found = await look_up(cache, 0, read=False)
+        cache.close()
+        return found.etag
+
+    first = asyncio.run(etag())
+    with monkeypatch.context() as patched:
+        patched.delattr(os, "pread")
+        assert asyncio.run(etag()) == first
+    path.write_bytes(bytes(size - 1) + b"x")
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    until(lambda: content_version(stamp_from_stat(path.stat())), "a file that is no longer new")
+    assert asyncio.run(etag()) != first
+
+
+def test_etags_are_the_same_on_every_machine() -> None:
+    """The value starts the published XXH128 hash of no data."""
+    assert Validators().hash_body(b"", b"") == b'"99aa06d3014798d86001c324"'
