@@ -11,6 +11,7 @@ RESULT ?= out/bench.md
 # `compare` passes OPTIONS to bench/proxying/compare.py, and these to its other scripts.
 EDGE_OPTIONS :=
 STRESS_OPTIONS :=
+SITES_OPTIONS :=
 CERTIFICATES_OPTIONS :=
 HOSTS_OPTIONS :=
 TCP_OPTIONS :=
@@ -27,6 +28,7 @@ compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy
 	@mkdir -p $(dir $(RESULT))
 	$(BIN)/python bench/proxying/edge.py $(BUILDS) $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
 	$(BIN)/python bench/proxying/stress.py $(BUILDS) $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	$(BIN)/python bench/proxying/sites.py $(BUILDS) $(SITES_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	$(BIN)/python bench/control_plane/many_certificates.py $(BUILDS) $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
 	$(BIN)/python bench/control_plane/hosts.py $(BUILDS) $(HOSTS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	$(BIN)/python bench/proxying/tcp.py $(BUILDS) $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)

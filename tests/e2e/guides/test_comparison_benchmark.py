@@ -107,6 +107,17 @@ def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> 
     assert set(reported) >= set(rows.split(","))
 
 
+@pytest.mark.long("runs a benchmark")
+@pytest.mark.needs("h2load")
+def test_sites_benchmark_reports_each_selected_row(tmp_path: Path) -> None:
+    rows = ["files-images", "bundle-static-br", "bundle-cached-zstd", "gzip-html"]
+
+    done = run_benchmark(tmp_path, "proxying/sites.py", "--rows", ",".join(rows), "--rounds", "1")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.findall(r"^\| ([\w-]+) \|.* KiB\) \| [\d.]+ \| ≤ ", done.stdout, re.MULTILINE) == rows
+
+
 @pytest.mark.parametrize(
     "rows",
     [
