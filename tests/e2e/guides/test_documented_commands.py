@@ -23,6 +23,7 @@ ELSEWHERE = {
     "docs/guides/service-discovery.md": "tests/e2e/cluster/test_cluster_leases.py",
     "docs/start/first-site.md": "tests/e2e/guides/test_first_hour.py",
     "docs/start/cluster.md": "tests/e2e/guides/test_first_hour.py",
+    "docs/start/production.md": "tests/e2e/guides/test_first_hour.py",
     "docs/start/release.md": "tests/e2e/guides/test_first_hour.py",
     "docs/guides/external-stores.md": "tests/e2e/cluster/test_cluster_stores.py",
     "docs/guides/customer-domains.md": "tests/e2e/tls/test_host_certificates.py",

@@ -37,6 +37,20 @@ TOOLS = {
     "systemctl": 'keepalived -nlGP -f "$PWD/keepalived.conf" -p "$PWD/main" -r "$PWD/vrrp" > vrrp.log 2>&1 &',
     "scp": 'cp "$1" "$2" "$3" "../${4%:}"',  # A machine's directory is named after its address.
 }
+# A backend that is also a webhook's receiver.
+APPLICATION = """
+import http.server
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_response(204)
+        self.end_headers()
+
+    do_POST = do_GET
+
+http.server.ThreadingHTTPServer(("", 8000), Handler).serve_forever()
+"""
 
 
 class Machine:
@@ -133,3 +147,37 @@ def test_every_step_has_the_documented_result(machines: dict[str, Machine]) -> N
             machine.check(command, shown)
 
     assert (machines["c"].directory / "lb-data").exists(), "the steps on machine c did not run"
+
+
+@pytest.mark.needs("curl", "openssl", "keepalived")
+@pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
+@pytest.mark.timeout(600)
+def test_the_production_config_runs_on_three_machines(machines: dict[str, Machine]) -> None:
+    def read(page: str) -> str:
+        text = re.sub(r"\.1([12]):8000", r".\1:8000", (ROOT / "docs" / page).read_text())
+        text = text.replace("https://chat.example.com", "http://127.0.0.1:8000")
+        return text.replace("shop.example.com", "shop.localhost").replace("10.0.0.", f"{NETWORK}.")
+
+    first = machines["a"]
+    (_, _, config), (_, _, checks) = BLOCK.findall(read("start/production.md"))
+    for command in re.findall(r"^```bash\n([^`]*openssl[^`]*)", read("guides/admin-access.md"), re.MULTILINE)[
+        :2
+    ]:
+        first.check(command, "")
+    first.check("umask 077; openssl rand -hex 32 > cluster.secret", "")
+    for machine in machines.values():
+        if machine is not first:
+            first.check(f"cp -p lb.pem lb.key ops.token cluster.secret {machine.directory}", "")
+        machine.edit_config(config)
+        (machine.directory / "app.py").write_text(APPLICATION)
+        machine.check("python3 app.py > app.log 2>&1 & lb run > access.log 2> lb.log &", "")
+    for machine in machines.values():
+        machine.check("lb status --wait 60s", "")
+        machine.check("lb cluster keepalived > keepalived.conf && systemctl restart keepalived", "")
+
+    curl = f"curl -sk -m 5 -o body -w %{{http_code}} --connect-to ::{NETWORK}.100: https://shop.localhost/"
+    first.check(curl, "204")
+    first.check(f"{curl} --http1.1 -d x -H 'Content-Length: 30000000'", "413")
+    for command, shown in COMMAND.findall(checks):
+        first.check(command, shown)
+    first.check("grep -q 'POST /hooks/KEY' app.log && grep -q 'GET /healthz' app.log", "")
