@@ -44,6 +44,7 @@ DRAIN_WAIT_MAX_S = 30.0  # The longest remaining drain of the last upgrade that 
 OLD_WORKERS_EXIT_S = 10.0  # Seconds for the last upgrade's workers to exit after their drain.
 WORKERS_TIMEOUT_S = 30.0  # Seconds for the new workers to serve, while ours also load the machine.
 READY_TIMEOUT_S = 10.0  # Seconds for the new controller to be ready, while ours is on standby.
+OVERLOAD_PER_CORE = 2.0  # The load average per core from which it may explain a timeout.
 ABORT_TIMEOUT_S = 5.0  # Seconds for a failed new supervisor to release the data_dir.
 # Extra seconds after `drain` for a new supervisor that failed before that handover.
 ABORT_DRAIN_MARGIN_S = 10.0
@@ -212,7 +213,7 @@ class Upgrader:
 
     def _schedule_failure_timeout(self, seconds: float, error: str) -> None:
         self._cancel_timeout()
-        self._timer = self._instance.loop.call_later(seconds, self._fail, error)
+        self._timer = self._instance.loop.call_later(seconds, lambda: self._fail(error + _overload_hint()))
 
     def _cancel_timeout(self) -> None:
         if self._timer is not None:
@@ -477,6 +478,18 @@ def _leave_failure_to_systemd() -> None:
     """
     log.error("upgrade: the new supervisor has failed, so this one exits to let systemd restart the service")
     os._exit(1)
+
+
+def _overload_hint() -> str:
+    """Return the end of a timeout's message if processes are queuing for the CPUs, and otherwise ""."""
+    try:
+        load = os.getloadavg()[0]
+    except OSError:  # A sandbox may hide /proc/loadavg.
+        return ""
+    cores = os.cpu_count() or 1  # The load average covers the whole machine, even in a container.
+    if load < OVERLOAD_PER_CORE * cores:
+        return ""
+    return f"; the machine is overloaded (its load average is {load:.0f}), so try again when it is less busy"
 
 
 def _run_subprocess(args: list[str]) -> subprocess.CompletedProcess[str]:

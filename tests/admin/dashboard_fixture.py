@@ -55,7 +55,13 @@ def history() -> JsonDict:
             "queue": 0,
         }
         points.append([point[column] for column in COLUMNS])
-    return {"interval_s": POINT_INTERVAL_S, "columns": COLUMNS, "points": points, "unresponsive": []}
+    return {
+        "interval_s": POINT_INTERVAL_S,
+        "columns": COLUMNS,
+        "points": points,
+        "missing_until": {},
+        "unresponsive": [],
+    }
 
 
 def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonDict:

@@ -67,6 +67,16 @@ def test_legend_covers_the_same_period_as_the_tiles(view: View, fake: SampleAdmi
     view.expect_text("#by-class .legend", re.compile("5xx <0.1.*in the last 34 s"))
 
 
+def test_chart_shades_the_period_before_a_member_restarted(view: View, fake: SampleAdmin) -> None:
+    history = dashboard_fixture.history()
+    middle = history["points"][len(history["points"]) // 2][0]
+    fake.respond("GET /v1/traffic", history | {"missing_until": {"b": middle}})
+    view.open()
+
+    view.expect_text("#by-class .gap-note", "lacks the traffic of b before it started")
+    expect(view.tab.locator("#by-class .gap")).to_have_attribute("width", "180")
+
+
 def test_chart_explains_its_markers(view: View) -> None:
     view.open()
     view.expect_text("#times .marks-note", "Dashed lines mark changes")

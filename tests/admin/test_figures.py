@@ -139,6 +139,7 @@ def test_histories_that_are_sampled_at_different_times_count_each_member_once() 
     members = {"old": history(1, 1, 11, 21, 31), "new": history(10, 6.5, 16.5), "idle": history(0)}
 
     assert [point[1] for point in merge_histories(Replies(members, {}))["points"]] == [1, 11, 11, 11]
+    assert list(merge_histories(Replies(members, {}))["missing_until"]) == ["idle"]
 
 
 async def test_caller_that_wants_fresh_figures_does_not_join_a_running_computation() -> None:

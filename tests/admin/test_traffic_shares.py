@@ -70,8 +70,18 @@ def test_commands_dashboard_and_metrics_show_the_share(admin_api: AdminHarness) 
     assert f'lb_backend_share_differs{{backend="{slow}",reason="slow",upstream="app"}} 1' in metrics
 
 
+def test_demo_does_not_mistake_a_deploy_for_a_recovery() -> None:
+    avoided: dict[str, float] = {}
+    counts = []
+    for actual, configured, cause in ((0.24, 0.33, "slow"), (0.23, 0.25, None), (0.32, 0.33, None)):
+        share = {"actual": actual, "configured": configured, "cause": cause, "reason": ""}
+        counts.append(len(list(share_changes([cast("api.Backend", {"name": "a", "share": share})], avoided))))
+
+    assert counts == [1, 0, 1]
+
+
 def test_demo_reports_once_that_traffic_leaves_and_returns() -> None:
-    avoided: set[str] = set()
+    avoided: dict[str, float] = {}
     slow = AVOIDED._replace(symptom="slow")
     lines: list[str] = []
     for sample in (USUAL, slow, slow, AVOIDED, USUAL, USUAL):

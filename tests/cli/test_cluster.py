@@ -77,6 +77,14 @@ def group(state: str = "ok", **more: Any) -> api.Cluster:
 # --- Status ---
 
 
+def test_status_does_not_say_ok_if_it_fails(fake: FakeAdmin) -> None:
+    fake.respond("GET /v1/cluster", group(detail="b does not respond"))
+
+    result = run(fake, "cluster", "status")
+
+    assert (result.exit_code, result.stdout.split()[2]) == (1, "degraded")
+
+
 def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
     fake.respond("GET /v1/cluster", group())
 

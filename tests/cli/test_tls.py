@@ -64,6 +64,19 @@ def test_specified_ca_is_trusted(fake: FakeAdmin) -> None:
     assert known.exit_code == 0
 
 
+def test_a_timeout_is_not_blamed_on_a_client_certificate(
+    fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(_: object) -> None:
+        raise TimeoutError("timed out")
+
+    monkeypatch.setattr("http.client.HTTPConnection.getresponse", time_out)
+
+    message = ok_to_stop(LB_ADMIN=f"https://{fake.address}", LB_CA="ca.pem").stderr
+
+    assert ("process is stuck" in message, "certificate" in message) == (True, False)
+
+
 def test_certificate_for_another_name_is_rejected(files: Path) -> None:
     with fake_admin(serving(files, "named")) as fake:
         result = ok_to_stop(LB_ADMIN=f"https://{fake.address}", LB_CA="ca.pem")

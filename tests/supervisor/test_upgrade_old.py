@@ -161,3 +161,19 @@ async def test_stop_request_to_the_new_controller_survives_a_failed_upgrade(even
         else:
             upgrader._on_message(child, messages[event], [])
     assert calls == ["resume the controller", 1.5]
+
+
+@pytest.mark.parametrize(("load", "has_hint"), [(1.5, False), (25.0, True)])
+def test_a_timeout_says_if_the_machine_is_overloaded(
+    monkeypatch: pytest.MonkeyPatch, load: float, has_hint: bool
+) -> None:
+    errors: list[str] = []
+    instance = SimpleNamespace(loop=SimpleNamespace(call_later=lambda _, expire: expire()))
+    upgrader = Upgrader(*cast(Any, (instance, None, None, None, None)))
+    monkeypatch.setattr(upgrader, "_fail", errors.append)
+    monkeypatch.setattr(os, "getloadavg", lambda: (load, 0.0, 0.0))
+    monkeypatch.setattr(os, "cpu_count", lambda: 2)
+
+    upgrader._schedule_failure_timeout(30, "too slow")
+
+    assert ["the machine is overloaded" in each for each in errors] == [has_hint]

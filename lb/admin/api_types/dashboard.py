@@ -239,11 +239,17 @@ class ClusterOverview(TypedDict):
 
 
 class Traffic(TypedDict):
-    """The traffic history, oldest first. Each point has one value for each of `columns`."""
+    """
+    The traffic history, oldest first. Each point has one value for each of `columns`.
+
+    A restart erases an instance's history. `missing_until` has the instances whose traffic is missing from
+    the older points, each with the Unix time at which its history starts.
+    """
 
     interval_s: float
     columns: Sequence[str]
     points: Sequence[Sequence[float | None]]
+    missing_until: dict[str, float]
     unresponsive: list[str]
 
 

@@ -130,10 +130,13 @@ def merge_histories(replies: Replies[HistoryReport]) -> api.Traffic:
         sums = [round(sum(column), 2) for column in zip(*values, strict=True)]
         latency = percentiles(Histogram(tuple(map(sum, zip(*durations, strict=True))), 0.0))
         points.append((round(now - age, 1), *sums, latency["p50"], latency["p99"]))
+    spans = {name: each.points[-1][0] if each.points else 0.0 for name, each in replies.received.items()}
+    complete = max(spans.values(), default=0.0) - 2 * POINT_INTERVAL_S
     return {
         "interval_s": POINT_INTERVAL_S,
         "columns": COLUMNS,
         "points": points,
+        "missing_until": {name: round(now - span, 1) for name, span in spans.items() if span < complete},
         "unresponsive": replies.unresponsive,
     }
 

@@ -37,7 +37,9 @@ export class Chart {
       this.drawing.append(svg("line", { x1: 0, x2: WIDTH, y1: y, y2: y, class: "grid" }));
     }
     this.marks = svg("g", { class: "marks" });
-    this.drawing.append(...this.shapes, this.marks, this.cursor);
+    this.gap = svg("rect", { height: HEIGHT, width: 0, class: "gap" });
+    this.gapNote = make("p", "gap-note");
+    this.drawing.append(this.gap, ...this.shapes, this.marks, this.cursor);
     this.yAxis = make("div", "y-axis", ...Array.from({ length: STEPS + 1 }, () => make("span")));
     this.xAxis = make("div", "x-axis");
     this.when = make("span", "faint");
@@ -47,7 +49,7 @@ export class Chart {
     this.note = make("p", "marks-note");
     home.replaceChildren(make("h3", "", title), this.legend,
       make("div", "plot", make("span", "y-title", unit), this.yAxis, this.drawing, this.xAxis,
-        make("span", "x-title", "time (UTC)")), this.note);
+        make("span", "x-title", "time (UTC)")), this.note, this.gapNote);
     for (const type of ["pointermove", "pointerdown"]) {
       this.drawing.addEventListener(type, (event) => {
         const box = this.drawing.getBoundingClientRect();
@@ -99,6 +101,17 @@ export class Chart {
       ((top * (STEPS - i)) / STEPS).toLocaleString("en", { maximumSignificantDigits: 3 })));
     this.labelTimes(points.at(-1)?.at ?? Date.now() / 1000, this.slots * seconds);
     this.point(this.at);
+  }
+
+  // Shade the period that lacks an instance's traffic. `until` has the Unix times at which late histories start.
+  markMissing(until, unresponsive, seconds) {
+    const parts = [...Object.entries(until).map(([name, at]) => `${name} before it started at ${clock(at)}`),
+      ...unresponsive.map((name) => `${name}, which does not respond`)];
+    const end = unresponsive.length ? Infinity : Math.max(0, ...Object.values(until));
+    const count = this.points.filter(({ at }) => at < end - seconds / 2).length;
+    this.gap.setAttribute("x", this.x(-1));
+    this.gap.setAttribute("width", (count / this.slots) * WIDTH);
+    setText(this.gapNote, count ? `The shaded period lacks the traffic of ${parts.join(", and of ")}.` : "");
   }
 
   // Label round minutes in the `duration` seconds before the Unix time `end`.

@@ -227,12 +227,16 @@ export async function followHistory() {
   if (instance === historyOf && points.length > 2 && performance.now() - askedAt < HISTORY_EVERY_MS) return;
   askedAt = performance.now();
   const hourAgo = Math.floor(Date.now() / 1000 - 3600);
-  const [{ columns, points: table, interval_s: seconds }, { changes }] = await Promise.all(
+  const [history, { changes }] = await Promise.all(
     [ask(`/v1/traffic?${new URLSearchParams({ instance })}`), ask(`/v1/changes?since=${hourAgo}&limit=${MARKS}`)]);
   if (instance !== selectedInstance()) return;
   historyOf = instance;
+  const { columns, points: table, interval_s: seconds, missing_until: missing, unresponsive } = history;
   points = table.map((row) => Object.fromEntries(columns.map((column, i) => [column, row[i]])));
-  for (const chart of charts) chart.draw(points, seconds, changes);
+  for (const chart of charts) {
+    chart.draw(points, seconds, changes);
+    chart.markMissing(missing, unresponsive, seconds);
+  }
 }
 
 // Splits

@@ -326,7 +326,7 @@ def _has_address_problem(data: api.Cluster) -> bool:
 
 
 def _print_cluster_status(data: api.Cluster) -> None:
-    state = "degraded" if data["state"] == "ok" and _has_address_problem(data) else data["state"]
+    state = "degraded" if data["state"] == "ok" and not is_healthy(data) else data["state"]
     echo(
         f"cluster {data['id'] or '(none yet)'}  {colourize_state(state)}  leader"
         f" {data['leader'] or 'none'}, term {data['term']}, revision {data['revision']}"

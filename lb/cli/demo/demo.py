@@ -389,7 +389,7 @@ class DemoSupervisor:
         """Report when a backend loses traffic because it is slow, and when it has its share again."""
         await self._ready.wait()
         port = next(iter(self._nodes.values())).admin
-        avoided: set[str] = set()
+        avoided: dict[str, float] = {}
         while True:
             await asyncio.sleep(SHARE_POLL_S)
             if body := await http_get(port, "/v1/upstreams/demo"):
@@ -470,19 +470,26 @@ class DemoSupervisor:
         )
 
 
-def share_changes(backends: Sequence[api.Backend], avoided: set[str]) -> Iterator[str]:
-    """Describe the backends that enter or leave `avoided`, which this function updates."""
+def share_changes(backends: Sequence[api.Backend], avoided: dict[str, float]) -> Iterator[str]:
+    """
+    Describe the backends that enter or leave `avoided`, which this function updates.
+
+    It holds each backend's configured share from when its traffic left, because a deploy lowers that share.
+    """
     for backend in backends:
         name = backend["name"] or backend["address"]
         share = backend.get("share")
         if share is None or share["actual"] is None:
             continue
         text = f"{share['actual']:.0%} of the recent requests"
-        if share["cause"] == "slow" and name not in avoided:
-            avoided.add(name)
-            yield f"traffic is leaving backend {name}, which is down to {text}: {share['reason']}"
-        elif name in avoided and share["actual"] > RETURNED_FRACTION * share["configured"]:
-            avoided.remove(name)
+        if share["cause"] == "slow":
+            if name not in avoided:
+                avoided[name] = share["configured"]
+                yield f"traffic is leaving backend {name}, which is down to {text}: {share['reason']}"
+        elif name in avoided and share["actual"] > RETURNED_FRACTION * max(
+            avoided[name], share["configured"]
+        ):
+            del avoided[name]
             yield f"traffic has returned to backend {name}, which has {text}"
 
 

@@ -430,16 +430,15 @@ class AdminClient:
 
     def _no_response_error(self, method: str, reason: str, error: Exception) -> OperatorError:
         if method == "GET":
-            hint = ""
-            if self.secure:
-                hint = "if a client certificate is required, set $LB_CERT and $LB_KEY"
-            elif not isinstance(error, TimeoutError):
-                hint = "if the admin API uses TLS, put https:// before its address"
-            else:  # The supervisor keeps the socket open even if the controller is down.
+            if isinstance(error, TimeoutError):  # The supervisor keeps the socket open without a controller.
                 hint = (
                     "the controller process is stuck or restarting, but the workers may still be"
                     " serving traffic; check the instance's log"
                 )
+            elif self.secure:
+                hint = "if a client certificate is required, set $LB_CERT and $LB_KEY"
+            else:
+                hint = "if the admin API uses TLS, put https:// before its address"
             is_denied = self.secure and not isinstance(error, TimeoutError) and self._rejects_certificate()
             kind = AuthenticationError if is_denied else UnreachableError
             return kind(f"{self.address} did not respond: {reason}", hint)
