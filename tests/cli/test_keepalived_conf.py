@@ -9,9 +9,10 @@ import pytest
 from click.testing import CliRunner
 from pydantic import ValidationError
 
-from lb.cli.instance.keepalived import find_interface, keepalived
+from lb.cli.instance.keepalived import find_interface, find_owner, keepalived
 from lb.config.checks.virtual_addresses import local_probe_address, virtual_address_warnings
-from lb.config.display.keepalived import assign_router_ids, render_keepalived_conf
+from lb.config.display.keepalived import assign_router_ids, choose_unicast, render_keepalived_conf
+from lb.config.sections.cluster import Cluster
 from lb.config.sections.schema import Config
 from lb.config.values.addresses import Address
 from lb.errors import OperatorError
@@ -108,13 +109,45 @@ def test_interface_is_the_only_one_in_the_network() -> None:
         find_interface("10.0.1.100", links)
     with pytest.raises(OperatorError, match="eth2 and eth3"):
         find_interface("10.0.2.100", links)
+    assert find_owner("10.0.2.2", links) == "eth3"
+    with pytest.raises(OperatorError, match="no interface"):
+        find_owner("10.0.2.3", links)
 
 
 def test_router_ids_are_valid_and_distinct_in_any_order() -> None:
-    expected = {"10.0.0.100": 100, "10.0.1.100": 101, "fd00::64": 100, "fd00::100": 255, "fd00::ff": 1}
+    expected = {"10.0.0.100": 100, "10.0.1.100": 101, "::64": 100, "10.0.1.0": 255, "10.0.1.255": 1}
     assert assign_router_ids(expected) == assign_router_ids(reversed(expected)) == expected
 
 
 def test_shipped_sample_is_what_the_command_generates() -> None:
     generated = render_keepalived_conf({"10.0.0.100": "eth0"}, Address("127.0.0.1", 9902), "/usr/bin/curl")
     assert (Path(__file__).parents[2] / "conf/keepalived.conf").read_text() == generated
+
+
+def test_round_ipv6_addresses_of_separate_clusters_get_different_router_ids() -> None:
+    addresses = [f"fd00::{digit}{zeros}" for digit in range(1, 10) for zeros in ("0", "00", "000", ":0")]
+    assert len({assign_router_ids([each])[each] for each in addresses}) == len(addresses)
+
+
+@pytest.mark.parametrize(
+    ("address", "prefix"), [("10.0.0.100", "10.0.0."), ("10.0.7.100", "10.0.7."), ("fd00::100", "fe80::")]
+)
+def test_unicast_uses_the_family_and_network_of_each_address(address: str, prefix: str) -> None:
+    members = {name: [f"fe80::{n}", f"10.0.7.{n}", f"10.0.0.{n}"] for n, name in enumerate("abc", 1)}
+    assert choose_unicast(address, members, "b") == (f"{prefix}2", [f"{prefix}1", f"{prefix}3"])
+
+
+@pytest.mark.parametrize(
+    ("others", "error"),
+    [
+        ({}, "only one member"),
+        ({"b": "10.0.0.2"}, "b has no IPv6 address"),
+        ({"b": "fe80::1"}, "another member"),
+        ({"b": "fd00::100"}, "is a virtual address"),
+        ({"b": "fe80::2%eth0"}, "not an IP address"),
+    ],
+)
+def test_invalid_unicast_peers_are_rejected(others: dict[str, str], error: str) -> None:
+    keys = {"address": ":9901", "join": "10.0.0.2:9901", "virtual_addresses": "fd00::100"}
+    with pytest.raises(ValidationError, match=error):
+        Cluster.model_validate(keys | {"unicast_peers": {"a": "fe80::1"} | others})

@@ -42,6 +42,9 @@ address = ":80"
 [route.all]
 respond = {{ status = 200, body = "${{NAME}}" }}
 """
+UNICAST = "[cluster.unicast_peers]\n" + "".join(
+    f'{name} = ["{NETWORK}.{number}", "fd77::{name}"]\n' for number, name in enumerate(NAMES, 1)
+)
 
 
 class Machine:

@@ -198,6 +198,9 @@ def ok_to_stop() -> None:
     The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling restart, run
     the example below on one instance at a time.
 
+    If the instance holds a virtual address, stopping it moves the address, which cuts its open connections.
+    The command says so, but still exits with 0. `lb upgrade` does not move the address.
+
     \b
     Examples:
       lb check && lb cluster ok-to-stop && systemctl restart lb && lb status --wait 60s

@@ -35,7 +35,11 @@ def local_probe_address(config: Config) -> Address | None:
 
 def virtual_address_warnings(config: Config) -> Iterator[str]:
     """Yield a warning for each setting that defeats `cluster.virtual_addresses`."""
-    if config.cluster is None or not config.cluster.virtual_addresses:
+    if config.cluster is None:
+        return
+    if not config.cluster.virtual_addresses:
+        if config.cluster.unicast_peers:
+            yield "cluster.unicast_peers has no effect; set cluster.virtual_addresses, or remove it"
         return
     if local_probe_address(config) is None:
         yield f"{NO_PROBE_ADDRESS}; {PROBE_ADDRESS_HINT}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Annotated, Literal, get_args
 
@@ -86,6 +87,24 @@ class VirtualAddress(ValueType):
         return str(ip)
 
 
+class PeerAddress(ValueType):
+    """The IP address at which a member's keepalived receives VRRP advertisements."""
+
+    description = 'IP address, such as "10.0.0.1" or "fe80::1"'
+
+    def parse(self, value: object) -> str:
+        """Return the address in canonical form."""
+        text = self.require_str(value)
+        with suppress(ValueError):
+            ip = unmap_ipv4(ip_address(text))
+            if not (ip.is_unspecified or ip.is_loopback or ip.is_multicast or "%" in text):
+                return str(ip)
+        raise value_error(
+            f"{quote_value(text)} is not an IP address that other machines can reach",
+            'write it without a port, a prefix length or a zone, for example "10.0.0.1"',
+        )
+
+
 class ClusterTls(Section):
     """Mutual TLS (mTLS) between cluster members."""
 
@@ -129,6 +148,12 @@ class Cluster(Section):
         "IP addresses that clients use, and that keepalived moves between the members. Accord raises an alarm"
         " unless exactly one member holds each address. `lb cluster keepalived` prints keepalived's config.",
         ["10.0.0.100"],
+    )
+    unicast_peers: dict[NameStr, OneOrMany[Annotated[str, PeerAddress()]]] = setting(
+        {},
+        "Addresses for keepalived on a network without multicast. Each entry maps a member's instance.name to"
+        " its own IP addresses, with one for each address family and network of `virtual_addresses`.",
+        {"a": ["10.0.0.1"], "b": ["10.0.0.2"], "c": ["10.0.0.3"]},
     )
     role: Annotated[str, Choice(("auto", "voter", "learner"))] = restart_only_setting(
         "auto",
@@ -226,6 +251,32 @@ class Cluster(Section):
                     "use an unused address of the members' network",
                     at=("virtual_addresses",),
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _check_unicast_peers(self) -> Cluster:
+        versions = {ip_address(each).version for each in self.virtual_addresses}
+        used = set(self.virtual_addresses)
+        for name, addresses in self.unicast_peers.items():
+            if missing := versions - {ip_address(each).version for each in addresses}:
+                raise value_error(
+                    f"member {name} has no IPv{min(missing)} address, so it would miss advertisements",
+                    "list one of its own addresses for each address family in virtual_addresses",
+                    at=("unicast_peers", name),
+                )
+            if shared := used.intersection(addresses):
+                raise value_error(
+                    f"{quote_value(min(shared))} is a virtual address or belongs to another member",
+                    f"use an address that only member {name} has",
+                    at=("unicast_peers", name),
+                )
+            used.update(addresses)
+        if len(self.unicast_peers) == 1:
+            raise value_error(
+                "unicast_peers lists only one member, so its keepalived has no peer",
+                "list every member that runs keepalived, including this one",
+                at=("unicast_peers",),
+            )
         return self
 
     @model_validator(mode="after")

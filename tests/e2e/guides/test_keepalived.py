@@ -10,7 +10,7 @@ from functools import partial
 from itertools import count
 
 import pytest
-from soak.keepalived import IPV4, IPV6, FailoverCluster, Machine, failover_cluster
+from soak.keepalived import CONFIG, IPV4, IPV6, UNICAST, FailoverCluster, Machine, failover_cluster
 
 from harness.daemons.daemon import until
 
@@ -50,6 +50,7 @@ def test_status_reports_one_holder_several_and_none(cluster: FailoverCluster) ->
     holder = cluster.settled_holder()
     other = next(each for each in cluster.machines if each is not holder)
     wait_for_status(other, f"{IPV4} is held by {holder.name}\n", 0)
+    assert f"this member holds {IPV4}" in holder.lb("cluster", "ok-to-stop").stderr
 
     other.ip("address", "add", IPV4, "dev", "lo")
     wait_for_status(other, f"{IPV4} has SEVERAL HOLDERS", 1)
@@ -101,3 +102,20 @@ def test_address_leaves_killed_instances_and_outlasts_the_last(cluster: Failover
     survivor.signal_accord(signal.SIGKILL)
     until(lambda: all(each.priority() == 100 for each in cluster.machines), "every check fails")
     until(lambda: len(cluster.holders()) == 1, "one machine keeps the address")
+
+
+def test_unicast_gives_each_address_one_holder_and_fails_over(cluster: FailoverCluster) -> None:
+    for each in cluster.machines:
+        each.keepalived.terminate()
+        each.keepalived.wait()
+        (each.directory / "lb.toml").write_text(CONFIG + UNICAST)
+        (each.directory / "keepalived.conf").unlink()
+        each.start_keepalived()
+        assert (each.directory / "keepalived.conf").read_text().count("unicast_peer {") == 2
+    holder = cluster.settled_holder()
+    until(lambda: len(cluster.holders(IPV6)) == 1, "one holder of the IPv6 address")
+
+    holder.signal_accord(signal.SIGKILL)
+
+    cluster.request_until_moved(holder)
+    until(lambda: len(cluster.holders(IPV6)) == 1 and not holder.holds(IPV6), "another IPv6 holder")
