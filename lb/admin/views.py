@@ -230,6 +230,7 @@ def cluster_summary_dict(cluster: ClusterStatus) -> api.ClusterSummary:
         "waiting_for": list(cluster.waiting_for),
         "detail": cluster.detail,
         "standalone": cluster.standalone,
+        "contacting": cluster.is_contacting,
     }
 
 

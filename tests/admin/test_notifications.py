@@ -17,7 +17,7 @@ from harness.admin_api import CONFIG, AdminHarness
 from harness.waiting import until
 from harness.webhook import SECRET_PATH, Receiver
 from lb.admin.alarms import active, monitor, notifier, outbox, webhook
-from lb.admin.alarms.messages import build_message
+from lb.admin.alarms.messages import KINDS, build_message
 from lb.admin.alarms.notifier import CollectAlarms
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.config.load import load
@@ -256,6 +256,21 @@ def test_password_is_sent_in_utf8(written: str, sent: str, receiver: Receiver) -
 
     assert asyncio.run(webhook.post_message(url, build_message([], "a", "id"))) == ""
     assert receiver.authorization == f"Basic {b64encode(sent.encode()).decode()}"
+
+
+@pytest.mark.parametrize("bytes_max", [4_095, 2_000, 1_024, 512])
+@pytest.mark.parametrize("names", [["backend-down"] * 200 + ["member-down"], list(KINDS)])
+def test_refused_message_is_shortened(receiver: Receiver, bytes_max: int, names: list[str]) -> None:
+    alarms = [outbox.ReportedAlarm(name, f"app/{number}", "", 0.0) for number, name in enumerate(names)]
+    body = build_message([outbox.Notice(each, "started", 0.0) for each in alarms], "a", "id")
+    receiver.bytes_max = bytes_max
+
+    assert asyncio.run(webhook.post_message(receiver.url, body)) == ""
+
+    [message] = receiver.messages
+    assert message["count"] == len(names)
+    assert message["text"].startswith("[critical]")
+    assert message["text"] == body["text"] or "was shortened" in message["text"]
 
 
 def test_url_in_place_of_the_table_is_not_shown(tmp_path: Path) -> None:

@@ -60,6 +60,17 @@ def test_one_problem_is_one_message_whoever_sees_it_and_however_it_develops() ->
     assert sender.states == ["started", "ended"]
 
 
+@pytest.mark.parametrize(("witnesses", "states"), [("a", []), ("ab", ["started"])])
+def test_member_withdraws_only_what_no_other_has_seen(witnesses: str, states: list[str]) -> None:
+    sender = Sender()
+    sender.run(2, (), **{name: [DOWN] for name in witnesses})
+
+    sender.outbox.withdraw(DOWN, "a")
+    sender.run(20, a=[replace(DOWN, is_due=False)])
+
+    assert sender.states == states
+
+
 def test_brief_alarm_sends_nothing() -> None:
     sender = Sender()
     sender.run(20, a=[replace(DOWN, is_due=False)])

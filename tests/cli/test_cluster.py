@@ -203,6 +203,7 @@ def test_a_status_names_leader_term_and_revision() -> None:
         (group("forming"), "not joined to the cluster: routing with the LAST KNOWN backends"),
         (group("no-quorum", age_s=75.0), "NO QUORUM: routing with the LAST KNOWN backends"),
         (group(quorum=False), "NO QUORUM"),
+        (group("no-quorum", contacting=True), "still contacting the other members"),
         (group("removed"), "REMOVED"),
         (group("damaged"), "WRITE-AHEAD LOG IS DAMAGED"),
         (group("halted"), "STOPPED APPLYING CLUSTER CHANGES"),

@@ -15,6 +15,7 @@ class Receiver:
 
     def __init__(self) -> None:
         self.status = 200
+        self.bytes_max = 1 << 30  # Like ntfy, it responds to a larger body with 400.
         self.attempts = 0
         self.authorization = ""
         self.messages: list[dict[str, Any]] = []
@@ -30,7 +31,8 @@ class Receiver:
                 if not receiver.responds.is_set():
                     receiver.responds.wait()
                     return
-                if (status := receiver.status) == 200:
+                status = 400 if int(self.headers["Content-Length"]) > receiver.bytes_max else receiver.status
+                if status == 200:
                     receiver.messages.append(body)
                 self.wfile.write(b"HTTP/1.0 %d -\r\nLocation: /elsewhere\r\n\r\n" % status)
 

@@ -12,16 +12,18 @@ from lb.cluster.log.status import ClusterStatus
 CLUSTER: Final = "cluster"  # The subject of an alarm about all members.
 # The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
 SLOW_S: Final = 0.5
+STATE_CAUSES: Final = {
+    "forming": "it has not joined yet",
+    "removed": "it was removed",
+    "damaged": "its copy of the cluster log is damaged",
+    "halted": "it has stopped applying the cluster's changes",
+}
 
 
 def cluster_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]:
     """Yield the cluster's problems, as the member `own_name` sees them."""
-    if cluster.state != "ok" or not cluster.quorum:
-        text = f"this instance is not part of a quorum: {cluster.detail or cluster.state}"
-        yield Finding("no-quorum", own_name, text, f"its state is {cluster.state}")
-    if cluster.state in ("ok", "no-quorum"):  # In the other states, it does not poll the members.
-        yield from _member_findings(cluster)
-        yield from _virtual_address_findings(cluster)
+    if not cluster.is_contacting or cluster.diagnosed:
+        yield from _contact_findings(cluster, own_name)
     if cluster.conflict:
         yield Finding("cluster-conflict", CLUSTER, cluster.conflict)
     if cluster.clock_skew:
@@ -39,6 +41,29 @@ def cluster_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]
     if len({each.config_hash for each in cluster.members if each.config_hash}) > 1:
         text = "cluster members have different configs; see the CONFIG column of `lb cluster status`"
         yield Finding("configs-differ", CLUSTER, text)
+
+
+def _contact_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]:
+    if cluster.state != "ok" or not cluster.quorum:
+        text = f"this instance is not part of a quorum: {cluster.detail or cluster.state}"
+        yield Finding("no-quorum", own_name, text, _describe_lost_quorum(cluster, own_name))
+    if cluster.state in ("ok", "no-quorum"):  # In the other states, it does not poll the members.
+        yield from _member_findings(cluster)
+        yield from _virtual_address_findings(cluster)
+
+
+def _describe_lost_quorum(cluster: ClusterStatus, own_name: str) -> str:
+    if cluster.state in STATE_CAUSES:
+        return STATE_CAUSES[cluster.state]
+    if cluster.store and not cluster.is_cut_off:
+        return "it cannot use the external store"
+    if not cluster.unreachable:
+        is_stopped = any(each.stopped for each in cluster.members)
+        return "too many members are stopped" if is_stopped else "the members have no leader"
+    cause = f"it cannot reach {' or '.join(cluster.unreachable)}"
+    if held := [each.address for each in cluster.virtual_addresses if own_name in each.holders]:
+        cause += f"; it holds {' and '.join(held)}, which an unreachable member may hold too"
+    return cause
 
 
 def _member_findings(cluster: ClusterStatus) -> Iterator[Finding]:

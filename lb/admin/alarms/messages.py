@@ -12,8 +12,10 @@ from html import escape
 from typing import Final, TypedDict
 from urllib.parse import quote
 
+import orjson
+
 from lb.admin.alarms.fair_order import in_fair_order
-from lb.admin.alarms.outbox import Notice, ReportedAlarm
+from lb.admin.alarms.outbox import NO_QUORUM, Notice, ReportedAlarm
 from lb.registry.deploys import Deploy, DeployStage
 from lb.support.sanitize import sanitize
 from lb.telemetry.alarm_kinds import ALARMS, INFO, SEVERITIES, WARNING, AlarmKind
@@ -72,6 +74,7 @@ class WebhookBody(TypedDict):
 
 def build_message(notices: Sequence[Notice], instance: str, cluster: str) -> WebhookBody:
     """Return the message that `instance` sends. Its text has one line for each alarm name and state."""
+    notices = sorted(notices, key=lambda each: not each.alarm.lead)  # A line has only its first summary.
     notices = in_fair_order(notices, lambda each: (each.alarm.name + each.state, each.alarm.subject))
     events = sorted(
         map(_event, notices), key=lambda each: (each["state"] == "ended", SEVERITIES.index(each["severity"]))
@@ -89,6 +92,19 @@ def build_message(notices: Sequence[Notice], instance: str, cluster: str) -> Web
     }
 
 
+def shorten(body: WebhookBody, bytes_max: int) -> WebhookBody:
+    """Return a message whose JSON fits `bytes_max`, by dropping events and then the end of the text."""
+    short = body.copy()
+    text = body["text"]
+    while (excess := len(orjson.dumps(short)) - bytes_max) > 0 and (short["events"] or text):
+        if short["events"]:
+            short["events"] = short["events"][:-1]
+        else:
+            text = text.rpartition("\n")[0] or text[:-excess].rpartition(" ")[0]
+            short["text"] = f"{text}\nThis message was shortened. Run `lb status` for the rest."
+    return short
+
+
 def rollback_notices(deploys: Mapping[str, Deploy], wall: float) -> Iterator[Notice]:
     """Yield a notice for each recent rollback. All members derive the same ones from the registry."""
     for upstream, deploy in deploys.items():
@@ -104,6 +120,8 @@ def _event(notice: Notice) -> NotifiedEvent:
     subject = _without_markup(alarm.subject)
     names = {"subject": subject, "upstream": subject.partition("/")[0]}
     summary = kind.summary.format_map(names) + (f": {alarm.detail}" if alarm.detail else "")
+    if kind.has_own_summary and alarm.detail:
+        summary = f"{subject} {alarm.detail}"
     return {
         "alarm": alarm.name,
         "state": notice.state,
@@ -111,10 +129,20 @@ def _event(notice: Notice) -> NotifiedEvent:
         "subject": alarm.subject,
         "since": round(alarm.since, 3),
         "instances": list(notice.instances),
-        "summary": f"{subject} {alarm.detail}" if kind.has_own_summary and alarm.detail else summary,
+        "summary": _in_context(notice, summary),
         "effect": kind.effect,
         "command": kind.command.format_map(names),
     }
+
+
+def _in_context(notice: Notice, summary: str) -> str:
+    alarm = notice.alarm
+    if notice.state != "ended":
+        return f"{alarm.lead}. {summary}" if alarm.lead else summary
+    if alarm.name != NO_QUORUM:
+        return summary
+    duration = f" for {notice.lasted_s:,.0f} s" if notice.lasted_s else ""
+    return f"{_without_markup(alarm.subject)} was cut off from the cluster{duration}"
 
 
 def _without_markup(subject: str) -> str:
@@ -127,6 +155,8 @@ def _line(events: Sequence[NotifiedEvent]) -> str:
     subjects = ", ".join(_without_markup(each["subject"]) for each in events[:SUBJECTS_NAMED_MAX])
     if len(events) > SUBJECTS_NAMED_MAX:
         subjects += f" and {len(events) - SUBJECTS_NAMED_MAX:,} more"
+    if first["state"] == "ended" and first["alarm"] == NO_QUORUM:  # Its start often cannot be delivered.
+        return f"[resolved] {NO_QUORUM}: {'; '.join(each['summary'] for each in events)}."
     if first["state"] == "ended":
         return f"[resolved] The alarm {first['alarm']} has ended for {subjects}."
     others = f" In all, {len(events):,} are affected: {subjects}." if len(events) > 1 else ""

@@ -21,9 +21,10 @@ from aiohttp import web
 from pydantic import TypeAdapter
 
 from lb.admin import api_types as api
+from lb.admin.alarms.member_view import MemberView
 from lb.admin.alarms.messages import TEST, build_message, rollback_notices
 from lb.admin.alarms.monitor import AlarmMonitor
-from lb.admin.alarms.outbox import Notice, Outbox, ReportedAlarm
+from lb.admin.alarms.outbox import NO_QUORUM, Notice, Outbox, ReportedAlarm
 from lb.admin.alarms.upstream_watch import DOWN
 from lb.admin.alarms.webhook import post_message
 from lb.admin.api_types.problem_details import ApiProblem
@@ -76,6 +77,7 @@ class Notifier:
         self._instance = instance
         self._monitor = monitor
         self._outbox = Outbox()
+        self._view = MemberView(instance.name)
         self._started = self._asked_at = monotonic()
         self._message: list[Notice] = []  # The notices that are being delivered.
         self._failed: list[Notice] = []  # Those of the last attempt, if it failed.
@@ -109,13 +111,28 @@ class Notifier:
             log.warning("notifications that could not be delivered for an hour were dropped: %d", lost)
         theirs = {each.alarm.key: each for each in call.notices}
         checked_at = self._monitor.refreshed_at
-        alarms = [
-            ReportedAlarm(name, subject, each.finding.detail, each.since, each.should_notify(checked_at))
-            for (name, subject), each in self._monitor.latest.items()
-            if name in call.names
-        ]
+        alarms = self._own_alarms(call)
         news = [each for key, each in self._outbox.notices.items() if each.supersedes(theirs.get(key))]
         return MemberAlarms(alarms, news, checked_at - self._started >= SETTLE_S)
+
+    def _own_alarms(self, call: CollectAlarms) -> list[ReportedAlarm]:
+        cluster = self._instance.cluster.status()
+        checked_at = self._monitor.refreshed_at
+        self._update_view()
+        has_quorum = cluster.quorum and cluster.state == "ok"  # This is newer than the last refresh.
+        alarms = []
+        for (name, _), each in self._monitor.latest.items():
+            if name in call.names and not (name == NO_QUORUM and has_quorum):
+                alarms.append(self._view.report(each, checked_at))
+                if self._view.doubts(each, checked_at):  # A backend can fail before the cut is noticed.
+                    self._outbox.withdraw(alarms[-1], self._instance.name)
+        return alarms
+
+    def _update_view(self) -> None:
+        cluster, settings = self._instance.cluster.status(), self._instance.config.notify
+        # If `no-quorum` is excluded, the other alarms are the only news of a cut.
+        if not (cluster.is_cut_off and settings and NO_QUORUM not in settings.alarm_names()):
+            self._view.update(cluster, monotonic(), is_delivery_failing=bool(self._failed))
 
     async def _poll(self) -> None:
         while True:
@@ -126,6 +143,7 @@ class Notifier:
                 await self._collect(settings)
             if not self._is_sender():  # A member that takes precedence may have asked in the meantime.
                 self._outbox.stand_by()
+                self._update_view()
             elif not self._message:
                 self._message = self._outbox.next_message(monotonic())
 

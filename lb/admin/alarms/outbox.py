@@ -21,6 +21,7 @@ from lb.admin.alarms.fair_order import in_fair_order
 from lb.support.fast_dataclass import dataclass
 from lb.telemetry.alarm_kinds import ALARMS, CRITICAL
 
+NO_QUORUM: Final = "no-quorum"
 NOTICES_MAX: Final = 8_000
 NOTICES_BYTES_MAX: Final = 2 << 20  # They must fit into one message between members.
 RETAIN_S: Final = 3_600.0  # How long a notice is retried, and how long a problem's end is remembered.
@@ -39,13 +40,20 @@ THROTTLED_S: Final = 180.0
 
 @dataclass(frozen=True, slots=True)
 class ReportedAlarm:
-    """A member's alarm, as in `Finding`. `is_due` means that it has lasted long enough to be notified."""
+    """
+    A member's alarm, as in `Finding`.
+
+    Attributes:
+        is_due: It has lasted long enough to be notified.
+        lead: A sentence that precedes the summary, such as the effect on a virtual address.
+    """
 
     name: str
     subject: str
     detail: str
     since: float
     is_due: bool = True
+    lead: str = ""
 
     @property
     def key(self) -> tuple[str, str]:
@@ -62,6 +70,7 @@ class Notice:
     Attributes:
         instances: The members that have reported the problem.
         is_done: It was delivered, or Accord has given up.
+        lasted_s: The duration of a problem that has ended, or 0 if it is unknown.
     """
 
     alarm: ReportedAlarm
@@ -70,6 +79,7 @@ class Notice:
     instances: tuple[str, ...] = ()
     relapses: int = 0
     is_done: bool = False
+    lasted_s: float = 0.0
 
     def supersedes(self, other: Notice | None) -> bool:
         """Return whether this is newer than another notice about the same problem."""
@@ -143,12 +153,22 @@ class Outbox:
         changes = [notice for key, alarms in seen.items() if (notice := self._start(key, alarms, wall))]
         for key, since in self._absent_since.items():
             notice = self.notices[key]
-            if now - since >= END_DELAYS_S[min(notice.relapses, len(END_DELAYS_S) - 1)]:
-                changes.append(replace(notice, state="ended", at=_time_after(notice, wall), is_done=False))
+            # A member that has returned should not first announce that it is cut off.
+            is_outdated = notice.alarm.name == NO_QUORUM and not notice.is_done
+            if is_outdated or now - since >= END_DELAYS_S[min(notice.relapses, len(END_DELAYS_S) - 1)]:
+                at = _time_after(notice, wall)
+                lasted_s = max(0.0, wall - (now - since) - notice.alarm.since)
+                changes.append(replace(notice, state="ended", at=at, is_done=False, lasted_s=lasted_s))
         self.merge(changes)
         if any(each.at >= wall and each.alarm.key in self.notices for each in changes):
             self._first_added = min(self._first_added, now)
             self._last_added = now
+
+    def withdraw(self, alarm: ReportedAlarm, member: str) -> None:
+        """Forget an undelivered start that only `member` has reported. `observe` may add it again."""
+        notice = self.notices.get(alarm.key)
+        if notice and notice.state == "started" and not notice.is_done and notice.instances == (member,):
+            del self.notices[alarm.key]
 
     def stand_by(self) -> None:
         """Stop the timers, because another member observes the alarms."""

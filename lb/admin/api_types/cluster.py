@@ -30,6 +30,7 @@ class ClusterSummary(Revision):
     age_s: Annotated[float, "Seconds since the registry was last known to be current."]
     waiting_for: list[str]
     standalone: NotRequired[Annotated[bool, "Whether this instance runs alone, without `[cluster]`."]]
+    contacting: NotRequired[Annotated[bool, "Whether it has just started, and still awaits other members."]]
 
 
 class Member(TypedDict):

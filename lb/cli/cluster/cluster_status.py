@@ -66,6 +66,11 @@ def format_cluster_summary(cluster: api.ClusterSummary) -> str:
 def cluster_warnings(cluster: api.ClusterSummary) -> Iterator[str]:
     """Yield the cluster warnings for `lb status`, above all that the registry may be stale."""
     state = cluster["state"]
+    if cluster.get("contacting"):
+        meanwhile = "" if cluster["quorum"] else ", and routing with the last known backends"
+        yield f"still contacting the other members{meanwhile}"
+        if not cluster["quorum"]:
+            return
     if state == "ok" and cluster["quorum"]:
         yield from filter(None, [cluster["detail"]])
         return

@@ -68,6 +68,7 @@ class ClusterStatus:
         conflict: The part of `detail` about instances with another identity, store or registry.
         clock_skew: The part of `detail` about the members' clocks.
         disk_problem: This member's `Replica.disk_problem`.
+        is_contacting: This instance has just started, and has not yet heard from all other members.
         backend_streaks: The sum of the other members' `InstanceReport.backend_streaks`.
     """
 
@@ -99,6 +100,18 @@ class ClusterStatus:
     # Instances that are in the config file but are not members: name -> advice.
     non_members: Mapping[str, str] = field(default_factory=dict)
     virtual_addresses: tuple[VirtualAddressStatus, ...] = ()
+    is_contacting: bool = False
+
+    @property
+    def unreachable(self) -> list[str]:
+        """The names of the members that do not respond, although they were not stopped."""
+        return [each.name for each in self.members if not each.live and not each.stopped]
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this instance has no quorum, and cannot reach half of the members or more."""
+        has_lost_quorum = self.state == "no-quorum" and not self.is_contacting
+        return has_lost_quorum and 2 * len(self.unreachable) >= len(self.members) > 1
 
     def other_instances_problems(self, own_name: str) -> list[str]:
         """Return the problems of all instances except the one named `own_name`."""

@@ -42,6 +42,7 @@ STANDALONE_POLL_INTERVAL_S = 10.0  # Seconds between the checks of an instance t
 FAST_POLL_INTERVAL_S = 0.2  # Seconds between polls just after a member has joined.
 # Smallest clock skew reported, in seconds. A response may be up to `POLL_INTERVAL_S` old.
 CLOCK_SKEW_MIN_S = 10.0
+FIRST_CONTACT_S = 10.0  # How long a new controller may need to hear from all other members.
 LEVEL_TIMEOUT_S = 3.0  # How long to wait for upgraded members to report their feature level.
 LEVEL_POLL_S = 0.1
 REMOVED_ADVICE = (
@@ -96,6 +97,12 @@ class MemberMonitor:
         self.members_changed = asyncio.Event()  # Set when the members may have changed.
         self._cluster = cluster
         self._loop = asyncio.get_running_loop()
+        self._contacting_until = self._loop.time() + FIRST_CONTACT_S
+
+    @property
+    def is_contacting(self) -> bool:
+        """Whether it is too early to conclude anything from a missing report."""
+        return self._loop.time() < self._contacting_until
 
     async def run(self) -> None:
         """Poll the other members and run all checks, until cancelled."""
@@ -135,6 +142,8 @@ class MemberMonitor:
         self.relay_addresses = {name: each.instance.relay_addresses for name, each in self.reports.items()}
         # A member that does not respond may still serve clients, so its last report is kept.
         names = {each.name for each in self._cluster.active.registry.members.values()}
+        if self.reports and names <= {*self.reports, self._cluster.name}:
+            self._contacting_until = 0.0
         listeners = {name: each for name, each in self.listener_addresses.items() if name in names}
         listeners |= {name: each.instance.listener_addresses for name, each in self.reports.items()}
         if listeners != self.listener_addresses:

@@ -113,6 +113,9 @@ class ClusterOperations(LeaderRpc):
             stuck=self._stuck_member_reasons(),
             non_members=cluster.monitor.non_members,
             virtual_addresses=self._virtual_addresses(),
+            is_contacting=cluster.monitor.is_contacting
+            and len(registry.members) > 1
+            and state in ("ok", "no-quorum"),
         )
         lost = ""
         if state in ("ok", "no-quorum"):
