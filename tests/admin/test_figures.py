@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
+from harness.registries import new_registry
 from lb.admin.peers.cluster_figures import SharedResult
 from lb.admin.stats.figures import BACKEND, REQUEST, CounterSample, Figures
 from lb.admin.stats.recent_stats import TrafficStats
@@ -87,7 +88,7 @@ def test_backends_of_different_host_names_are_not_compared() -> None:
     backends = {key: BackendEntry("10.0.0.1:80", stamp, key, host=f"{key}.example.org") for key in "xz"}
 
     assert slow_backends(figures)
-    assert not slow_backends(figures, Registry("", upstreams={"app": UpstreamEntry(1, backends)}))
+    assert not slow_backends(figures, new_registry(upstreams={"app": UpstreamEntry(1, backends)}))
 
 
 def test_figures_cover_the_cluster_only_if_every_member_has_reported() -> None:

@@ -137,12 +137,15 @@ def render_keepalived_conf(
 
 
 def _unicast_lines(unicast: Unicast) -> str:
-    lines = ["unicast_peer {", *(f"    {each}" for each in unicast.peers), "}"]
     # keepalived listens only on its source, by default the first IPv4 address or the link-local one.
-    # It waits for a default source to appear, but not for one that is named.
-    source = ip_address(unicast.source)
-    if source.version == 4 or not source.is_link_local:
-        lines.insert(0, f"unicast_src_ip {source}")
+    lines = [
+        f"unicast_src_ip {unicast.source}",
+        "unicast_peer {",
+        *(f"    {each}" for each in unicast.peers),
+        "}",
+    ]
+    if ":" in unicast.source:
+        lines.insert(0, "# Set the sysctl net.ipv6.ip_nonlocal_bind=1, in case this address appears late.")
     return "".join(f"\n    {line}" for line in lines)
 
 
