@@ -458,6 +458,7 @@ class Retries:
         statuses: Response statuses that are retried on another backend.
         non_idempotent: Retry requests of any method.
         timed_out: Retry idempotent requests whose response headers have timed out.
+        failing_backend: Retry a GET or HEAD after an error from a backend that fails more than the others.
     """
 
     attempts: int = 2
@@ -465,6 +466,7 @@ class Retries:
     statuses: tuple[int, ...] = ()
     non_idempotent: bool = False
     timed_out: bool = False
+    failing_backend: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -544,7 +546,7 @@ class Outlier:
 
     errors: int = 5
     statuses: tuple[int, ...] = OUTLIER_STATUSES
-    eject: float = 10.0
+    eject: float = 1.0
     ejected_max: float = 0.5
 
 

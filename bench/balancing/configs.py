@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from balancing.scenarios import Row, idle_streams, long_polls
+from balancing.scenarios import Row, idle_streams, long_polls, many_long_polls
 from harness.daemons.daemon import free_ports
 from harness.daemons.programs import TEMPORARY
 
@@ -59,7 +59,7 @@ class Site:
         self.ports = free_ports(contender.instances)
         self.name = f"site{self.ports[0]}"
         # No operator would set a tight limit or timeout for long-lived requests.
-        self.is_tight = is_tuned and row.extra not in (long_polls, idle_streams)
+        self.is_tight = is_tuned and row.extra not in (long_polls, many_long_polls, idle_streams)
         self.backends = [
             BackendSettings(port, slots if is_weighted else 1, slots if self.is_tight else row.limit)
             for port, slots in zip(free_ports(len(row.slots)), row.slots, strict=True)
@@ -108,10 +108,13 @@ def _accord_upstream(site: Site, variant: str) -> list[str]:
         lines.append('protocol = "fastcgi"')
     if site.row.hot:
         lines += ['balance = "hash"', 'hash_by = "header:key"']
+    elif variant == "plain":
+        lines += ['balance = "round_robin"', "outlier.errors = 0"]
     elif variant not in ("", "local", "tuned"):
         lines.append(f'balance = "{"least_requests" if variant == "least" else variant}"')
     if not site.row.hot and (limit := max(each.limit for each in site.backends)):
-        lines.append(f'limits = {{ requests_per_backend = {limit}, queue = 1000, queue_timeout = "10s" }}')
+        queue = f'queue = 1000, queue_timeout = "{site.row.queue_timeout:g}s"'
+        lines.append(f"limits = {{ requests_per_backend = {limit}, {queue} }}")
     if site.row.checked:
         lines.append('health = { path = "/health", interval = "2s" }')
     if site.is_tight:

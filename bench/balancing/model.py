@@ -8,9 +8,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from balancing.scenarios import FOREVER, Moment, Outcome, Request, Row
-
-PATIENCE_S = 10.0  # A client gives up after this long.
+from balancing.scenarios import FOREVER, PATIENCE_S, Moment, Outcome, Request, Row
 
 Figures = dict[str, float]  # bench/README.md explains the keys.
 
@@ -37,9 +35,15 @@ class Behaviour:
 
     def outcome(self, now: float, demand: float) -> Outcome:
         """Return the outcome of work that starts `now` seconds into the run."""
-        if self.index:
-            return Outcome(demand)
-        return self.row.fault(Moment(now, now / self.seconds, max(0, now - self.first_used)), demand)
+        return self.row.fault(self._moment(now), demand) if self.index < self.row.faulty else Outcome(demand)
+
+    def side_outcome(self, now: float, request: Request) -> Outcome:
+        """Return the outcome of a request for an asset or a WebSocket."""
+        faulty = None if self.row.side_fault is None else self.row.side_fault(self._moment(now), request)
+        return faulty or Outcome(request.demand, request.status)
+
+    def _moment(self, now: float) -> Moment:
+        return Moment(now, now / self.seconds, max(0, now - self.first_used), self.index)
 
 
 class Backend(Behaviour):
@@ -49,6 +53,7 @@ class Backend(Behaviour):
         super().__init__(row, index, seconds)
         self.origin = 0.0  # The clock's time at the start of the run.
         self.peak = 0
+        self.attempts = 0
         self.received: list[Request] = []
         self.starts: list[tuple[float, float]] = []  # When each request started, and when it had arrived.
         self._clock = clock
@@ -57,11 +62,15 @@ class Backend(Behaviour):
 
     def submit(self, request: Request, done: Callable[[int], None]) -> None:
         """Accept a request, and call `done` with the status when it ends."""
+        self.attempts += 1
         if request.kind == "work":
             self._queue.append((request, done))
             self.received.append(request)
             self.peak = max(self.peak, self._busy + len(self._queue))
             self._start_next()
+        elif request.kind in ("asset", "socket"):
+            seconds, status = self.side_outcome(self._clock.time() - self.origin, request)
+            self._clock.call_later(seconds, lambda: done(status))
         elif request.kind == "stream" and self.index == 0:  # It drops its streams, as in a restart.
             self._clock.call_later(self.seconds / 4, lambda: done(200))
         else:
@@ -117,6 +126,7 @@ def summarise(outcomes: Sequence[Outcome], backends: Sequence[Backend] = ()) -> 
     }
     if attempts := sum(len(each.received) for each in backends):
         figures["first"] = round(100 * len(backends[0].received) / attempts)
+        figures["attempts"] = sum(each.attempts for each in backends)
         figures["peak"] = max(each.peak for each in backends)
         if backends[0].row.limit:
             figures["overtake"] = round(1000 * _worst_overtaking(backends))

@@ -43,7 +43,8 @@ class Results:
     def values(self, row: str, contender: str, figure: str) -> dict[int, float]:
         """Return one figure of each valid run, by seed."""
         runs = self.rows.get(row, {}).get(contender, {})
-        return {int(seed): each[figure] for seed, each in runs.items() if each.get("lag", 0) <= LAG_MS_MAX}
+        valid = {int(seed): each for seed, each in runs.items() if each.get("lag", 0) <= LAG_MS_MAX}
+        return {seed: each[figure] for seed, each in valid.items() if figure in each}
 
     def mean(self, row: str, contender: str, figure: str) -> float | None:
         """Return the mean of the valid runs, or None if there is none."""

@@ -10,6 +10,8 @@ from typing import Literal, NamedTuple
 
 FOREVER = 1e6
 INSTANT = 0.001
+PATIENCE_S = 10.0  # By default, a client gives up after this long.
+WRONG_PAGE = 203  # This status marks a response that looks good to a proxy, but not to the client.
 KEYS = 200  # The number of distinct values by which a row can hash.
 POST_SHARE = 0.2
 DEMAND_FACTOR_MAX = 30  # No demand exceeds this multiple of the mean.
@@ -20,9 +22,11 @@ class Request(NamedTuple):
 
     at: float
     demand: float  # The time that a healthy backend needs for it.
-    kind: Literal["work", "poison", "poll", "stream"]
+    kind: Literal["work", "poison", "poll", "stream", "asset", "socket"]
     key: int = 0
     method: str = "GET"
+    status: int = 200  # The status that a healthy backend returns for an asset.
+    reading_s: float = 0.0  # How long a slow client takes to read the response. Only simulations use it.
 
 
 class Outcome(NamedTuple):
@@ -38,9 +42,12 @@ class Moment(NamedTuple):
     now: float  # Since the start of the run.
     progress: float  # The same as a fraction of the run.
     in_use: float  # Since the backend's first request.
+    backend: int = 0  # Its index.
 
 
 Fault = Callable[[Moment, float], Outcome]  # The second argument is the demand.
+SideFault = Callable[[Moment, Request], Outcome | None]  # For assets and WebSockets. None means no fault.
+Traffic = Callable[[random.Random, float], list[Request]]  # The second argument is the length of the run.
 
 
 def healthy(_: Moment, demand: float) -> Outcome:
@@ -69,11 +76,54 @@ def breaks(status: int, seconds: float = INSTANT, start: float = 0.2) -> Fault:
     return lambda moment, demand: Outcome(seconds, status) if moment.progress >= start else Outcome(demand)
 
 
+def fails_a_tenth(moment: Moment, demand: float) -> Outcome:
+    """Return 500 for a tenth of the pages, which are chosen by the last digits of their demand."""
+    return breaks(500)(moment, demand) if demand * 1e6 % 1 < 0.1 else Outcome(demand)
+
+
+def fails_for_a_while(moment: Moment, demand: float) -> Outcome:
+    """Return 500 for a quarter of the run."""
+    return Outcome(INSTANT, 500) if 0.2 <= moment.progress < 0.45 else Outcome(demand)
+
+
+def restarts_in_turn(moment: Moment, demand: float) -> Outcome:
+    """Return 502 for a second, two seconds after the previous backend."""
+    return Outcome(INSTANT, 502) if 0 < moment.now - 2 - 2 * moment.backend < 1 else Outcome(demand)
+
+
+def recovers_in_turn(moment: Moment, demand: float) -> Outcome:
+    """Start to return 500 together with the other backends, and recover a second after the previous one."""
+    return Outcome(INSTANT, 500) if 3 < moment.now < 7 + moment.backend else Outcome(demand)
+
+
+def only_first_has_assets(moment: Moment, request: Request) -> Outcome | None:
+    """Return 404 on all backends but the first, as at the start of a rolling release."""
+    return Outcome(request.demand, 404) if moment.backend and moment.progress >= 0.2 else None
+
+
+def first_accepts_everything(moment: Moment, _: Request) -> Outcome | None:
+    """Return a default page on the first backend, even for a file that does not exist."""
+    return Outcome(INSTANT, WRONG_PAGE) if not moment.backend and moment.progress >= 0.2 else None
+
+
 def arrivals(rng: random.Random, rate: float, seconds: float) -> Iterator[float]:
     """Yield the times of a Poisson process with `rate` events per second."""
     now = 0.0
     while (now := now + rng.expovariate(rate)) < seconds:
         yield now
+
+
+def assets(rate: float, mean: float = 0.002, status: int = 200) -> Traffic:
+    """Return `rate` requests per second that need no slot."""
+    return lambda rng, seconds: [
+        Request(at, mean * rng.uniform(0.2, 1.8), "asset", status=status)
+        for at in arrivals(rng, rate, seconds)
+    ]
+
+
+def many_long_polls(rng: random.Random, seconds: float) -> list[Request]:
+    """Return so many long polls that about 400 are open."""
+    return [Request(at, rng.uniform(2, 18), "poll") for at in arrivals(rng, 40, seconds)]
 
 
 def poison_bursts(rng: random.Random, seconds: float) -> list[Request]:
@@ -97,7 +147,7 @@ class Row:
     """One scenario."""
 
     about: str
-    fault: Fault = healthy  # It applies to the first backend.
+    fault: Fault = healthy  # It applies to the work of the first `faulty` backends.
     slots: tuple[int, ...] = (4, 4, 4, 4)  # How many requests each backend can work on at once.
     load: float = 0.6  # The fraction of all slots that would be busy without a fault.
     mean: float = 0.2  # The demands are log-normal, with this mean.
@@ -107,10 +157,14 @@ class Row:
     hot: float = 0.0  # The config hashes a key, and one key has this share of the requests.
     checked: bool = False  # The config has an active health check.
     joins: float = 0.0  # The first backend refuses connections for this fraction of the run.
-    extra: Callable[[random.Random, float], list[Request]] | None = None  # Requests that are not measured.
+    extra: Traffic | None = None  # Requests that are not measured.
     server: Literal["model", "gunicorn", "php-fpm"] = "model"
     link_delay: float = 0.0  # The delay between the instances, in each direction.
     skew: float = 0.0  # The first instance's share of the connections, if they are not spread evenly.
+    faulty: int = 1
+    side_fault: SideFault | None = None  # It applies to all backends.
+    patience: float = PATIENCE_S
+    queue_timeout: float = PATIENCE_S  # Accord's setting, if there is a `limit`.
 
     @property
     def rate(self) -> float:
@@ -127,7 +181,7 @@ ROWS = {
     "slow": SLOW,
     "500": Row("one backend starts to return 500 at once", breaks(500)),
     "404": Row("one backend starts to return 404 at once", breaks(404)),
-    "wrong": Row("one backend returns a wrong page at once, with a good status", breaks(203)),
+    "wrong": Row("one backend returns a wrong page at once, with a good status", breaks(WRONG_PAGE)),
     "stall": Row("one backend freezes for 2 s in every 10 s", stalls),
     "hang": Row("one backend hangs, but passes its check", breaks(200, FOREVER), checked=True),
     "cold": Row("one backend joins, and warms up in 10 s", warms_up, checked=True, joins=0.2),
@@ -141,6 +195,46 @@ ROWS = {
     "polls": Row("about 50 long polls, which look like any other request", extra=long_polls),
     "streams": Row("160 idle event streams, and one backend drops its share", extra=idle_streams),
 }
+ASSET = Row(
+    "only one backend has a popular file", load=0.7, extra=assets(30), side_fault=only_first_has_assets
+)
+# In these rows, a balancer that adapts can do worse than round robin.
+HARM_ROWS = {
+    "asset": ASSET,
+    "assetlimit": replace(ASSET, about="`asset` with a limit and a queue of 1 s", limit=4, queue_timeout=1),
+    "restarts": Row(
+        "each backend in turn returns 502 for 1 s", restarts_in_turn, load=0.7, faulty=4, patience=3
+    ),
+    "stagger": Row("all return 500, and recover 1 s apart", recovers_in_turn, load=0.8, faulty=4, patience=3),
+    "outage": Row("all backends return 500, and recover together", fails_for_a_while, faulty=4),
+    "tenth500": Row("one backend fails a tenth of its pages", fails_a_tenth),
+    "pages500few": Row(
+        "one backend fails its pages, but 95 % of the requests are for assets",
+        breaks(500),
+        load=0.5,
+        mean=1.0,
+        extra=assets(150),
+    ),
+    "wrongassets": Row(
+        "`wrong`, but 80 % of the requests are for assets", breaks(WRONG_PAGE), mean=0.4, extra=assets(96)
+    ),
+    "wrong4xx": Row(
+        "one of two returns a wrong page, even for the requests that deserve 404",
+        breaks(WRONG_PAGE),
+        slots=(8, 8),
+        extra=assets(16, 0.1, 404),
+        side_fault=first_accepts_everything,
+    ),
+    "wrongstart": Row("one of two always returns a wrong page", breaks(WRONG_PAGE, start=0), slots=(8, 8)),
+    "pollsjoin": Row(
+        "mostly long polls, and one backend joins",
+        load=0.5,
+        mean=0.3,
+        checked=True,
+        joins=0.5,
+        extra=many_long_polls,
+    ),
+}
 CLUSTER_ROWS = {
     "short": Row("requests of 5 ms for 4 single slots", slots=(1,) * 4, mean=0.005, sigma=0.8),
     "distant": replace(SINGLE, about="`single` with 50 ms between the instances", link_delay=0.05),
@@ -152,7 +246,7 @@ SERVER_ROWS = {
     "single-php": replace(SINGLE, about="`single` with PHP-FPM", server="php-fpm"),
     "slow-php": replace(SLOW, about="`slow` with PHP-FPM", server="php-fpm"),
 }
-ALL_ROWS = ROWS | CLUSTER_ROWS | SERVER_ROWS
+ALL_ROWS = ROWS | HARM_ROWS | CLUSTER_ROWS | SERVER_ROWS
 
 
 def workload(row: Row, seconds: float, seed: int) -> list[Request]:

@@ -16,9 +16,21 @@ DEFAULT_LIMITS: dict[tuple[str, ...], dict[str, float]] = {
     ("sizes", "cold"): {"p50": 1.3, "p99": 1.5},
     ("slow", "slow-gunicorn", "slow-php"): {"p99": 2.5},
     ("stall",): {"p99": 3},
-    ("500", "404", "hang", "limit500"): {"failed": 1.2},
-    ("quiet503",): {"failed": 5},
+    ("hang", "limit500"): {"failed": 1.2},
+    ("500",): {"failed": 0.3},
+    ("tenth500",): {"failed": 0.6},
+    ("404", "quiet503"): {"failed": 1.5},
+    ("assetlimit",): {"failed": 0},
+    ("restarts",): {"failed": 5},
     ("wrong",): {"failed": 22},
+}
+# The highest multiples of the figures of round robin without ejection.
+PLAIN_LIMITS = {
+    "asset": {"p99": 1.1},
+    "wrong4xx": {"failed": 1.025},  # That is one percentage point, as in the next row.
+    "pages500few": {"failed": 1.05},
+    "poison": {"attempts": 1.01},
+    "outage": {"attempts": 1.01},
 }
 CLUSTER, CLUSTER_WITHOUT_SHARING = "accord@3x4", "accord:local@3x4"
 
@@ -49,6 +61,9 @@ def targets(results: Results) -> Iterator[Target]:
             for row in rows:
                 for figure, limit in limits.items():
                     yield Target(row, contender, figure, limit, "" if figure == "failed" else "ideal")
+    for row, limits in PLAIN_LIMITS.items():
+        for figure, limit in limits.items():
+            yield Target(row, "accord", figure, limit, "accord:plain")
     yield Target("single", "accord:least", "p50", 1.1, "haproxy:least")
     yield Target("single", "accord:least@1x8", "p50", 1.1, "haproxy:least")
     yield Target("hot", "accord:tuned", "p99", 1.2, "haproxy:tuned")

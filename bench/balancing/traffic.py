@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from typing import cast
 
 from balancing.configs import HOST, Site
-from balancing.model import PATIENCE_S, Backend, Figures, percentile_ms, summarise
+from balancing.model import Backend, Figures, percentile_ms, summarise
 from balancing.scenarios import Outcome, Request
 
 CONNECTIONS = 120
@@ -168,10 +168,10 @@ class Cell:
             connection = await self._connect(number)
         if request.kind in ("poll", "stream"):
             self._idle.append(await self._connect(number))
-        patience_s = PATIENCE_S if request.kind == "work" else self._seconds - request.at
+        patience_s = self.site.row.patience if request.kind == "work" else self._seconds - request.at
         status = await connection.ask(self._head(number, request), patience_s)
         if request.kind == "work":
-            self._outcomes.append(Outcome(min(self._loop.time() - due, PATIENCE_S), status))
+            self._outcomes.append(Outcome(min(self._loop.time() - due, patience_s), status))
         self._idle.append(connection)
 
     def _head(self, number: int, request: Request) -> bytes:

@@ -10,10 +10,10 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from itertools import accumulate
 from math import gcd
-from typing import TYPE_CHECKING, Any, Final, Generic
+from typing import TYPE_CHECKING, Final, Generic
 
 from lb.balance.balancer import COMPARED_MAX, Balancer, C
-from lb.balance.load import EndpointLoad
+from lb.balance.load import EndpointLoad, load_of
 from lb.balance.load_figures import LOSSES, MARGIN, RANDOM_UNTIL, TURN
 from lb.balance.round_robin import SCHEDULE_CANDIDATES_MAX, SCHEDULE_TURNS_MAX, smooth_schedule
 
@@ -35,9 +35,8 @@ class _Entry(Generic[C]):
     __slots__ = ("candidate", "load", "weight")
 
     def __init__(self, candidate: C) -> None:
-        endpoint: Any = candidate  # `load` is not part of the plugin API.
         self.candidate = candidate
-        self.load: EndpointLoad = endpoint.load
+        self.load = load_of(candidate)
         self.weight = float(candidate.weight)
 
 
@@ -90,17 +89,19 @@ class Auto(Balancer[C]):
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
         if self._count > 1:
-            best = self._select(tried, now)
+            is_stream = key == STREAM_KEY
+            best = self._select(tried, now, is_stream=is_stream)
             if best is not None:
-                return (self._spread_stream(best, tried, now) if key == STREAM_KEY else best).candidate
+                return (self._spread_stream(best, tried, now) if is_stream else best).candidate
         elif self._count and self._entries[0].candidate not in tried:
             return self._entries[0].candidate
         return None if self._backup_balancer is None else self._backup_balancer.pick(tried, key, now)
 
-    def _select(self, tried: Container[C], now: float) -> _Entry[C] | None:
+    def _select(self, tried: Container[C], now: float, *, is_stream: bool) -> _Entry[C] | None:
         if now >= self._random_until:
             self._random_until = self._entries[0].load.upstream.words[RANDOM_UNTIL]
-        is_ordered = now >= self._random_until
+        # If a retry used up a turn, the endpoint that has just failed would be due again sooner.
+        is_ordered = now >= self._random_until and not tried
         due = self._next_turn() if is_ordered else self._random_turn()
         if not is_ordered and due.load.is_doubtful and self._draw() < DOUBTFUL_REDRAWS:
             due = self._random_turn()
@@ -110,6 +111,8 @@ class Auto(Balancer[C]):
                 return None
             due = untried
         best = self._least_loaded(due, tried, now)
+        if is_stream and best.load.drops_streams(now) and not due.load.is_broken(now):
+            best = due
         if best is not due and not due.load.try_skip(now):
             return due
         if is_ordered:
@@ -171,7 +174,7 @@ class Auto(Balancer[C]):
             count = (entry.load.open_attempts() + 1.0) / entry.weight
             if count > fewest or entry.candidate in tried or entry.load.cost(now) > load_max:
                 continue
-            if not entry.load.is_doubtful and not entry.load.is_failing(now):
+            if not (entry.load.is_doubtful or entry.load.is_failing(now) or entry.load.drops_streams(now)):
                 best, fewest = entry, count
         return best
 

@@ -14,6 +14,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING, ClassVar, Final, Generic
 
 from lb.balance.balancer import COMPARED_MAX, Balancer, C, candidate_id
+from lb.balance.load import load_of
 
 if TYPE_CHECKING:
     import random
@@ -69,7 +70,7 @@ class LeastRequests(Balancer[C]):
             return None
         if due.candidate in tried:
             return self._pick_untried(tried, key, now)
-        return self._pick_due_or_less_loaded(due, tried)
+        return self._pick_due_or_less_loaded(due, tried, now)
 
     def on_request_start(self, candidate: C) -> None:
         """Advance the candidate's turn."""
@@ -108,12 +109,12 @@ class LeastRequests(Balancer[C]):
         if due is None:
             found = None if self._backup_balancer is None else self._backup_balancer.pick(tried, key, now)
         else:
-            found = self._pick_due_or_less_loaded(due, tried)
+            found = self._pick_due_or_less_loaded(due, tried, now)
         for entry in popped:
             heappush(self._by_turn, entry)
         return found
 
-    def _pick_due_or_less_loaded(self, due: _CandidateState[C], tried: Container[C]) -> C:
+    def _pick_due_or_less_loaded(self, due: _CandidateState[C], tried: Container[C], now: float) -> C:
         best, lowest = due, due.candidate.in_flight * due.turn_step
         if not lowest:
             return due.candidate
@@ -122,6 +123,7 @@ class LeastRequests(Balancer[C]):
         for state in self._ring[start : start + min(count, COMPARED_MAX)]:
             load = (state.candidate.in_flight + 1) * state.turn_step
             wins_tie = load == lowest and (best is due or state.turn < best.turn)
-            if (load < lowest or wins_tie) and state.candidate not in tried:
+            is_better = (load < lowest or wins_tie) and state.candidate not in tried
+            if is_better and not load_of(state.candidate).drops_streams(now):
                 best, lowest = state, load
         return best.candidate

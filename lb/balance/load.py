@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import exp, inf, log, sqrt
-from typing import Final
+from typing import Any, Final
 
 from lb.balance import load_figures as figures
 from lb.balance.record_table import COUNTS, RecordLease, RecordTable
@@ -29,6 +29,9 @@ GAIN: Final = 1 / 16  # The weight of a sample in an endpoint's averages.
 TYPICAL_SAMPLES: Final = 128.0  # The approximate number of samples in an upstream's average.
 DIFFERENCE_MAX: Final = 2.5  # A sample differs from an average by at most this log duration.
 DEBT_S_MAX: Final = 20.0  # The time constant of errors that only this endpoint returns.
+PARTIAL_DEBT_MAX: Final = 2.0  # The most lasting load from errors for some URLs, which must cost no capacity.
+RUN_CHANCE: Final = 0.01  # A run of errors is significant if it is less likely than this.
+RUN_RATE_MIN: Final = 0.2  # Assuming this error rate makes the shortest significant run three errors.
 MARK_S: Final = 20.0  # Any slowness has faded to `TOLERANCE` after this time.
 AGE_FACTOR: Final = 20.0  # A request is old after one to two periods of this many typical durations.
 AGE_MIN_S: Final = 1.0
@@ -43,6 +46,9 @@ PROBE_S_MAX: Final = 5.0
 # How long the turns are random after lost turns, and after bad requests that may have caused the losses.
 RANDOM_MIN_S: Final = 0.25
 RANDOM_S: Final = 10.0
+BRIEF_STREAM_S: Final = 15.0  # A stream that ends sooner may have been dropped.
+DROPS_FACTOR: Final = 1.25  # An endpoint drops streams if it has this many times the others' brief ones.
+DROPS_S: Final = 60.0  # How long that is remembered. It outlasts the pause of a client that reconnects.
 
 
 class UpstreamLoad(RecordLease):
@@ -91,12 +97,16 @@ class UpstreamLoad(RecordLease):
 
     def figures_of_peers(self, endpoint: EndpointLoad, word: int) -> list[float]:
         """Return one word of up to `PEERS_MAX` other endpoints, in ascending order."""
+        return sorted([each.words[word] for each in self.peers_of(endpoint)])
+
+    def peers_of(self, endpoint: EndpointLoad) -> list[EndpointLoad]:
+        """Return up to `PEERS_MAX` other endpoints."""
         peers = self.peers
         if len(peers) > PEERS_MAX:  # Neighbours often fail together, so these are spread over the list.
             step = -(-len(peers) // PEERS_MAX)
             self._next_peer = (self._next_peer + 1) % step
             peers = peers[self._next_peer :: step]
-        return sorted([each.words[word] for each in peers if each is not endpoint])
+        return [each for each in peers if each is not endpoint]
 
     def randomise_turns(self, now: float) -> None:
         """
@@ -125,9 +135,17 @@ class EndpointLoad(RecordLease):
     """
     One worker's view of an endpoint's record. Pair each `start` with one `end`.
 
+    These invariants hold between calls:
+
+    - `_active + _lasting` is the number of this worker's open attempts, and neither is negative.
+    - `0 <= _young <= _active`, so ageing only ever turns active attempts into lasting ones.
+    - While the upstream is watched, `_published` is within `UNPUBLISHED_MAX` of `_active`.
+    - Once every worker has ticked, `ACTIVE` and `LASTING` are the sums over the workers that are present.
+
     Attributes:
         has_answered: The caller sets this when the endpoint sends response headers.
         is_doubtful: See `DOUBTFUL`. `cost` updates it.
+        weight: The endpoint's weight, which the caller sets.
     """
 
     def __init__(self, upstream: UpstreamLoad, key: str, address: str, now: float) -> None:
@@ -135,6 +153,7 @@ class EndpointLoad(RecordLease):
         self.upstream = upstream
         self.has_answered = False
         self.is_doubtful = False
+        self.weight = 1.0
         # This worker's attempts. Those that started before `_old_before` are lasting.
         self._active = self._lasting = self._old_before = 0.0
         self._young = self._young_from = 0.0  # The active ones that survive the next ageing.
@@ -148,7 +167,7 @@ class EndpointLoad(RecordLease):
         self._scale = 1.0
         # What has not been written yet.
         self._selections = self._skipped = self._successes = self._samples = 0
-        self._sample_at = 0.0
+        self._sample_at = self._compare_streams_at = 0.0
         self._avoided_until = self._probed_at = -1.0
 
     # Counting attempts.
@@ -220,7 +239,8 @@ class EndpointLoad(RecordLease):
         self._sample_at = now + SAMPLE_S
         words = self.words
         if words[figures.ERROR_RATE]:
-            words[figures.ERROR_RATE] = self._error_rate()
+            words[figures.ERROR_RATE] = words[figures.RATE_BEFORE_RUN] = self._error_rate()
+            words[figures.RUN] = 0.0
             words[figures.PASSED_AT] = max(started, words[figures.PASSED_AT])
             self._fresh_until = self._errors = 0.0
         self._successes = 0
@@ -233,8 +253,12 @@ class EndpointLoad(RecordLease):
         if not was_stream:
             self._add_sample(log_duration, now)
 
-    def record_failure(self, now: float) -> None:
-        """Count an error as load. It fades like one request, unless the other endpoints fail less."""
+    def record_failure(self, now: float, *, is_refusal: bool = False) -> None:
+        """
+        Count an error as load. It fades like one request, unless the other endpoints fail less.
+
+        `is_refusal` marks a status such as 404, which lasts only if the endpoint serves nothing else.
+        """
         if not self.upstream.counts_errors:
             return
         words = self.words
@@ -243,10 +267,15 @@ class EndpointLoad(RecordLease):
         usual = others[len(others) // 4]
         # One error is no evidence, and chance makes a rate vary in proportion to its square root.
         excess = max(0.0, rate - GAIN - usual - sqrt(usual * (1 - usual)))
-        certainty = min(1.0, 4 * excess)
+        words[figures.RUN] += 1.0
+        fails_everything = self._fails_everything()
+        # The others can take over from an endpoint that still serves some URLs only if most of them are well.
+        is_lasting = fails_everything or (not is_refusal and others[len(others) // 2] < rate / 4)
+        certainty = min(1.0, 4 * excess) if is_lasting else 0.0
         request_s = max(FRESH_S, figures.typical_s(self.upstream.words) - figures.FLOOR_S)
         fade_s = request_s + DEBT_S_MAX * certainty * certainty
-        words[figures.DEBT] = figures.debt(words, now) + 1.0
+        debt = figures.debt(words, now) + 1.0
+        words[figures.DEBT] = min(debt, PARTIAL_DEBT_MAX) if certainty and not fails_everything else debt
         words[figures.ERROR_RATE], words[figures.DEBT_S], words[figures.FAILED_AT] = rate, fade_s, now
         self._successes, self._sample_at = 0, 0.0
         self._mark(now + 8 * fade_s)
@@ -254,12 +283,44 @@ class EndpointLoad(RecordLease):
             self.upstream.randomise_turns(now)
         self.upstream.note_bad_request(now)
 
-    def record_cancellation(self, started: float, now: float) -> None:
-        """Learn from a request that ended without a response, and so would have taken even longer."""
+    def record_cancellation(self, started: float, now: float, *, is_abandoned: bool = False) -> None:
+        """
+        Learn from a request that ended without a response, and so would have taken even longer.
+
+        `is_abandoned` means that the wait was too long for any upstream, whatever its typical duration.
+        """
         upstream = self.upstream.words
-        if upstream[figures.TYPICAL] and now - started > OVERDUE_FACTOR * figures.typical_s(upstream):
+        if is_abandoned:
+            self.record_failure(now)
+        elif upstream[figures.TYPICAL] and now - started > OVERDUE_FACTOR * figures.typical_s(upstream):
             self._add_sample(log(now - started + figures.FLOOR_S), now)
             self.record_failure(now)  # Impatient clients would make a hung endpoint look only a little slow.
+
+    def record_stream_end(self, started: float, now: float, *, may_be_dropped: bool) -> None:
+        """
+        Learn from the end of a WebSocket, an event stream or a TCP connection.
+
+        `may_be_dropped` is False if the client closed first. Brief connections are then probably normal, so
+        the endpoint must differ from most others, and not only from one that may be slow.
+        """
+        if now - started > BRIEF_STREAM_S or not self.upstream.is_watched:
+            return
+        words = self.words
+        count = figures.brief_streams(words, now) + 1.0
+        words[figures.BRIEF_STREAMS], words[figures.BRIEF_AT] = count, now
+        if now < self._compare_streams_at:
+            return
+        self._compare_streams_at = now + SAMPLE_S
+        peers = self.upstream.peers_of(self)
+        others = sorted([figures.brief_streams(each.words, now) / each.weight for each in peers]) or [inf]
+        usual = others[0 if may_be_dropped else len(others) // 2] * self.weight
+        words[figures.DROPS_UNTIL] = now + DROPS_S if count > DROPS_FACTOR * usual else 0.0
+
+    def _fails_everything(self) -> bool:
+        """Whether the current run of errors is too long to come from the URLs that failed before it."""
+        rate: float = self.words[figures.RATE_BEFORE_RUN]
+        run: float = self.words[figures.RUN]
+        return run * log(max(RUN_RATE_MIN, sqrt(rate))) < log(RUN_CHANCE)
 
     def _error_rate(self) -> float:
         """Return the error rate, including the successes that were not sampled."""
@@ -274,6 +335,8 @@ class EndpointLoad(RecordLease):
         slowness += GAIN * (_clamp(log_duration - typical) - slowness)
         words[figures.LATENCY] = latency + 2 * GAIN * _clamp(log_duration - latency)
         words[figures.SLOWNESS], words[figures.SAMPLED_AT] = slowness, now
+        mean_s: float = words[figures.MEAN_S] or exp(typical)
+        words[figures.MEAN_S] = mean_s + GAIN / 2 * (exp(log_duration) - mean_s)
         self._samples += 1
         if slowness > figures.TOLERANCE:
             self._mark(now + MARK_S)
@@ -332,6 +395,11 @@ class EndpointLoad(RecordLease):
         """Whether the endpoint fails clearly more than the others, and has not succeeded since."""
         return figures.is_failing(self.words, self.upstream.words, now)
 
+    def drops_streams(self, now: float) -> bool:
+        """Whether the endpoint may have few open streams only because it does not keep them."""
+        until: float = self.words[figures.DROPS_UNTIL]
+        return now < until
+
     def is_broken(self, now: float) -> bool:
         """Whether the endpoint is failing or has stopped responding."""
         return self.is_failing(now) or figures.is_silent(self.words, self.upstream.words, now)
@@ -342,7 +410,7 @@ class EndpointLoad(RecordLease):
 
         An endpoint that fails at once always has a free place, so the queue would drain into it.
         """
-        if now == self._probed_at or not self.is_failing(now):
+        if now == self._probed_at or not self.is_failing(now) or not self._fails_everything():
             return False
         # A waiting request asks again and again, so the number of lost turns says little.
         return figures.error_load(self.words, now) >= limit and self._skip_or_probe(now, inf)
@@ -420,9 +488,17 @@ class EndpointLoad(RecordLease):
         if spread < figures.TOLERANCE and upstream[figures.SAMPLES] >= BASELINE_SAMPLES:
             upstream[figures.BASELINE] = upstream[figures.TYPICAL]
         is_doubtful = is_implausibly_fast(own, others, upstream[figures.BASELINE])
+        means = self.upstream.figures_of_peers(self, figures.MEAN_S)
+        is_doubtful = is_doubtful or does_no_work(self.words[figures.MEAN_S], means)
         self.words[figures.DOUBTFUL] = float(is_doubtful)
         if is_doubtful:
             self._mark(now + MARK_S)
+
+
+def load_of(candidate: Any) -> EndpointLoad:
+    """Return the record of a balancer's `Candidate`. It is not part of the plugin API."""
+    load: EndpointLoad = candidate.load
+    return load
 
 
 def is_implausibly_fast(own: float, others: list[float], baseline: float) -> bool:
@@ -439,6 +515,15 @@ def is_implausibly_fast(own: float, others: list[float], baseline: float) -> boo
         return len(others) > 1 and others[0] - own > DOUBT
     usual = others[len(others) // 2]
     return usual - own > SUDDEN_DOUBT and baseline - own > 2 * (usual - baseline)
+
+
+def does_no_work(own_s: float, others_s: list[float]) -> bool:
+    """
+    Whether an endpoint responds to everything at once, while most others take time for some requests.
+
+    The arguments are values of `MEAN_S`, in ascending order. A single other endpoint may just be slow.
+    """
+    return len(others_s) > 1 and own_s < min(2 * figures.FLOOR_S, others_s[(len(others_s) - 1) // 2] / 2)
 
 
 def _clamp(difference: float) -> float:

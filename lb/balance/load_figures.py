@@ -33,6 +33,12 @@ LOSSES: Final = 15  # A fading count of the turns that it lost while they were i
 TURN: Final = 16  # The turn of the balancer whose first candidate this is.
 REMOTE: Final = 17  # The load from other instances. Only the controller writes it.
 EVIDENCE: Final = 18  # The first of the ten words of `outlier_evidence`.
+MEAN_S: Final = 28  # The arithmetic mean of the duration, in which a few pages show among many assets.
+RUN: Final = 29  # The errors since the last success.
+RATE_BEFORE_RUN: Final = 30  # ERROR_RATE at the last success.
+BRIEF_STREAMS: Final = 31  # A fading count of the streams that ended soon after they opened, at BRIEF_AT.
+BRIEF_AT: Final = 32
+DROPS_UNTIL: Final = 33  # Until this time, having few open streams earns the endpoint no further ones.
 
 # The words of an upstream's record.
 TYPICAL: Final = 0  # The moving average of the log duration of all endpoints.
@@ -43,7 +49,7 @@ REMOTE_UNTIL: Final = 4  # Until this time, REMOTE is valid. Only the controller
 
 FLOOR_S: Final = 0.01  # With this, a few milliseconds make no difference.
 TOLERANCE: Final = 0.4  # The SLOWNESS that has no effect, which is a factor of 1.5.
-FORGET_S: Final = 10.0  # The time constant with which SLOWNESS fades.
+FORGET_S: Final = 10.0  # The time constant with which SLOWNESS and BRIEF_STREAMS fade.
 MARGIN: Final = 0.5  # A difference in load is clear if it exceeds this many requests.
 FAILING_S: Final = 2.0  # An endpoint is failing if its errors fade this much more slowly than a request.
 
@@ -94,3 +100,10 @@ def slowness(endpoint: Words, now: float) -> float:
     value: float = endpoint[SLOWNESS]
     age: float = now - endpoint[SAMPLED_AT]
     return value * exp(-max(0.0, age) / FORGET_S)
+
+
+def brief_streams(endpoint: Words, now: float) -> float:
+    """Return an endpoint's BRIEF_STREAMS as it has faded by `now`."""
+    count: float = endpoint[BRIEF_STREAMS]
+    age: float = now - endpoint[BRIEF_AT]
+    return count * exp(-max(0.0, age) / FORGET_S)

@@ -25,9 +25,12 @@ if TYPE_CHECKING:
 EJECT_MAX_S: Final = 300.0  # Maximum ejection time in seconds, before jitter.
 # This fraction of jitter keeps endpoints that were ejected together from returning together.
 JITTER: Final = 0.25
-EJECTION_RESET_S: Final = 300.0  # time back in service after which the ejection count resets
+# The count of ejections resets after this many times `outlier.eject` in service, or after `EJECTION_RESET_S`.
+RESET_FACTOR: Final = 30
+EJECTION_RESET_S: Final = 300.0
+HUNG_STEP_S: Final = 10.0  # No retry hides a trial that hangs, so each adds at least this to the pause.
 TRIAL_DELAY_S: Final = 2.0  # how long other workers leave the trial to the reporting worker
-UNSAFE_AFTER_S: Final = 5.0  # how long a trial waits for a request that can be retried
+UNSAFE_AFTER_S: Final = 5.0  # the longest that a trial waits for a request that can be retried
 # Causes of an ejection. The others are also values of `retry.ERROR_KINDS`.
 STATUS: Final = "status"
 TIMEOUT: Final = "timeout"
@@ -55,6 +58,11 @@ class Ejection:
     count: int
     cause: str
     slot: int
+
+    @property
+    def any_trial_at(self) -> float:
+        """When a trial stops waiting for a request that can be retried. A brief ejection stays brief."""
+        return self.until + min(UNSAFE_AFTER_S, self.until - self.since)
 
     def is_trial_due(self, slot: int, now: float) -> bool:
         """Whether worker `slot` should send a trial request. The reporting worker goes first."""
@@ -120,8 +128,9 @@ class Ejections:
             if refusal := ejection_refusal_reason(address, pool, self.active, rule.ejected_max):
                 return refusal
             count, ended = self.ended.pop(address, (0, now))
-            count = 1 if now - ended >= EJECTION_RESET_S else count + 1
-        seconds = min(rule.eject * count, max(EJECT_MAX_S, rule.eject))
+            count = 1 if now - ended >= min(EJECTION_RESET_S, RESET_FACTOR * rule.eject) else count + 1
+        step_s = max(rule.eject, HUNG_STEP_S) if cause in (TIMEOUT, ABANDONED) else rule.eject
+        seconds = min(rule.eject + step_s * (count - 1), max(EJECT_MAX_S, rule.eject))
         until = now + seconds * (1 + rng.uniform(0.0, JITTER))
         ejection = self.active[address] = Ejection(now, until, count, cause, slot)
         return ejection

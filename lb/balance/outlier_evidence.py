@@ -44,6 +44,7 @@ RATE_RISE: Final = 1 / 4
 RATE_FALL: Final = 1 / 16
 RATE_MIN: Final = 0.01
 RATE_MAX: Final = 0.999
+STANDS_OUT_FACTOR: Final = 4.0  # With less, a burst for a page that fails everywhere would cause retries.
 CHANCE: Final = 1e-4  # A run of failures is significant if it is less likely than this.
 CHECKS_MIN: Final = 2
 EARLY_CHECKS: Final = 3  # Spot checks start this many failures early, as a balancer may avoid the suspect.
@@ -87,8 +88,19 @@ def record_failure(endpoint: Words, started: float) -> int:
         endpoint[FAILED_CHECK_AT] = started
         endpoint[FAILED_CHECKS] += 1.0
     endpoint[FAILURES] += 1.0
-    endpoint[FAILURE_RATE] += RATE_RISE * (1 - endpoint[FAILURE_RATE])
+    raise_failure_rate(endpoint)
     return int(endpoint[FAILURES])
+
+
+def raise_failure_rate(endpoint: Words) -> None:
+    """Include the failure of a distributed request in `FAILURE_RATE`."""
+    endpoint[FAILURE_RATE] += RATE_RISE * (1 - endpoint[FAILURE_RATE])
+
+
+def fails_more(endpoint: Words, others: Sequence[float]) -> bool:
+    """Whether an endpoint has recently failed far more than is usual. `others` has ascending rates."""
+    rate: float = endpoint[FAILURE_RATE]
+    return len(others) > 0 and rate > RATE_MIN + STANDS_OUT_FACTOR * others[(len(others) - 1) // 2]
 
 
 def significant_run(failure_rate: float, errors: int) -> int:

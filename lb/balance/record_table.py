@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 RECORDS_MAX: Final = 65_536
 PROBES_MAX: Final = 64  # The places in which a name can be. They rarely fill up below 40,000 records.
-RECORD_WORDS: Final = 32
+RECORD_WORDS: Final = 40
 COUNTS: Final = 2
 LEASE_S: Final = 30.0  # The supervisor replaces a paused worker well before its records can be reused.
 RENEW_S: Final = 10.0

@@ -36,7 +36,7 @@ class Failure(Enum):
     LIMITED = "resource_limited"  # the proxy ran out of file descriptors, ports or memory
     UNPROCESSED = "backend_unprocessed"  # an HTTP/2 backend reported that it did not process it
     STREAM = "backend_reset_stream"  # an HTTP/2 stream was reset; its connection continues
-    STATUS = "backend_status"  # a response whose status is in `retries.statuses`
+    STATUS = "backend_status"  # a response that is discarded because of its status
     DEADLINE = "client_timeout"  # the backend enforced a deadline that the client set
 
 

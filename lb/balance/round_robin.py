@@ -26,7 +26,7 @@ SKIPS_MAX: Final = 32  # turns skipped for one request before weights are ignore
 class RoundRobin(Balancer[C]):
     """Follows the schedule. A rebuilt balancer resumes at its predecessor's position."""
 
-    __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_schedule", "_weights")
+    __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_retry_at", "_schedule", "_weights")
 
     def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         self._candidates = candidates
@@ -34,7 +34,7 @@ class RoundRobin(Balancer[C]):
         self._weights = weights = [one.weight for one in candidates]
         self._schedule: list[C] = []
         self._classes: list[_WeightClass[C]] = []
-        self._at = self._other_at = 0
+        self._at = self._other_at = self._retry_at = 0
         due = before.waits_by_candidate() if isinstance(before, RoundRobin) else {}
         divisor = gcd(*weights) or 1
         if not candidates:
@@ -52,21 +52,25 @@ class RoundRobin(Balancer[C]):
             order_of_turns = smooth_schedule([weight // divisor for weight in weights])
             self._schedule = [candidates[index] for index in order_of_turns]
             self._at = best_resume_position(self._schedule, due, rng)
+        self._retry_at = self._at
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
+        if not tried:
+            return self._next_turn()
+        # Retries have their own position. If they used up turns, one of two candidates would get every first
+        # attempt for as long as it fails.
+        at, self._at = self._at, self._retry_at
+        candidate = self._pick_untried(tried, key, now) if self._candidates else None
+        self._retry_at, self._at = self._at, at
+        return candidate
+
+    def _next_turn(self) -> C | None:
         turns = self._schedule
-        if turns:
-            at = self._at
-            candidate = turns[at]
-            at += 1
-            self._at = at if at < len(turns) else 0
-        elif self._classes:
-            candidate = pick_from_classes(self._classes)
-        else:
-            return None
-        if candidate not in tried:
-            return candidate
-        return self._pick_untried(tried, key, now)
+        if not turns:
+            return pick_from_classes(self._classes) if self._classes else None
+        at = self._at
+        self._at = at + 1 if at + 1 < len(turns) else 0
+        return turns[at]
 
     def waits_by_candidate(self) -> dict[tuple[str, str], float]:
         """Return each candidate's wait for its next turn, as a fraction of its turn interval."""
@@ -95,7 +99,7 @@ class RoundRobin(Balancer[C]):
     def _pick_untried(self, tried: Container[C], key: bytes, now: float) -> C | None:
         """Skip the turns of tried candidates, which preserves the others' relative shares."""
         for _ in range(SKIPS_MAX if len(self._candidates) > 1 else 0):
-            candidate = self.pick()
+            candidate = self._next_turn()
             assert candidate is not None, "internal error: round robin has no available backend"
             if candidate not in tried:
                 return candidate

@@ -17,6 +17,7 @@ from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
 from lb.balance.balancer import Balancer, C, cumulative_weight_fractions
+from lb.balance.load import load_of
 
 if TYPE_CHECKING:
     import random
@@ -56,7 +57,9 @@ class TwoChoices(Balancer[C]):
             first = second
             if first in tried:
                 return self._first_untried_or_backup(candidates, other, tried, key, now)
-        elif self._is_better(second, first) and second not in tried:
+        elif (
+            self._is_better(second, first) and second not in tried and not load_of(second).drops_streams(now)
+        ):
             return second
         return first
 

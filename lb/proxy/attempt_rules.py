@@ -22,12 +22,21 @@ from lb.http1.forwarding import (
     upstream_host_header,
 )
 from lb.model import sni_from_host
-from lb.proxy.backends.connection import BackendStream, PoolKey
+from lb.proxy.backends.connection import BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.clients.client import Client
 from lb.proxy.sockets.deadlines import NEVER
+
+
+def opens_stream(exchange: BackendExchange, upstream: LiveUpstream) -> bool:
+    """Whether a request asks for a WebSocket, or looks like an EventSource's. This is quick, not exact."""
+    if len(exchange.upgrade):
+        return True
+    if not upstream.load.has_lasting:
+        return False
+    return exchange.method == b"GET" and b"text/event-stream" in exchange.head.fields.forwarded
 
 
 def pool_key_for(
@@ -85,6 +94,20 @@ def must_retry_in_place(
         dispatcher = upstream.dispatcher
         return dispatcher.has_regular(tried) and not dispatcher.has_regular([*tried, endpoint])
     return False
+
+
+def should_hide_failure(
+    exchange: BackendExchange, upstream: LiveUpstream, endpoint: LiveEndpoint, status: int
+) -> bool:
+    """Whether `retries.failing_backend` applies to the response to a request without body or affinity."""
+    policy = upstream.policy
+    return (
+        policy.retries.failing_backend
+        and status in policy.outlier.statuses
+        and exchange.outgoing_head.method in (b"GET", b"HEAD")
+        and all(each[2] != Failure.STATUS.value for each in exchange.tries)
+        and upstream.outliers.fails_more_than_peers(endpoint)
+    )
 
 
 def may_retry_timeout(upstream: LiveUpstream, method: bytes, *, is_retrying: bool) -> bool:

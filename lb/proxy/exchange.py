@@ -30,6 +30,7 @@ from math import ceil
 from time import monotonic
 from typing import Final
 
+from lb.balance.attempts import Affinity, bypasses_balancer, classify_affinity
 from lb.balance.client_deadline_failures import failed_at_client_deadline
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
 from lb.balance.load import NOT_ACTIVE
@@ -74,19 +75,22 @@ from lb.model import Upstream, route_key_path
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
 from lb.proxy.access_log import FLUSH_LINES
+from lb.proxy.attempt_reports import report_cancellation, report_failure, report_unserved
 from lb.proxy.attempt_rules import (
     find_idle_connection,
     is_excused_by_client_deadline,
     may_retry_timeout,
     must_retry_in_place,
+    opens_stream,
     pool_key_for,
     record_deadline_met,
+    should_hide_failure,
 )
 from lb.proxy.backends.connection import DEFAULT_KEY, EXCLUSIVE_KEY, BackendStream, ResponseSource
 from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.local_origin import LocalOrigin
-from lb.proxy.backends.outlier_probe import INCONCLUSIVE, PASSED, Suspicion, probe_client
+from lb.proxy.backends.outlier_probe import INCONCLUSIVE, PASSED, Suspicion, probe_client, probe_script
 from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.backends.pool import ConnectionWaiter
 from lb.proxy.backends.upstream import LiveUpstream
@@ -304,7 +308,7 @@ class Exchange(FilterExchange):
         upstream.active += 1
         self._counted_active = True
         self._tried = self.excluded
-        if self.upgrade or (upstream.load.has_lasting and _asks_for_events(self.head)):
+        if opens_stream(self, upstream):
             self._key += upstream.stream_key
         if self._route.timeout:
             self.deadline = self.started + self._route.timeout
@@ -503,7 +507,7 @@ class Exchange(FilterExchange):
             endpoint = upstream.pick_ejected_for_trial(now, safe=safe, key=self._key)
         if endpoint is None:
             endpoint = upstream.pick(self.excluded, self._key, now, preferred)
-            if upstream.outliers.suspects and endpoint is not None and not self._is_pinned():
+            if upstream.outliers.suspects and endpoint is not None and self._affinity() is Affinity.NONE:
                 endpoint = upstream.divert_for_spot_check(endpoint, now)
         if endpoint is None:
             self._enqueue(upstream, now)
@@ -511,11 +515,12 @@ class Exchange(FilterExchange):
             upstream.count_attempt_start(endpoint)
             self._start_attempt(endpoint, now)
 
-    def _is_pinned(self) -> bool:
-        """Whether the request has a say in the choice of its endpoint, so that a client can aim it."""
-        if self._preferred is not None or self._client.pinned is not None or self.excluded:
-            return True
-        return self._upstream.is_pinned_by_balancer(self._key)
+    def _affinity(self) -> Affinity:
+        return classify_affinity(
+            has_preferred=self._preferred is not None,
+            has_pinned_connection=self._client.pinned is not None,
+            is_keyed=bool(self.excluded) or self._upstream.is_pinned_by_balancer(self._key),
+        )
 
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
         """Queue the request if it may wait for an endpoint, or else return 503."""
@@ -523,7 +528,7 @@ class Exchange(FilterExchange):
         if not upstream.dispatcher.is_worth_waiting(entry):
             self.respond(NO_BACKEND)
         elif not self._try_enqueue(entry, now):
-            _record_unserved(upstream, entry)
+            report_unserved(upstream, entry)
             self.respond(QUEUE_FULL)
 
     def _make_queue_entry(self, avoided: Sequence[LiveEndpoint], now: float) -> QueuedRequest:
@@ -550,7 +555,7 @@ class Exchange(FilterExchange):
 
     def on_queue_timeout(self) -> None:
         """Return 503 because no endpoint became free within `limits.queue_timeout`."""
-        _record_unserved(self._upstream, self._queue_entry)
+        report_unserved(self._upstream, self._queue_entry)
         self._leave_queue()
         self.respond(
             Reply(503, "queue_timeout", "timed out in the queue while waiting for an available backend")
@@ -576,7 +581,9 @@ class Exchange(FilterExchange):
         self.backend_key = endpoint.key
         self.endpoint_name = endpoint.name
         self._attempt_started = now
-        if (self._preferred is not None or self._client.pinned is not None) and not self._is_set_aside:
+        if not self._is_set_aside and bypasses_balancer(
+            has_preferred=self._preferred is not None, has_pinned_connection=self._client.pinned is not None
+        ):
             self._is_set_aside = True  # A client can aim such requests, so they must not move other clients.
             endpoint.load.set_aside(now, was_selected=False)
         pool, pool_key = endpoint.pool, DEFAULT_KEY
@@ -801,12 +808,7 @@ class Exchange(FilterExchange):
         if fault is _SUCCESS:
             upstream.outliers.record_success(upstream, endpoint, started, now)
         elif fault is Fault.BACKEND:
-            if upstream.ejections and endpoint.ejection is None and self._request_sent:
-                upstream.outliers.note_failing_client(self.client_address, now)
-            timeout_s = self.response_timeout or upstream.policy.timeouts.response_header
-            suspicion = upstream.outliers.record_failure(
-                upstream, endpoint, cause, started, now, is_pinned=self._is_pinned(), timeout_s=timeout_s
-            )
+            suspicion = report_failure(self, upstream, endpoint, cause, self._affinity(), started, now)
             if suspicion is not None:
                 self._start_probe(suspicion)
 
@@ -815,7 +817,8 @@ class Exchange(FilterExchange):
         info = probe_client(self.client_info)
         client = _background_client(self._client, upstream, info.forwarded_address)
         create = partial(ProbeExchange, self.worker, self._route, upstream, client, info)
-        send = partial(_send_probe, create, self.script, suspicion.timeout_s)
+        script = probe_script(self.script, self._route.probe_script)
+        send = partial(_send_probe, create, script, suspicion.timeout_s)
         upstream.outliers.probe(upstream, suspicion, self.outgoing_head, self.excluded, send)
 
     def _is_safe_to_reuse(self, endpoint: LiveEndpoint, now: float) -> bool:
@@ -847,16 +850,16 @@ class Exchange(FilterExchange):
         self._state = _RESPONDING
         self.status = self.effective_status = head.status
         self.first_byte_s = seconds = now - self._attempt_started
-        if self._endpoint is not None:
-            self._record_outcome(self._endpoint, _SUCCESS, "", now)
-        if self._endpoint is not None and not self._is_set_aside:
-            self._is_set_aside = True
-            self._upstream.record_tunnel(self._endpoint, self._attempt_started, now)
-        if self._upstream.deploy is not None and self._endpoint is not None:  # A tunnel can outlast a deploy.
-            is_sticky = _is_sticky(self._preferred, self._client)
-            self._key = self._upstream.deploy.record(
-                self._key, self._endpoint, _SUCCESS, head.status, seconds, now, is_sticky=is_sticky
-            )
+        upstream, endpoint = self._upstream, self._endpoint
+        if endpoint is not None:
+            self._record_outcome(endpoint, _SUCCESS, "", now)
+            if not self._is_set_aside:
+                self._is_set_aside = True
+                upstream.record_tunnel(endpoint, self._attempt_started, now)
+            if upstream.deploy is not None:  # A tunnel can outlast a deploy.
+                self._key = upstream.deploy.record(
+                    self._key, endpoint, _SUCCESS, head.status, seconds, now, self._affinity()
+                )
         self._backend.ensure_dead_peer_detection()
         self.deadline = NEVER  # The tunnel has its own idle timeout.
         if self.hooks is not None:
@@ -1056,8 +1059,8 @@ class Exchange(FilterExchange):
         """
         Discard the response and retry if necessary. Return True if it was discarded.
 
-        This applies to a status in `retries.statuses`, and to a 206 response that does not match
-        the request's If-Range. The latter is retried as a request for the whole resource.
+        This applies to `retries.statuses` and `retries.failing_backend`, and to a 206 response that does
+        not match the request's If-Range. The latter is retried as a request for the whole resource.
         """
         upstream, endpoint, backend = self._upstream, self._endpoint, self._backend
         assert endpoint is not None, "internal error: no response was received"
@@ -1066,7 +1069,13 @@ class Exchange(FilterExchange):
         range_mismatch = self.effective_status == 206 and if_range_mismatch(
             outgoing.fields.forwarded, head.fields.forwarded
         )
-        if not range_mismatch and self.effective_status not in upstream.retry_statuses:
+        is_hidden = (
+            self.effective_status >= LOWEST_STATUS
+            and self._body is None
+            and should_hide_failure(self, upstream, endpoint, self.effective_status)
+            and self._affinity() is Affinity.NONE
+        )
+        if not (range_mismatch or is_hidden or self.effective_status in upstream.retry_statuses):
             return False
         outcomes = [*(each[2] for each in self.tries), Failure.STATUS.value]
         timeout = client_timeout(self.head.fields.forwarded)
@@ -1124,29 +1133,23 @@ class Exchange(FilterExchange):
     def _count_if_abandoned(self, now: float) -> None:
         """Count an "abandoned" error if the client left after a long wait for the backend."""
         self._sample_if_unanswered(now)
-        waited_s = self._backend_wait_s(now)
-        if waited_s > 0 and self._endpoint is not None and not self._is_set_aside:
-            if waited_s > ABANDONED_S:
-                self._endpoint.load.record_failure(now)
-            else:
-                self._endpoint.load.record_cancellation(now - waited_s, now)
-        if self._endpoint is not None:
-            if (waited_s or self._wait_within_deadline_s(now)) > UNANSWERED_S:
-                self._record_outcome(self._endpoint, Fault.BACKEND, ABANDONED, now)
-            elif self.status == 200 and self._is_stream():  # A stream usually ends when its client leaves.
-                self._record_outcome(self._endpoint, _SUCCESS, "", now)
-        if waited_s > ABANDONED_S and self._endpoint is not None:
-            self.worker.view[self._endpoint.errors["abandoned"]] += 1
         # A deploy judges a whole version, so the wait for a place on it counts too.
         if self._queue_entry is not None and now - self._queue_entry.queued_at > ABANDONED_S:
-            _record_unserved(self._upstream, self._queue_entry)
-        elif waited_s > 0 and self._endpoint is not None and self._upstream.deploy is not None:
-            queue_s = 0.0 if self.delays is None else self.delays.queue_s
-            if queue_s + waited_s > ABANDONED_S:
-                is_sticky = _is_sticky(self._preferred, self._client)
-                self._key = self._upstream.deploy.record(
-                    self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now, is_sticky=is_sticky
-                )
+            report_unserved(self._upstream, self._queue_entry)
+        endpoint, waited_s = self._endpoint, self._backend_wait_s(now)
+        if endpoint is None:
+            return
+        if waited_s > 0 and not self._is_set_aside:
+            endpoint.load.record_cancellation(now - waited_s, now, is_abandoned=waited_s > ABANDONED_S)
+        if (waited_s or self._wait_within_deadline_s(now)) > UNANSWERED_S:
+            self._record_outcome(endpoint, Fault.BACKEND, ABANDONED, now)
+        elif self.status == 200 and self._is_stream():  # A stream usually ends when its client leaves.
+            self._record_outcome(endpoint, _SUCCESS, "", now)
+        if waited_s > ABANDONED_S:
+            self.worker.view[endpoint.errors["abandoned"]] += 1
+        deploy, queue_s = self._upstream.deploy, 0.0 if self.delays is None else self.delays.queue_s
+        if deploy is not None and waited_s > 0 and queue_s + waited_s > ABANDONED_S:
+            self._key = deploy.record(self._key, endpoint, Fault.REQUEST, 0, 0.0, now, self._affinity())
 
     def _sample_if_unanswered(self, now: float) -> None:
         if self._counted_active and self.awaiting_response and self.request_complete:
@@ -1295,23 +1298,24 @@ class Exchange(FilterExchange):
         seconds = self.first_byte_s
         if self.delays is not None and seconds is not None:
             seconds = self.delays.without_upload(seconds, self._attempt_started, self.connect_s)
-        if self._upstream.deploy is not None:
-            status = self.effective_status if fault is _SUCCESS else 0
-            is_sticky = _is_sticky(self._preferred, self._client)
-            self._key = self._upstream.deploy.record(
-                self._key, endpoint, fault, status, seconds or 0.0, now, is_sticky=is_sticky
+        upstream = self._upstream
+        status = 0 if seconds is None and fault is not _SUCCESS else self.effective_status
+        first_byte_s = 0.0 if seconds is None else seconds
+        if upstream.deploy is not None:
+            self._key = upstream.deploy.record(
+                self._key, endpoint, fault, status, first_byte_s, now, self._affinity()
             )
         started = self._attempt_started
+        if opens_stream(self, upstream) and self._affinity() is Affinity.NONE:
+            endpoint.load.record_stream_end(started, now, may_be_dropped=True)
         if self._is_set_aside:
             started = NOT_ACTIVE
             self._is_set_aside = False
-        elif fault is _SUCCESS and self.effective_status < 400:
-            self._upstream.record_success(endpoint, started, seconds or 0.0, now)
-        elif fault is not _NEUTRAL:
-            self._upstream.record_failure(endpoint, started, now)
-        elif (seconds is None or self.effective_status >= 400) and _is_call_with_deadline(self.head):
-            endpoint.load.record_cancellation(started, now)  # Either side may have enforced the deadline.
-        self._upstream.end_attempt(endpoint, started)
+        elif fault is _NEUTRAL:
+            report_cancellation(endpoint, self.head, status, started, now)
+        else:
+            upstream.record_outcome(endpoint, fault, status, started, first_byte_s, now)
+        upstream.end_attempt(endpoint, started)
 
     def _finish(self, outcome: str, now: float, *, abort: bool = False) -> None:
         """Count and log the request, and notify the client side. `abort` aborts the response."""
@@ -1626,36 +1630,9 @@ def _send_probe(
     on_result: Callable[[str], None],
 ) -> None:
     exchange = create(head, monotonic())
-    if script is not None:  # Many scripts choose their action by PATH_INFO.
-        root = script.root.decode(errors="surrogateescape")
-        script = ScriptCall(script.name, script.real, root, script.url, b"", script.env)
     exchange.script = script
     exchange.response_timeout = timeout_s
     exchange.send_to(endpoint, on_result)
-
-
-def _is_sticky(preferred: LiveEndpoint | None, client: Client) -> bool:
-    """
-    Whether a deploy treats an attempt as part of a sticky session, which it may leave out of its counts.
-
-    A pinned connection is not such a session, or a deploy would count only the 401 responses of each login.
-    """
-    return preferred is not None and client.pinned is None
-
-
-def _record_unserved(upstream: LiveUpstream, entry: QueuedRequest | None) -> None:
-    if upstream.deploy is not None and entry is not None:
-        upstream.deploy.record_unserved(entry)
-
-
-def _is_call_with_deadline(head: RequestHead) -> bool:
-    """Whether a request could be a long poll, as any gRPC call can, but expects a response in time."""
-    return client_timeout(head.fields.forwarded) != NEVER and is_long_poll(head)
-
-
-def _asks_for_events(head: RequestHead) -> bool:
-    """Whether a request looks like that of an EventSource. This is quick rather than exact."""
-    return head.method == b"GET" and b"text/event-stream" in head.fields.forwarded
 
 
 def _apply_header_policy(

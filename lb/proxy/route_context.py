@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from lb.model import UPGRADE, Route
+from lb.proxy.backends.outlier_probe import probe_script_name
 from lb.proxy.bodies.filters import FilterExchange, HookFilter
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.target_check import RewriteCheck
@@ -55,6 +56,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         "files",
         "has_local_steps",
         "name",
+        "probe_script",
         "requests_client_cert",
         "response_timeout",
         "rewrite_guard",
@@ -87,6 +89,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         self.name = route.name if route is not None else ""
         self.site = route.site if route is not None else ""
         self.upstream = upstream
+        self.probe_script = probe_script_name(route)
         self.access_log = route is None or route.access_log
         self.body_max = route.body_max if route is not None else None
         upgrade = route.upgrade if route is not None else UPGRADE

@@ -76,7 +76,8 @@ OUTCOME_DESCRIPTIONS: Final = {
         "If the request is not retried, its outcome is `backend_reset`."
     ),
     "backend_status": (
-        "Only in `tries`: the backend returned a status listed in `retries.statuses`, so the "
+        "Only in `tries`: the backend returned a status to which `retries.statuses` or "
+        "`retries.failing_backend` applies, so the "
         "request was retried."
     ),
     "tunnel_idle": (

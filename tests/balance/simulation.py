@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush
 
-from balancing.model import PATIENCE_S, Backend, Figures, summarise
-from balancing.scenarios import Outcome, Request, Row, workload
+from balancing.scenarios import Outcome
 
 from lb.balance import make_balancer
-from lb.balance.auto import STREAM_KEY
+from lb.balance.attempts import record_outcome
+from lb.balance.failure_attribution import classify_outcome
 from lb.balance.load import NOT_ACTIVE, EndpointLoad, UpstreamLoad
 from lb.balance.load_figures import typical_s
 from lb.balance.record_table import RecordTable, table_bytes
+from lb.balance.retry import Failure
 from lb.proxy.sockets.deadlines import TICK_S
 
 BOOT_S = 1000.0  # A monotonic clock does not start at 0.
@@ -32,8 +31,16 @@ class Clock:
     def time(self) -> float:
         return self.now
 
-    def call_later(self, delay: float, callback: Callable[[], object]) -> None:
-        heappush(self._events, (self.now + delay, next(self._order), callback))
+    def call_at(self, when: float, callback: Callable[[], object]) -> object:
+        event = (when, next(self._order), callback)
+        heappush(self._events, event)
+        return event
+
+    def call_later(self, delay: float, callback: Callable[[], object]) -> object:
+        return self.call_at(self.now + delay, callback)
+
+    def call_soon(self, callback: Callable[..., object], *arguments: object) -> object:
+        return self.call_at(self.now, partial(callback, *arguments))
 
     def advance(self, seconds: float) -> None:
         end = self.now + seconds
@@ -75,12 +82,13 @@ class Worker:
 
 
 class Attempt:
-    """Reports to the record as `Exchange` does."""
+    """An attempt that a test controls step by step. `simulated_proxy.py` runs whole requests."""
 
     def __init__(self, worker: Worker, endpoint: Endpoint) -> None:
         self.index, self.is_over = endpoint.index, False
         self._worker, self._endpoint, self._load = worker, endpoint, endpoint.load
         self._started, self._first_byte_s = worker.clock.now, 0.0
+        self._opened_at = self._started
         self._load.start()
         worker.balancer.on_request_start(endpoint)
 
@@ -92,6 +100,10 @@ class Attempt:
         self._load.has_answered = True
         self._first_byte_s = self._first_byte_s or max(1e-6, self._worker.clock.now - self._started)
 
+    def close_stream(self, *, by_client: bool = False) -> None:
+        self._load.record_stream_end(self._opened_at, self._worker.clock.now, may_be_dropped=not by_client)
+        self.end()
+
     def end(self, status: int = 200) -> None:
         """End with a response, with a timeout (0), or because the client has left early (499)."""
         now, self.is_over = self._worker.clock.now, True
@@ -101,12 +113,11 @@ class Attempt:
             pass
         elif status == 499:
             self._load.record_cancellation(self._started, now)
-        elif 0 < status < 400:
-            self._load.record_success(self._started, self._first_byte_s, now)
-            self._worker.balancer.observe(self._endpoint, self._first_byte_s, now)
         else:
-            self._load.record_failure(now)
-            self._worker.balancer.observe(self._endpoint, typical_s(self._worker.load.words), now)
+            fault = classify_outcome(status or Failure.TIMEOUT)
+            has_succeeded = record_outcome(self._load, fault, status, self._started, self._first_byte_s, now)
+            seconds = self._first_byte_s if has_succeeded else typical_s(self._worker.load.words)
+            self._worker.balancer.observe(self._endpoint, seconds, now)
         self._load.end(self._started)
 
 
@@ -141,59 +152,3 @@ class Instance:
             served.append(self.send(respond))
             self.clock.advance(self.rng.expovariate(rate))
         return served.count(0) / len(served) * sum(self.weights) / self.weights[0]
-
-
-@dataclass
-class _Run:
-    """A row of the benchmark, with one queue for all workers, and without retries or ejection."""
-
-    row: Row
-    instance: Instance
-    backends: list[Backend]
-    busy: list[int]
-    queue: deque[Request] = field(default_factory=deque)
-    outcomes: dict[Request, Outcome] = field(default_factory=dict)
-
-    def dispatch(self, *arrivals: Request) -> None:
-        self.queue.extend(arrivals)
-        while self.queue and (attempt := self._try_start(self.queue[0])):
-            request = self.queue.popleft()
-            self.busy[attempt.index] += 1
-            self.backends[attempt.index].submit(request, partial(self._end, attempt, request))
-            if request.kind == "stream":
-                attempt.receive_headers()
-            else:
-                self.instance.clock.call_later(PATIENCE_S, partial(self._end, attempt, request, 0))
-
-    def _try_start(self, request: Request) -> Attempt | None:
-        worker, now = self.instance.rng.choice(self.instance.workers), self.instance.clock.now
-        full = {each for each in worker.endpoints if 0 < self.row.limit <= self.busy[each.index]}
-        avoided = full | {each for each in worker.endpoints[:1] if now < BOOT_S + self.backends[0].opens}
-        key = STREAM_KEY if request.kind == "stream" and worker.load.has_lasting else b""
-        while endpoint := worker.balancer.pick(avoided, key, now):
-            if not (full and endpoint.load.is_filled_by_errors(self.row.limit, now)):
-                return Attempt(worker, endpoint)
-            avoided.add(endpoint)
-        return None
-
-    def _end(self, attempt: Attempt, request: Request, status: int) -> None:
-        if not attempt.is_over:
-            attempt.end(status)
-            self.busy[attempt.index] -= 1
-            self.outcomes[request] = Outcome(self.instance.clock.now - BOOT_S - request.at, status)
-            self.dispatch()
-
-
-def simulate(row: Row, policy: str, workers: int, seconds: float, seed: int) -> Figures:
-    """Return the benchmark's figures for one run of a row."""
-    count = len(row.slots)
-    instance = Instance(row.slots if row.weighted else [1] * count, policy, workers, seed)
-    backends = [Backend(row, index, seconds, instance.clock) for index in range(count)]
-    for backend in backends:
-        backend.origin = BOOT_S
-    run, requests = _Run(row, instance, backends, [0] * count), workload(row, seconds, seed)
-    for request in requests:
-        instance.clock.call_later(request.at, partial(run.dispatch, request))
-    instance.clock.advance(seconds + PATIENCE_S)
-    work = [each for each in requests if each.kind == "work"]
-    return summarise([run.outcomes.get(each, Outcome(PATIENCE_S, 0)) for each in work], backends)

@@ -144,3 +144,23 @@ def test_ejection_cap_holds_and_one_backend_remains(
         assert len(out) <= max(1, int(share * len(pool) + 1e-9))
         assert not out or any(well and name not in out for name, well in pool.items())
         assert share or not out
+
+
+@pytest.mark.parametrize(
+    ("cause", "pauses"), [("status", [1, 2, 3]), ("timeout", [1, 11, 21]), ("abandoned", [1, 11, 21])]
+)
+def test_default_ejection_starts_brief_and_does_so_again_after_a_recovery(
+    cause: str, pauses: list[int]
+) -> None:
+    ejections, now, rng = Ejections(), 0.0, random.Random(1)
+    for _ in range(2):
+        for pause in pauses:
+            ejection = ejections.eject(
+                "a", cause, 0, rule=Outlier(), pool={"a": True, "b": True}, now=now, rng=rng
+            )
+            assert isinstance(ejection, Ejection)
+            assert pause <= ejection.until - now <= 1.25 * pause
+            assert ejection.until < ejection.any_trial_at <= ejection.until + min(5, 1.25 * pause)
+            now = ejection.until
+        ejections.uneject("a", now)
+        now += 31

@@ -2,43 +2,65 @@
 
 from __future__ import annotations
 
-from statistics import fmean
+from dataclasses import replace
 
 import pytest
-from balancing.model import ideal
-from balancing.scenarios import ROWS, Row, workload
-from balancing.targets import DEFAULT_LIMITS
+from balancing.model import Figures, ideal
+from balancing.scenarios import HARM_ROWS, ROWS, Row, workload
+from balancing.targets import DEFAULT_LIMITS, PLAIN_LIMITS
 
-from balance.simulation import simulate
+from balance.harm import mean_figures
+from balance.simulated_proxy import DEFAULTS, PLAIN, simulate
+from lb.model import Upstream
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.pure_only("replaces the connection pools")]
 
 SECONDS = 40
 SEEDS = (1, 2, 3)
+SIMULATED = ROWS | HARM_ROWS
 CASES = [
-    *(("auto", name, limits) for names, limits in DEFAULT_LIMITS.items() for name in names if name in ROWS),
+    *(
+        ("auto", name, limits)
+        for names, limits in DEFAULT_LIMITS.items()
+        for name in names
+        if name in SIMULATED
+    ),
     ("least_requests", "single", {"p50": 1.1}),
     ("least_requests", "500", {"failed": 1.2}),
     ("least_requests", "hang", {"failed": 0.7}),
 ]
 
 
-@pytest.mark.parametrize(("policy", "name", "limits"), CASES, ids=[f"{each[0]}-{each[1]}" for each in CASES])
-def test_eight_workers_meet_the_target(policy: str, name: str, limits: dict[str, float]) -> None:
-    row = ROWS[name]
-    runs = [simulate(row, policy, 8, SECONDS, seed) for seed in SEEDS]
-    ideals = (
-        [] if "failed" in limits else [ideal(row, workload(row, SECONDS, seed), SECONDS) for seed in SEEDS]
+def measure(row: Row, policy: Upstream, seconds: float = SECONDS) -> Figures:
+    workers = 2 if row.limit else 8  # Each worker polls while it has a queue, which is slow to simulate.
+    return mean_figures(
+        [simulate(row, workload(row, seconds, seed), policy, workers, seconds, seed) for seed in SEEDS]
     )
 
+
+@pytest.mark.parametrize(("policy", "name", "limits"), CASES, ids=[f"{each[0]}-{each[1]}" for each in CASES])
+def test_several_workers_meet_the_target(policy: str, name: str, limits: dict[str, float]) -> None:
+    row = SIMULATED[name]
+
+    figures = measure(row, replace(DEFAULTS, balance=policy))
+
+    best = mean_figures([ideal(row, workload(row, SECONDS, seed), SECONDS) for seed in SEEDS])
     for figure, limit in ({"failed": 0.0} | limits).items():
-        unit = 1 if figure == "failed" else fmean(each[figure] for each in ideals)
-        assert fmean(each[figure] for each in runs) / unit <= limit, figure
+        assert figures[figure] <= limit * (1 if figure == "failed" else best[figure]), figure
+
+
+@pytest.mark.parametrize("name", PLAIN_LIMITS)
+def test_defaults_are_no_worse_than_round_robin(name: str) -> None:
+    ours, plain = (measure(SIMULATED[name], policy, SECONDS / 2) for policy in (DEFAULTS, PLAIN))
+
+    for figure, limit in PLAIN_LIMITS[name].items():
+        assert ours[figure] <= limit * plain[figure], figure
 
 
 def test_a_pool_far_larger_than_the_window_is_balanced() -> None:
     row = Row("200 single slots", slots=(1,) * 200, load=0.7, mean=2.0, sigma=0.3)
+    requests = workload(row, 15, 1)
 
-    figures = simulate(row, "auto", 2, 15, 1)
+    figures = simulate(row, requests, DEFAULTS, 2, 15, 1)
 
-    assert figures["p99"] < 1.2 * ideal(row, workload(row, 15, 1), 15)["p99"]
+    assert figures["p99"] < 1.2 * ideal(row, requests, 15)["p99"]

@@ -42,6 +42,7 @@ from harness.deploy_scenarios import (
 from lb.admin.controller_api import ControllerApi
 from lb.admin.endpoints.deploys import DeployHandlers
 from lb.admin.peers.deploy_reports import DeployReports, GetDeployReports, local_deploy_reports
+from lb.balance.attempts import Affinity
 from lb.balance.failure_attribution import Fault
 from lb.cluster.membership.confirmation import Unconfirmed, find_unconfirmed
 from lb.cluster.transport.rpc import Replies
@@ -158,8 +159,8 @@ class Worker:
         response = Response(name, 200 if name == "old" else STATUSES[self._world.scenario.release])
         if upstream.deploy is not None:
             fault = Fault.BACKEND if response.status >= 500 else Fault.SUCCESS
-            is_sticky = preferred is not None
-            upstream.deploy.record(key, endpoint, fault, response.status, 0.01, now, is_sticky=is_sticky)
+            affinity = Affinity.NONE if preferred is None else Affinity.SESSION
+            upstream.deploy.record(key, endpoint, fault, response.status, 0.01, now, affinity)
         if is_cacheable and response.status == 200 and endpoint.version == version:
             self._cache[version] = response
         return response, endpoint.name

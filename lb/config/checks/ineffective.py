@@ -387,17 +387,7 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
             "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
         )
     yield from _check_queue(upstream, defaults)
-    retries = upstream.retries
-    for key, is_on in (
-        ("retries.statuses", bool(retries.statuses)),
-        ("retries.timed_out", retries.timed_out),
-    ):
-        if retries.attempts == 1 and is_on and own(key):
-            yield no_effect_finding(
-                key,
-                "with attempts = 1, which counts the first attempt and so disables retries",
-                "set retries.attempts to 2 or more",
-            )
+    yield from _check_retries(upstream, defaults)
     if not upstream.outlier.errors and not defaults.outlier.errors:
         for key in own("outlier.statuses", "outlier.eject", "outlier.ejected_max"):
             yield no_effect_finding(
@@ -416,6 +406,26 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
     if upstream.health is not None:
         own_keys = own(*(f"health.{key}" for key in Health.model_fields))
         yield from _check_health(upstream, upstream.health, own_keys, has_defaults=bool(defaults.health))
+
+
+def _check_retries(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+    own = partial(overridden_keys, upstream, defaults)
+    retries = upstream.retries
+    for key, is_on in (
+        ("retries.statuses", bool(retries.statuses)),
+        ("retries.timed_out", retries.timed_out),
+        ("retries.failing_backend", retries.failing_backend),
+    ):
+        if retries.attempts == 1 and is_on and own(key):
+            yield no_effect_finding(
+                key,
+                "with attempts = 1, which counts the first attempt and so disables retries",
+                "set retries.attempts to 2 or more",
+            )
+    if not upstream.outlier.errors and retries.failing_backend and own("retries.failing_backend"):
+        yield no_effect_finding(
+            "retries.failing_backend", "while outlier detection is disabled", "set outlier.errors = 5"
+        )
 
 
 def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:

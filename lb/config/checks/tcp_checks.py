@@ -32,7 +32,8 @@ _HTTP_LISTENER_KEYS: Final = (
 )  # fmt: skip
 _HTTP_UPSTREAM_KEYS: Final = (
     "host_header", "protocol", "via", "underscores_in_headers", "buffer", "keepalive", "retries.budget",
-    "retries.statuses", "retries.non_idempotent", "retries.timed_out", "timeouts.response_header",
+    "retries.statuses", "retries.non_idempotent", "retries.timed_out", "retries.failing_backend",
+    "timeouts.response_header",
     "timeouts.stall", "websocket_age_max", "outlier.statuses",
 )  # fmt: skip
 _BALANCING_KEYS: Final = ("balance", "slow_start", "outlier", "panic_threshold", "health.close")

@@ -256,7 +256,7 @@ class Outlier(Section):
         [502, 503, 504],
     )
     eject: PositiveSeconds = setting(
-        10.0,
+        1.0,
         "Base ejection time. It is multiplied by the number of consecutive ejections, but does not grow"
         " beyond five minutes.",
     )
@@ -296,6 +296,12 @@ class Retries(Section):
         False,
         "Retry an idempotent request on another backend if its response headers time out. The first backend"
         " may still be working on it, so this never applies to POST, and never exceeds the budget.",
+    )
+    failing_backend: Bool = setting(
+        True,
+        "Retry a GET or HEAD request once on another backend if it gets one of `outlier.statuses` from a"
+        " backend that already fails more than the others. Such a request can run twice. This needs outlier"
+        " detection, and never applies to a request with a body or with affinity.",
     )
 
 

@@ -9,6 +9,7 @@ from math import log2
 from typing import Final
 
 from lb.balance import LOAD_BLIND_POLICIES, POLICIES, Balancer, make_balancer
+from lb.balance.attempts import Affinity
 from lb.balance.canary_analysis import GROUPS, StepCounts
 from lb.balance.consistent_hash import ConsistentHash
 from lb.balance.failure_attribution import Fault
@@ -121,14 +122,14 @@ class LiveDeploy:
         status: int,
         first_byte_s: float,
         now: float,
-        *,
-        is_sticky: bool,
+        affinity: Affinity,
     ) -> bytes:
         """
         Count an attempt if it is the request's first, and return the key for any further one.
 
         `status` and `first_byte_s` matter only if `fault` is SUCCESS.
         """
+        is_sticky = affinity is Affinity.SESSION
         if key[:1] != FIRST_ATTEMPT or fault is Fault.NEUTRAL or self._is_biased(is_sticky=is_sticky):
             return key
         group, is_new = key[1], endpoint.key in self.new_keys

@@ -16,14 +16,17 @@ from typing import Final, NamedTuple
 
 from lb.balance.outlier import TIMEOUT
 from lb.http.client_info import UNKNOWN_ADDRESS, ClientInfo
+from lb.http.files.script_call import ScriptCall
 from lb.http.message import RequestHead
 from lb.http1.parser import parse_request_head
+from lb.model import PHP_INDEX, Route
 from lb.proxy.backends.endpoint import LiveEndpoint
 
 ROUNDS: Final = 3  # Without other evidence, one comparison is not enough, because a page can fail at random.
 # The result of a probe request is one of these, or the cause of its failure.
 PASSED: Final = "passed"
 INCONCLUSIVE: Final = "inconclusive"
+_MISSING_SCRIPT: Final = "lb-outlier-probe.php"
 _REQUEST: Final = b"GET / HTTP/1.1\r\nHost: a\r\nUser-Agent: lb-outlier-probe\r\nAccept: */*\r\n\r\n"
 
 # Sends a request to an endpoint, and later calls the function once with the result.
@@ -53,6 +56,29 @@ def probe_request(host: bytes | None) -> RequestHead:
     fields = parse_request_head(_REQUEST, None, len(_REQUEST), len(_REQUEST)).fields.copy()
     fields.host = host
     return RequestHead(_REQUEST, b"GET", b"/", 1, fields)
+
+
+def probe_script_name(route: Route | None) -> str:
+    """
+    Return the FastCGI script that a route's probes run, which is that of the home page.
+
+    A client chooses the route, and that of one path may exist to run a job. If the home page is unknown, the
+    result is a script that does not exist, which still reveals a backend that hangs or closes connections.
+    """
+    if route is None or route.fastcgi is None:
+        return _MISSING_SCRIPT
+    has_conditions = route.methods or route.headers or route.cookies or route.query
+    serves_home = route.path in (None, "/", "=/") and not has_conditions
+    name = route.fastcgi.fallback or (_MISSING_SCRIPT if route.fastcgi.scripts else PHP_INDEX)
+    return name if serves_home or (route.inherits_destination and name == PHP_INDEX) else _MISSING_SCRIPT
+
+
+def probe_script(failed: ScriptCall | None, name: str) -> ScriptCall | None:
+    """Return the call of the script `name` in the document root of a `failed` request, if that has one."""
+    if failed is None:
+        return None
+    root = failed.root.decode(errors="surrogateescape")
+    return ScriptCall(name, name, root, b"/" + name.encode(errors="surrogateescape"), b"", failed.env)
 
 
 class OutlierProbe:

@@ -105,6 +105,8 @@ class OutlierDetector:
         if cause in CONNECT_CAUSES:
             self.record_connect_failure(upstream, live, cause, now)
             return None
+        if live.key in self._exempt and not is_pinned:  # It is never ejected, but its failures are retried.
+            evidence.raise_failure_rate(live.load.words)
         if not self._begin_failure(upstream, live, cause, now):
             return None
         words, errors = live.load.words, self._rule.errors
@@ -139,6 +141,13 @@ class OutlierDetector:
         if ejection is not None and now >= ejection.until:
             self._report(upstream, live, cause, now)
         return ejection is None
+
+    def fails_more_than_peers(self, live: LiveEndpoint) -> bool:
+        """Whether a request that has failed on `live` is likely to succeed on another endpoint."""
+        if live.ejection is not None:
+            return True
+        others = live.load.upstream.figures_of_peers(live.load, evidence.FAILURE_RATE)
+        return self._rule.errors > 0 and evidence.fails_more(live.load.words, others)
 
     def note_failing_client(self, address: str, now: float) -> None:
         """Record that a client's request has failed on an endpoint in service, while another is ejected."""

@@ -17,12 +17,14 @@ from time import monotonic
 from typing import Final
 
 from lb.balance import LOAD_BLIND_POLICIES, POLICIES, Balancer, make_balancer
+from lb.balance.attempts import record_outcome
 from lb.balance.auto import STREAM_KEY
 from lb.balance.client_deadline_failures import ClientDeadlineHistory
+from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
 from lb.balance.load import NOT_ACTIVE, EndpointLoad, UpstreamLoad
 from lb.balance.load_figures import FLOOR_S, typical_s
-from lb.balance.outlier import UNSAFE_AFTER_S, Ejection
+from lb.balance.outlier import Ejection
 from lb.balance.outlier_evidence import reset_evidence
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
@@ -305,13 +307,13 @@ class LiveUpstream(EndpointSelector):
         Return an ejected endpoint for a trial request, which decides whether it is restored.
 
         `trials` must not be empty. `safe` means that the request can be retried, and is likely to work.
-        Other requests get None until `UNSAFE_AFTER_S` after the ejection has expired.
+        Other requests get None until `Ejection.any_trial_at`.
         A client tries only its own version.
         """
         live = self.versions.first_assigned(self._trials_for(key), key)
         if live is None or live.ejection is None:
             return None
-        if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
+        if not safe and now < live.ejection.any_trial_at:
             return None
         if not self.dispatcher.places.claim(live):
             return None
@@ -416,26 +418,32 @@ class LiveUpstream(EndpointSelector):
             endpoint.load.set_aside(monotonic(), was_selected=False)
             connection.keep_place(lambda: self.end_attempt(endpoint, NOT_ACTIVE))
 
-    def record_success(self, endpoint: LiveEndpoint, started: float, first_byte_s: float, now: float) -> None:
-        """Tell the balancer that an endpoint that it selected has responded well."""
-        endpoint.load.record_success(started, first_byte_s, now)
-        if self._balancer_observes and first_byte_s:
+    def record_outcome(
+        self,
+        endpoint: LiveEndpoint,
+        fault: Fault,
+        status: int,
+        started: float,
+        first_byte_s: float,
+        now: float,
+    ) -> None:
+        """Tell the balancer of the success or failure of its choice; see `attempts.record_outcome`."""
+        has_succeeded = record_outcome(endpoint.load, fault, status, started, first_byte_s, now)
+        if not self._balancer_observes:
+            return
+        if not has_succeeded:  # A quick error must not make the endpoint look fast.
+            usual_s = max(endpoint.latency, typical_s(self.load.words) - FLOOR_S)
+            self.balancer.observe(endpoint, max(now - started, usual_s), now)
+        elif first_byte_s:
             self.balancer.observe(endpoint, first_byte_s, now)
 
     def record_tunnel(self, endpoint: LiveEndpoint, started: float, now: float) -> None:
-        """Like `record_success`, for a tunnel or TCP connection that has opened. This sets it aside."""
+        """Like `record_outcome`, for a tunnel or TCP connection that has opened. This sets it aside."""
         endpoint.load.has_answered = True
         endpoint.load.record_success(started, 0.0, now)
         endpoint.load.set_aside(started)
         if self._balancer_observes:
             self.balancer.observe(endpoint, now - started, now)
-
-    def record_failure(self, endpoint: LiveEndpoint, started: float, now: float) -> None:
-        """Tell the balancer that an endpoint that it selected has failed, or returned an error status."""
-        endpoint.load.record_failure(now)
-        if self._balancer_observes:  # A quick error must not make the endpoint look fast.
-            usual_s = max(endpoint.latency, typical_s(self.load.words) - FLOOR_S)
-            self.balancer.observe(endpoint, max(now - started, usual_s), now)
 
     @property
     def backend_keys(self) -> set[str]:
@@ -577,6 +585,8 @@ class LiveUpstream(EndpointSelector):
     def _configure_load(self, usable: Sequence[LiveEndpoint]) -> None:
         serving = [live for live in usable if live.weight and not live.backup] or usable
         self.load.peers = [live.load for live in serving]
+        for live in serving:
+            live.load.weight = float(live.weight or 1)
         balance = self.policy.balance
         self.load.counts_errors = balance != "hash"  # One key's errors would make other keys overflow.
         reads_load = balance not in LOAD_BLIND_POLICIES

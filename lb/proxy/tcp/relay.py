@@ -629,9 +629,12 @@ class Relay(SocketOwner):
         self._record.tries.append((endpoint.key, seconds, outcome, endpoint.log_address))
         endpoint.relays.discard(self)
         if failed:
-            self._upstream.record_failure(endpoint, self._attempt_started, now)
+            self._upstream.record_outcome(endpoint, Fault.BACKEND, 0, self._attempt_started, 0.0, now)
         elif self._state is _CONNECTING:
             endpoint.in_trial = False  # Otherwise the next trial would wait for its older connections.
+        else:
+            by_client = self._record.closed_by == "client"
+            endpoint.load.record_stream_end(self._attempt_started, now, may_be_dropped=not by_client)
         self._upstream.end_attempt(
             endpoint, self._attempt_started if self._state is _CONNECTING else NOT_ACTIVE
         )

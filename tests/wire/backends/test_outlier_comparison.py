@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -150,7 +151,10 @@ def test_backend_of_a_new_release_is_ejected_only_after_the_deploy() -> None:
     with pool(backend(503), backend(200), backend(200)) as proxy:
         proxy.call(lambda: proxy.server.set_deploys({"app": plan}, {"app": 0}))
 
-        assert sum(b" 503 " in proxy.talk(request()) for _ in range(40)) == 20
+        assert sum(b" 503 " in proxy.talk(request()) for _ in range(40)) == 1, "retries hide the others"
+        deploy = proxy.server.config.upstreams["app"].deploy
+        assert deploy is not None
+        assert sum(deploy.counts.failures) == 20
         proxy.call(lambda: proxy.server.set_deploys({}, {"app": 7}))
         assert until(lambda: proxy.talk(request()) and ejected(proxy), "the ejection") == ["a"]
 
@@ -252,3 +256,38 @@ def test_trial_passes_over_a_client_that_asks_for_a_broken_page() -> None:
         proxy.talk(request("/broken"))
 
         assert not recovered.requests
+
+
+NEVER_EJECTS = replace(POLICY, outlier=Outlier(errors=1000))
+GET_WITH_BODY = request().replace(b"\r\n\r\n", b"\r\nContent-Length: 1\r\n\r\nx")
+
+
+@pytest.mark.parametrize(
+    ("sent", "policy", "failures"),
+    [
+        pytest.param(request(), NEVER_EJECTS, 0, id="GET"),
+        pytest.param(request(method="HEAD"), NEVER_EJECTS, 0, id="HEAD"),
+        pytest.param(request(method="DELETE"), NEVER_EJECTS, 2, id="DELETE"),
+        pytest.param(GET_WITH_BODY, NEVER_EJECTS, 2, id="body"),
+        pytest.param(request(pinned=True), NEVER_EJECTS, 4, id="pinned"),
+        pytest.param(request(), replace(NEVER_EJECTS, retries=Retries(attempts=1)), 2, id="one attempt"),
+        pytest.param(request(), replace(NEVER_EJECTS, retries=Retries(failing_backend=False)), 2, id="off"),
+    ],
+)
+def test_only_a_safe_request_is_retried_after_an_error_of_a_failing_backend(
+    sent: bytes, policy: Upstream, failures: int
+) -> None:
+    with pool(backend(500), backend(200), policy=policy) as proxy:
+        assert sum(b" 500 " in proxy.talk(request()) for _ in range(2)) == 1, "one error is no evidence"
+
+        assert sum(b" 500 " in proxy.talk(sent) for _ in range(4)) == failures
+
+
+def test_error_of_a_failing_backend_is_retried_only_once() -> None:
+    origins = [backend(500), backend(500), backend(200), backend(200)]
+    with pool(*origins, policy=replace(NEVER_EJECTS, retries=Retries(attempts=4))) as proxy:
+        for _ in range(24):
+            proxy.talk(request())
+
+    attempts = Counter(each.split()[1] for origin in origins for each in origin.requests)
+    assert max(attempts.values()) == 2

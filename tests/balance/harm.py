@@ -1,0 +1,95 @@
+"""
+Search for situations in which the defaults do worse than round robin without ejection.
+
+    PYTHONPATH=tests:bench python -m balance.harm --count 2000
+
+The exit status is 1 if more than 1 % of the situations show harm.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from statistics import fmean
+from typing import NamedTuple
+
+from balancing.model import Figures
+
+from balance.simulated_proxy import DEFAULTS, PLAIN, simulate
+from balance.situations import Situation, generate
+
+FAILED_POINTS_MAX = 1.0
+P99_FACTOR_MAX = 1.25
+HARMED_SHARE_MAX = 0.01
+SEED_GROUPS = ((1,), (2, 3), (4, 5, 6))  # Harm is confirmed if the mean still shows it after each group.
+COMPARED = ("failed", "all_failed", "p99")
+
+
+class Comparison(NamedTuple):
+    """The mean figures of the defaults, and of round robin without ejection."""
+
+    ours: Figures
+    plain: Figures
+
+    @property
+    def harm(self) -> str:
+        """The kind of harm, or "" if there is none."""
+        additional = [self.ours[name] - self.plain[name] for name in ("failed", "all_failed")]
+        if max(additional) > FAILED_POINTS_MAX:
+            return "more failures"
+        if self.ours["p99"] <= P99_FACTOR_MAX * self.plain["p99"]:
+            return ""
+        # The pages that round robin fails need no capacity, and have no latency.
+        return "slower with fewer failures" if additional[0] < -FAILED_POINTS_MAX else "slower"
+
+    def __str__(self) -> str:
+        return ", ".join(f"{name} {self.ours[name]:.1f} against {self.plain[name]:.1f}" for name in COMPARED)
+
+
+def mean_figures(runs: Sequence[Figures]) -> Figures:
+    return {name: fmean(each[name] for each in runs) for name in runs[0]}
+
+
+def compare(situation: Situation) -> Comparison:
+    """Run a situation with both configs, and with further seeds for as long as it shows harm."""
+    ours: list[Figures] = []
+    plain: list[Figures] = []
+    for seeds in SEED_GROUPS:
+        for seed in seeds:
+            requests = situation.requests(seed)
+            for runs, policy in ((ours, DEFAULTS), (plain, PLAIN)):
+                runs.append(
+                    simulate(situation.row, requests, policy, situation.workers, situation.seconds, seed)
+                )
+        comparison = Comparison(mean_figures(ours), mean_figures(plain))
+        if not comparison.harm:
+            break
+    return comparison
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--first", type=int, default=0, help="the number of the first situation")
+    parser.add_argument("--count", type=int, default=2000, help="how many situations to run")
+    options = parser.parse_args()
+    gc.freeze()  # Collections would otherwise scan the imported modules again and again.
+    harms: Counter[str] = Counter()
+    gains = 0
+    for number in range(options.first, options.first + options.count):
+        situation = generate(number)
+        comparison = compare(situation)
+        if comparison.harm:
+            harms[comparison.harm] += 1
+            print(f"{number}: {comparison.harm}: {comparison}\n    {situation}", flush=True)
+        else:
+            gains += bool(Comparison(comparison.plain, comparison.ours).harm)
+    print(f"{harms.total()} of {options.count} situations show harm: {dict(harms)}")
+    print(f"In {gains} others, round robin is worse by the same measure, without confirmation.")
+    return int(harms.total() > HARMED_SHARE_MAX * options.count)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
