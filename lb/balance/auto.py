@@ -12,7 +12,7 @@ from itertools import accumulate
 from math import gcd
 from typing import TYPE_CHECKING, Final, Generic
 
-from lb.balance.balancer import COMPARED_MAX, Balancer, C
+from lb.balance.balancer import COMPARED_MAX, Balancer, C, is_empty
 from lb.balance.load import EndpointLoad, load_of
 from lb.balance.load_figures import LOSSES, MARGIN, RANDOM_UNTIL, TURN
 from lb.balance.round_robin import SCHEDULE_CANDIDATES_MAX, SCHEDULE_TURNS_MAX, smooth_schedule
@@ -101,7 +101,7 @@ class Auto(Balancer[C]):
         if now >= self._random_until:
             self._random_until = self._entries[0].load.upstream.words[RANDOM_UNTIL]
         # If a retry used up a turn, the endpoint that has just failed would be due again sooner.
-        is_ordered = now >= self._random_until and not tried
+        is_ordered = now >= self._random_until and is_empty(tried)
         due = self._next_turn() if is_ordered else self._random_turn()
         if not is_ordered and due.load.is_doubtful and self._draw() < DOUBTFUL_REDRAWS:
             due = self._random_turn()
@@ -159,7 +159,7 @@ class Auto(Balancer[C]):
             cost = (load + (1.0 if entry.weight < due.weight else MARGIN)) / entry.weight
             if cost >= lowest or entry.candidate in tried:
                 continue
-            if not entry.load.is_doubtful or due.load.is_broken(now):
+            if entry.load.may_relieve(due.load) or due.load.is_broken(now):
                 best, lowest = entry, cost
                 if not load:
                     break

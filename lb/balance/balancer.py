@@ -109,6 +109,11 @@ class Balancer(Generic[C]):
         return None if self._backup_balancer is None else self._backup_balancer.pick(tried, key, now)
 
 
+def is_empty(tried: Any) -> bool:
+    """Whether the argument `tried` of `pick` is known to be empty. A `Container` need not have a length."""
+    return not tried
+
+
 def candidate_id(candidate: C) -> tuple[str, str]:
     """Return the identity of a candidate, which is stable when the balancer is rebuilt."""
     return candidate.key, candidate.address

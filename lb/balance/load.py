@@ -30,6 +30,7 @@ TYPICAL_SAMPLES: Final = 128.0  # The approximate number of samples in an upstre
 DIFFERENCE_MAX: Final = 2.5  # A sample differs from an average by at most this log duration.
 DEBT_S_MAX: Final = 20.0  # The time constant of errors that only this endpoint returns.
 PARTIAL_DEBT_MAX: Final = 2.0  # The most lasting load from errors for some URLs, which must cost no capacity.
+UNSERVED_MARGIN: Final = 0.07  # A difference between two error rates is clear if it exceeds one error.
 RUN_CHANCE: Final = 0.01  # A run of errors is significant if it is less likely than this.
 RUN_RATE_MIN: Final = 0.2  # Assuming this error rate makes the shortest significant run three errors.
 MARK_S: Final = 20.0  # Any slowness has faded to `TOLERANCE` after this time.
@@ -163,7 +164,7 @@ class EndpointLoad(RecordLease):
         self._updates_left = self._changes = 0
         self._published = self._slack = 0.0  # `_active` as the others see it, and by how much it may differ.
         # What `cost` last read.
-        self._fresh_until = self._others = self._errors = 0.0
+        self._fresh_until = self._others = self._errors = self._unserved = 0.0
         self._scale = 1.0
         # What has not been written yet.
         self._selections = self._skipped = self._successes = self._samples = 0
@@ -278,7 +279,7 @@ class EndpointLoad(RecordLease):
         words[figures.DEBT] = min(debt, PARTIAL_DEBT_MAX) if certainty and not fails_everything else debt
         words[figures.ERROR_RATE], words[figures.DEBT_S], words[figures.FAILED_AT] = rate, fade_s, now
         self._successes, self._sample_at = 0, 0.0
-        self._mark(now + 8 * fade_s)
+        self._mark(now + max(MARK_S if rate > UNSERVED_MARGIN else 0.0, 8 * fade_s))
         if excess > GAIN / 2:
             self.upstream.randomise_turns(now)
         self.upstream.note_bad_request(now)
@@ -372,10 +373,20 @@ class EndpointLoad(RecordLease):
             self._errors = figures.error_load(words, now)
             self._scale = exp(max(0.0, figures.slowness(words, now) - figures.TOLERANCE))
             self.is_doubtful = bool(words[figures.DOUBTFUL])
+            self._unserved = words[figures.ERROR_RATE]
         else:
             self._errors, self._scale, self.is_doubtful = 0.0, 1.0, False
+            self._unserved = 0.0
         self._others = max(0.0, total - self._active) + self._errors + remote
         self._fresh_until = now + FRESH_S
+
+    def may_relieve(self, due: EndpointLoad) -> bool:
+        """
+        Whether this endpoint may take the turn of a busier one. Call `cost` of both first.
+
+        An endpoint that serves fewer of its requests is less busy for that very reason.
+        """
+        return not self.is_doubtful and self._unserved <= due._unserved + UNSERVED_MARGIN
 
     def open_attempts(self) -> float:
         """Return the requests, streams and connections that all workers have in flight."""

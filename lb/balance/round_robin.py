@@ -13,7 +13,7 @@ from heapq import heapify, heapreplace
 from math import gcd
 from typing import TYPE_CHECKING, Final, Generic
 
-from lb.balance.balancer import Balancer, C, candidate_id
+from lb.balance.balancer import Balancer, C, candidate_id, is_empty
 
 if TYPE_CHECKING:
     import random
@@ -55,7 +55,7 @@ class RoundRobin(Balancer[C]):
         self._retry_at = self._at
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        if not tried:
+        if is_empty(tried):
             return self._next_turn()
         # Retries have their own position. If they used up turns, one of two candidates would get every first
         # attempt for as long as it fails.

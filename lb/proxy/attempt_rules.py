@@ -104,7 +104,7 @@ def should_hide_failure(
     return (
         policy.retries.failing_backend
         and status in policy.outlier.statuses
-        and exchange.outgoing_head.method in (b"GET", b"HEAD")
+        and exchange.method in (b"GET", b"HEAD")
         and all(each[2] != Failure.STATUS.value for each in exchange.tries)
         and upstream.outliers.fails_more_than_peers(endpoint)
     )

@@ -64,10 +64,9 @@ def compare(situation: Situation) -> Comparison:
                 runs.append(
                     simulate(situation.row, requests, policy, situation.workers, situation.seconds, seed)
                 )
-        comparison = Comparison(mean_figures(ours), mean_figures(plain))
-        if not comparison.harm:
+        if not Comparison(mean_figures(ours), mean_figures(plain)).harm:
             break
-    return comparison
+    return Comparison(mean_figures(ours), mean_figures(plain))
 
 
 def main() -> int:

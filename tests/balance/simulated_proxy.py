@@ -47,7 +47,7 @@ PLAIN = Upstream("app", balance="round_robin", outlier=Outlier(errors=0))
 RESET = -1  # As the status of an `Outcome`, the backend resets the connection.
 MESSAGE_S = 0.02  # The time that a report and the controller's decision take.
 HANDSHAKE_S = 0.0005
-LISTENER = Listener("web", "127.0.0.1:80")
+LISTENER = Listener("web", ("127.0.0.1:80",))
 CLIENTS = [direct_client(f"192.0.2.{number}") for number in range(1, 121)]
 HEADERS = {
     "stream": "Accept: text/event-stream\r\n",
@@ -77,15 +77,15 @@ class Visitor(NullClient):
         self.outcome: Outcome | None = None
         self.was_dropped = False
         head, info = request_head(request.method, request.kind), worker.state.rng.choice(CLIENTS)
-        self.exchange = Exchange(worker.state, worker.route, worker.upstream, self, info, head, now)
+        self.proxied = Exchange(worker.state, worker.route, worker.upstream, self, info, head, now)
 
     def on_request_done(self, now: float) -> None:
-        seconds = now - self.exchange.started - self.request.reading_s
-        self.outcome = Outcome(seconds, RESET if self.was_dropped else self.exchange.status)
+        seconds = now - self.proxied.started - self.request.reading_s
+        self.outcome = Outcome(seconds, RESET if self.was_dropped else self.proxied.status)
 
     def give_up(self, seconds: float) -> None:
-        if self.exchange.awaiting_response:
-            self.exchange.on_client_disconnect()
+        if self.proxied.awaiting_response:
+            self.proxied.on_client_disconnect()
             self.outcome = Outcome(seconds, 0)
 
 
@@ -237,7 +237,7 @@ class SimulatedProxy:
         """Give a request to a random worker."""
         visitor = Visitor(request, self.rng.choice(self._workers), self.clock.now)
         self.visitors.append(visitor)
-        visitor.exchange.dispatch(b"")
+        visitor.proxied.dispatch(b"")
         if request.kind in ("work", "asset"):
             self.clock.call_later(self._row.patience, partial(visitor.give_up, self._row.patience))
         return visitor

@@ -147,7 +147,7 @@ def generate(number: int) -> Situation:
     # A page takes at most a second, and a run at least ten seconds.
     rate = min(60.0, max(rng.choice([5.0, 15.0, 30.0, 50.0]), load * sum(slots)))
     mean = min(1.0, load * sum(slots) / rate)
-    symptom = "none" if rng.random() < SHARE_WITHOUT_FAULT else rng.choice(get_args(Symptom)[1:])
+    symptom: Symptom = "none" if rng.random() < SHARE_WITHOUT_FAULT else rng.choice(get_args(Symptom)[1:])
 
     def sometimes(chance: float, *values: float) -> float:
         return rng.choice(values) if rng.random() < chance else 0.0
