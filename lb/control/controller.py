@@ -41,6 +41,7 @@ from lb.control.assembly import AssemblyDeps, build_components
 from lb.control.components import Components, CurrentConfig, InstanceState
 from lb.control.cookie_secret import ExchangeCookieSecret
 from lb.control.file_watcher import CHANGED
+from lb.control.inherited_config import InheritedConfig
 from lb.control.local_admin import bind_local_admin_socket, recreate_deleted_socket
 from lb.control.parser_client import ParserClient
 from lb.control.periodic_tasks import PeriodicTasks
@@ -49,7 +50,7 @@ from lb.control.reloader import listener_addresses
 from lb.control.rollouts import WaitForRollout
 from lb.control.saved_state import restore_config
 from lb.control.supervisor_client import SupervisorClient, log_settings
-from lb.errors import AccordError
+from lb.errors import AccordError, OperatorError
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.child_runtime import SupervisorLink
@@ -67,6 +68,7 @@ log = logging.getLogger(__name__)
 FIRST_LOOKUPS_S = 2.0  # Slower DNS lookups are left out of the first config snapshot.
 FIRST_REGISTRY_S = 5.0  # After this long, a new member serves with the backends in its config file.
 TASKS_MAX = 1024
+REASON_MAX = 1000  # Characters in the reason for a failed upgrade.
 GC_AFTER_OBJECTS = 20_000
 
 
@@ -85,6 +87,7 @@ class Controller:
         """`fd` is the channel to the supervisor. `main` closes it."""
         self._path = config_path
         self._parser = parser
+        self._inherited = InheritedConfig(parser)
         self._loop = asyncio.get_running_loop()
         self._state = InstanceState()
         self._built: Components | None = None
@@ -142,9 +145,12 @@ class Controller:
         if init.last_exit:
             log.warning("controller restarted: the previous controller %s", init.last_exit)
         saved = read_saved_snapshot(fds[2:])
-        active = (await self._initial_config(saved)).with_worker_count(init.workers)
+        active = await (self._inherited.load if init.is_snapshot_inherited else self._initial_config)(saved)
+        active = active.with_worker_count(init.workers)
+        self._inherited.forget()
         await asyncio.to_thread(active.precompute_part_and_hash)
         config = active.loaded.config
+        daemon_log.apply_settings(log_settings(config))
         # A controller that is taking over in an upgrade may fail, since the old version keeps
         # serving.
         serving = saved is not None and not init.taking_over
@@ -163,7 +169,6 @@ class Controller:
         own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
         listen = [config.cluster.address] if config.cluster else []
         socks = await self._supervisor.bind_controller_addresses([*own, *listen])
-        self._supervisor.unbind(set(init.listeners) - set(addresses))
         is_new_member = config.cluster is not None and not components.storage.member.registry.members
         self._propagator.workers_wait = saved is None and is_new_member
         components.rules.start()
@@ -171,6 +176,10 @@ class Controller:
         self._state.started = True
         for message, descriptors in self._early_messages:
             self._on_message(message, descriptors)
+        # Until then, readiness probes would fail, and a rollback needs all of the old version's sockets.
+        await self._supervisor.wait_for_new_workers()
+        if unused := set(init.listeners) - set(addresses):
+            self._start_background_task(components.reloader.release_sockets(unused))
         admin = await self._start_admin_servers(socks[: len(own)], local)
         await self._start_serving_peers(socks[-1] if listen else None, admin, serving=serving)
         if self._propagator.workers_wait:
@@ -190,8 +199,16 @@ class Controller:
             active = ActiveConfig(loaded, 1, self._path, wall_time())
             for warning in loaded.warnings:
                 log.warning("%s", warning)
-        daemon_log.apply_settings(log_settings(active.loaded.config))
         return active
+
+    async def _check_inherited_config(self, fds: list[int]) -> None:
+        """Load the old version's config while its controller is still active, and report the result."""
+        try:
+            await self._inherited.load(read_saved_snapshot(fds))
+        except OperatorError as error:
+            self._channel.send(msg.CannotTakeOver(error.message[:REASON_MAX]))
+        else:
+            self._channel.send(msg.ConfigAccepted())
 
     async def _assemble(
         self,
@@ -304,7 +321,7 @@ class Controller:
 
     # Messages from the supervisor
 
-    def _on_message(self, message: msg.ToController, fds: list[int]) -> None:  # noqa: C901
+    def _on_message(self, message: msg.ToController, fds: list[int]) -> None:  # noqa: C901, PLR0912
         match message:
             case msg.InitController() if self._init.done():  # The controller was stopped before it started.
                 channel.close_fds(fds)
@@ -327,6 +344,8 @@ class Controller:
                 self._request_exit(Ending.PROCESS_EXITS if is_abandoned else Ending.INSTANCE_STOPS)
             case msg.Standby():
                 self._pause_for_upgrade()
+            case msg.Snapshot():
+                self._start_background_task(self._check_inherited_config(fds))
             case msg.SnapshotSaved(number):
                 self._on_snapshot_saved(number)
             case _:

@@ -15,9 +15,11 @@ import os
 import subprocess
 import sys
 from contextlib import suppress
+from dataclasses import replace
 
 from lb.config.load import ConfigErrors, LoadedConfig
 from lb.config.sections.schema import Config
+from lb.config.source.written import WrittenConfig
 from lb.config.validation.table_cache import TableCache
 from lb.control.parser_process import (
     PARSE_TIMEOUT_S,
@@ -69,7 +71,7 @@ class ParserClient:
         self._config: Config | None = None  # Cached, because the next parse usually matches it.
         self._tables = TableCache()
         self._idle_timer: asyncio.TimerHandle | None = None
-        self._unread = 0 if first is None else 1  # Responses that have not been read yet.
+        self._has_unread = first is not None  # The response to the first request has not been read.
         if first is not None:
             self._set_idle_timer(IDLE_S)  # A restarted controller does not need the first response.
 
@@ -81,12 +83,19 @@ class ParserClient:
             proposed: The file of a rollout that is not active yet.
             at_start: Accept the result of the parse that was requested when this process started.
         """
+        return await self._parse(ParseRequest(self._path, proposed, at_start))
+
+    async def parse_for_upgrade(self, written: WrittenConfig | None) -> LoadedConfig:
+        """Like `parse`, but load `written`, or else the files, for the new version of an upgrade."""
+        return await self._parse(ParseRequest(self._path, for_upgrade=True, written=written))
+
+    async def _parse(self, request: ParseRequest) -> LoadedConfig:
         async with self._lock:
             self._set_idle_timer(None)
-            complete, timeout_s = False, START_TIMEOUT_S if at_start else PARSE_TIMEOUT_S
+            complete, timeout_s = False, START_TIMEOUT_S if request.at_start else PARSE_TIMEOUT_S
             try:
                 async with asyncio.timeout(timeout_s):
-                    loaded = await self._request_parse(proposed, at_start=at_start)
+                    loaded = await self._request_parse(replace(request, known_digest=self._last_digest))
                 complete = True
             except ConfigErrors:
                 complete = True
@@ -110,25 +119,23 @@ class ParserClient:
             None if seconds is None else asyncio.get_running_loop().call_later(seconds, self.close)
         )
 
-    async def _request_parse(self, proposed: str, *, at_start: bool) -> LoadedConfig:
+    async def _request_parse(self, request: ParseRequest) -> LoadedConfig:
         process = self._process
         if process is None or process.poll() is not None:
             self.close()
             process = self._process = _spawn_parser()
-        if not at_start:  # Before that, there are no workers that need the CPU.
+        if not (request.at_start or request.for_upgrade):  # New workers are waiting for these.
             _lower_priority(process.pid)
         if self._reader is None:
             await self._connect_reader(process)
         try:
-            if not (at_start and self._unread):
+            # The parser reads no request while it is blocked in writing its first response.
+            response = await self._read_response() if self._has_unread else b""
+            self._has_unread = False
+            if not (request.at_start and response):
                 assert process.stdin is not None, "internal error: the config parser has no pipe"
-                request = ParseRequest(self._path, proposed, at_start, self._last_digest)
                 send_parse_request(process.stdin, request)
-                self._unread += 1
-            response = b""
-            while self._unread:
                 response = await self._read_response()
-                self._unread -= 1
             # Thousands of upstreams take a second to decode, so keep that off the event loop.
             data = await asyncio.to_thread(json.loads, response)
         except (OSError, ValueError, asyncio.IncompleteReadError):
@@ -173,7 +180,7 @@ class ParserClient:
         self._set_idle_timer(None)
         process, self._process = self._process, None
         pipe, self._pipe = self._pipe, None
-        self._reader, self._unread = None, 0
+        self._reader, self._has_unread = None, False
         if process is not None:
             process.kill()
             process.wait()

@@ -17,6 +17,7 @@ from lb.ipc import supervisor_messages as msg
 from lb.ipc.backend_endpoints import backend_rows
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.snapshot_files import SnapshotFiles
+from lb.support.waiters import Waiters
 from lb.telemetry.daemon_log import LogSettings
 from lb.telemetry.metrics import MetricsSnapshot, OwnerKey
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from lb.registry.state import Registry
 
 BIND_TIMEOUT_S = 10.0  # The supervisor retries for 2 s; the rest allows for its other work.
-UPGRADE_TIMEOUT_S = 110.0  # The supervisor's own timeout is shorter.
+UPGRADE_TIMEOUT_S = 200.0  # The supervisor's own timeout is shorter.
 MESSAGE_BLOCKS_MAX = 1000  # This many fit into `MESSAGE_BYTES_MAX`.
 
 Result = TypeVar("Result")
@@ -43,6 +44,7 @@ class SupervisorClient:
         self._request_ids = count(1)
         self._pending: dict[int, asyncio.Future[tuple[Any, list[int]]]] = {}
         self._workers: list[msg.SlotStatus] = []
+        self._changes = Waiters()
         self.has_old_workers = False
         self.metrics: dict[int, int] = {}  # Counter memory fds by slot (negative slot: retired).
         self._reading: MetricsSnapshot | None = None
@@ -78,6 +80,15 @@ class SupervisorClient:
                 self._workers, self.has_old_workers = slots, has_old_workers
             case msg.MetricsMemory(slots):
                 self._store_counter_fds(slots, fds)
+        self._changes.notify()
+
+    async def wait_for_new_workers(self) -> None:
+        """During an upgrade, wait until all workers serve. The old supervisor limits the time."""
+
+        def are_serving() -> bool:
+            return bool(self._workers) and all(each.serving for each in self._workers)
+
+        await self._changes.wait_until(lambda: not self.is_taking_over or are_serving(), None)
 
     def _on_response(self, message: msg.BindResult | msg.UpgradeResult, fds: list[int]) -> None:
         future = self._pending.pop(message.id, None)
@@ -190,7 +201,7 @@ class SupervisorClient:
             self._channel.send(msg.BlockClients(dict(until[start : start + MESSAGE_BLOCKS_MAX])))
 
     async def upgrade(self) -> int:
-        """Upgrade to the installed version. Return the new pid once it is serving."""
+        """Upgrade to the installed version. Return the new pid once it has accepted the config."""
         request = msg.Upgrade(next(self._request_ids))
         result, _ = await self._request(request, msg.UpgradeResult, UPGRADE_TIMEOUT_S)
         if result.error:

@@ -27,6 +27,12 @@ class Heartbeat(Message):
     probed: bool
 
 
+class CannotTakeOver(Message):
+    """The new version of an upgrade cannot use the config, so the upgrade must be rolled back."""
+
+    reason: str
+
+
 # From a worker
 
 
@@ -48,7 +54,11 @@ class Settings(Message):
 
 
 class Snapshot(Message):
-    """The latest config snapshot, as one descriptor. Workers get it only while there is no controller."""
+    """The latest config snapshot, as descriptors. An upgrade passes it to the new controller."""
+
+
+class ConfigAccepted(Message):
+    """The new controller of an upgrade has loaded the config in the old version's `Snapshot`."""
 
 
 class SaveSnapshot(Message):
@@ -137,6 +147,7 @@ class InitWorker(Message):
     supervisor_pid: int
     settings: Settings
     stopping: bool
+    taking_over: bool = False
 
 
 class OpenQueues(Message):
@@ -234,6 +245,7 @@ class InitController(Message):
     taking_over: bool
     stopping: bool
     disk_failed: bool
+    is_snapshot_inherited: bool = False  # The old version of an upgrade has built the snapshot.
 
 
 class MetricsMemory(Message):
@@ -276,17 +288,17 @@ class HandoverComplete(Message):
     """An upgrade has finished, and the receiver now owns the instance."""
 
 
-FromWorker = Hello | Heartbeat | Serving
+FromWorker = Hello | Heartbeat | Serving | CannotTakeOver
 FromController = (
     (Hello | Heartbeat | Settings | SaveSnapshot | ControllerReady | ReloadStarted | ReloadFinished)
     | (Bind | Unbind | ReplaceWorker | StopRequest | Upgrade | EndTransfers | BlockClients)
+    | (ConfigAccepted | CannotTakeOver)
 )  # fmt: skip
 ToChild = Link | FailReadiness | ReopenLogs | StopNow
 ToWorker = (
     ToChild
     | InitWorker
     | Settings
-    | Snapshot
     | OpenQueues
     | OpenQuicSocket
     | QuicIndexes
@@ -297,4 +309,4 @@ ToWorker = (
     | BlockClients
 )
 ToSupervisorClient = BindResult | UpgradeResult | MetricsMemory | WorkerList | HandoverComplete
-ToController = ToChild | ToSupervisorClient | InitController | Reload | Standby | SnapshotSaved
+ToController = ToChild | ToSupervisorClient | InitController | Reload | Standby | Snapshot | SnapshotSaved

@@ -73,9 +73,9 @@ class Worker:
         self._frames: deque[tuple[link.FromController, bytes]] = deque()
         self._steps: Iterator[None] | None = None  # The remaining work, while `_frames` is being applied.
         self._assembly = SnapshotAssembler()
-        self._upgrade_snapshot: list[int] = []  # The descriptor of the newest one that is not applied yet.
         self._active_snapshot = 0
         self._serving = False
+        self._is_rejected = False  # It has made an upgrade fail, and leaves all clients to the old workers.
         self._server: ProxyServer | None = None  # None until the `InitWorker` message.
         self._stream: FrameStream | None = None
         self._default_drain_s = 0.0  # Default drain timeout, in seconds.
@@ -138,12 +138,6 @@ class Worker:
         if isinstance(message, msg.BlockClients):
             self._add_blocks(message.until)
             return
-        if isinstance(message, msg.Snapshot):
-            # Snapshots can arrive faster than they are applied, so only the newest one is queued.
-            outdated, self._upgrade_snapshot, fds = self._upgrade_snapshot, fds, []
-            if outdated:
-                channel.close_fds(outdated)
-                return
         if isinstance(message, msg.ReopenLogs) and self._shutdown_drain_s is not None:
             self._reopen_logs()  # `main` does not read the inbox during the drain, which can take hours.
             return
@@ -175,8 +169,6 @@ class Worker:
                 self._initialise(message, fds)
             case msg.Settings():
                 self._apply_settings(message)
-            case msg.Snapshot():
-                self._load_upgrade_snapshot()
             case msg.Link():
                 await self._connect_controller(fds[0])
             case msg.OpenQueues():
@@ -207,16 +199,6 @@ class Worker:
         self._default_drain_s = settings.drain_timeout_s
         self._resets.key = bytes.fromhex(settings.quic_reset_key)
         daemon_log.apply_settings(settings.log)
-
-    def _load_upgrade_snapshot(self) -> None:
-        """
-        Apply a snapshot from the previous version, during an upgrade, until a controller is up.
-        """
-        fds, self._upgrade_snapshot = self._upgrade_snapshot, []
-        snapshot = read_snapshot(fds)
-        channel.close_fds(fds)
-        if self._stream is None and snapshot.number > self._assembly.number:
-            self._install_snapshot(self._assembly.load(snapshot))
 
     def _fail_readiness(self, shutdown_delay_s: float) -> None:
         self._supervisor.send_heartbeat()
@@ -278,6 +260,9 @@ class Worker:
         gc.set_threshold(GC_AFTER_OBJECTS)
         malloc_trim()
         channel.close_fds([fd for fd in fds if fd != rules])
+        if message.taking_over and (failure := server.config.plugins.describe_failed_start()):
+            self._supervisor.send(msg.CannotTakeOver(failure))
+            self._is_rejected = True
 
     # Accept queues.
 
@@ -309,6 +294,8 @@ class Worker:
 
     async def _reconcile_accept_queues(self) -> None:
         """Close removed queues, open those in the snapshot, and report the worker's status."""
+        if self._is_rejected:
+            return
         while self._closing_queues:
             queue, permanent = self._closing_queues.popitem()
             self._open_queues.discard(queue)

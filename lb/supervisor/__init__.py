@@ -150,7 +150,7 @@ class Supervisor:
         """Send the worker list to the controller, and report progress to the old supervisor."""
         self._control.send_worker_states()
         if self._takeover is not None:
-            self._takeover.report_if_serving()
+            self._takeover.report_if_prepared()
 
     def on_worker_exit(self) -> None:
         """Continue a shutdown after a worker has exited."""

@@ -71,6 +71,7 @@ class ControllerManager:
         self._last_exit = ""  # How the last controller exited.
         self.disk_failed = False  # One of our controllers failed to make the replicated log durable.
         self.reload_pending = False  # A reload was requested while there was no controller.
+        self.has_accepted_config = False  # In an upgrade, our controller can use the old version's config.
         self._reload_running = False  # The service manager is waiting for a reload to finish.
         self._on_released: Callable[[], None] | None = None  # callback for a pending `hand_over`
         self._tasks: set[asyncio.Task[None]] = set()
@@ -236,6 +237,7 @@ class ControllerManager:
             taking_over=instance.phase is Phase.TAKING_OVER,
             stopping=instance.phase in (Phase.GRACE, Phase.DRAINING),
             disk_failed=self.disk_failed,
+            is_snapshot_inherited=instance.is_snapshot_inherited,
         )
         child.channel.send(state, [instance.relay_rules, instance.loads, *instance.snapshot_fds])
         self._send_metrics_fds()
@@ -289,6 +291,11 @@ class ControllerManager:
                 child.heartbeat_at = self._instance.loop.time()
                 child.heartbeat_timeout_s = HEARTBEAT_TIMEOUT_S
                 self._supervisor.on_controller_ready()
+            case msg.CannotTakeOver(reason):
+                self._supervisor.on_takeover_failure(reason)
+            case msg.ConfigAccepted():
+                self.has_accepted_config = True
+                self._supervisor.report_workers()
             case msg.ReloadStarted():
                 self._reload_running = True
                 self._supervisor.on_reload_start()
@@ -302,6 +309,8 @@ class ControllerManager:
         self._run_standby_callback()  # A controller sends `Hello` again when it enters standby.
         if not self._instance.controller_standby and child.stage is ChildStage.CONNECTED:
             self._send_initial_state(child)
+        elif self._instance.phase is Phase.TAKING_OVER:
+            child.channel.send(msg.Snapshot(), self._instance.snapshot_fds)
         self._supervisor.report_workers()
 
     def _on_settings(self, settings: msg.Settings) -> None:
@@ -352,6 +361,9 @@ class ControllerManager:
         self._supervisor.forward_to_new_supervisor(msg.Snapshot(), fds)
         if instance.phase is Phase.STARTING:
             instance.phase = Phase.SERVING
+            self._workers.send_pending_initial_states()
+        elif instance.is_snapshot_inherited:
+            instance.is_snapshot_inherited = False
             self._workers.send_pending_initial_states()
 
 

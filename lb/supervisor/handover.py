@@ -7,9 +7,9 @@ includes renaming a class, and applies to the messages from `lb.ipc.supervisor_m
 
     new -> old   Hello
     old -> new   Begin, Sockets, Counters, StartChildren; then each `StateChange`
-    new -> old   Serving            all new workers are serving, and the new controller is on standby
+    new -> old   Serving            the new workers are running, and the new controller accepts the config
     old -> new   TakeControl
-    new -> old   ControllerReady
+    new -> old   ControllerReady    the new controller and all new workers are serving
     old -> new   HandoverComplete, StillDraining, Drained; and each `Signal` that it still receives
     new -> old   EndTransfers, BlockClients, ReopenLogs   at any time until `Drained`
 

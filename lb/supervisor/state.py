@@ -85,6 +85,7 @@ class InstanceState:
     slots: list[WorkerSlot] = field(default_factory=list)
     controller: Child | None = None
     snapshot_fds: Sequence[int] = ()  # file descriptors of the latest worker config snapshot
+    is_snapshot_inherited: bool = False  # The old version has built it, so our workers must not use it.
     counts: int = field(default_factory=create_counts_memory)  # shared memory for the instance's limits
     loads: int = field(default_factory=create_load_memory)  # shared memory for the load of the endpoints
     tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins

@@ -1,9 +1,10 @@
 """
 The new supervisor's side of an in-place upgrade. See `handover` for the protocol.
 
-It receives the sockets, the metrics memory and the config snapshot, starts its workers alongside
-the old ones, and keeps its controller on standby until the old controller has released the data
-directory. Until it owns the instance, any failure makes it finish its in-flight requests and exit.
+It receives the sockets, the metrics memory and the config snapshot. Its controller loads the config
+again, and then waits until the old controller has released the data directory. Its workers serve only
+with a snapshot from that controller. Until it owns the instance, any failure makes it finish its
+in-flight requests and exit.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ class TakeoverStage(Enum):
     """The progress of the takeover."""
 
     RECEIVING = "receiving"  # The old supervisor is sending its state.
-    STARTING = "starting"  # Our workers are starting.
-    WAITING = "waiting"  # Our workers are serving; the old controller is still active.
+    STARTING = "starting"  # Our children are starting, and the controller is loading the config.
+    WAITING = "waiting"  # Our children are prepared; the old controller is still active.
 
 
 class Takeover:
@@ -70,6 +71,7 @@ class Takeover:
         instance.phase = Phase.TAKING_OVER
         instance.sockets.foreign_owned = True
         instance.controller_standby = True
+        instance.is_snapshot_inherited = True
         self._channel = Channel(
             socket.socket(fileno=fd),
             instance.loop,
@@ -94,7 +96,6 @@ class Takeover:
                 self._on_start_children()
             case msg.Snapshot():
                 self._instance.replace_snapshot(fds)
-                self._workers.send_config_snapshot()
             case msg.Unbind(addresses):
                 close_listeners(self._instance, self._workers, addresses)
             case handover.TakeControl(disk_failed):
@@ -168,16 +169,14 @@ class Takeover:
 
     # Takeover steps
 
-    def report_if_serving(self) -> None:
-        """Send `Serving` once all our workers are serving and our controller is on standby."""
+    def report_if_prepared(self) -> None:
+        """Send `Serving` once all our workers are running and our controller has accepted the config."""
         instance = self._instance
-        controller = instance.controller
         if (
             self._stage is TakeoverStage.STARTING
             and instance.phase is Phase.TAKING_OVER
-            and all(slot.serving_worker for slot in instance.slots)
-            and controller is not None
-            and controller.stage is ChildStage.CONNECTED
+            and all(slot.worker and slot.worker.stage is ChildStage.CONNECTED for slot in instance.slots)
+            and self._control.has_accepted_config
         ):
             self._stage = TakeoverStage.WAITING
             self._channel.send(msg.Serving())

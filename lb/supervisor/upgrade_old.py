@@ -2,7 +2,7 @@
 The old supervisor's side of an in-place upgrade. See `handover` for the protocol.
 
 The installed version is started alongside us and receives the sockets and the config snapshot. Once
-its workers are serving, our controller hands over to its controller. Once that is ready, our
+it has accepted the config, our controller hands over to its controller. Once its workers serve, our
 workers drain and we exit. Any earlier failure stops the new supervisor, and we continue unchanged.
 """
 
@@ -42,9 +42,9 @@ log = logging.getLogger(__name__)
 PREFLIGHT_TIMEOUT_S = 60.0  # Seconds allowed for the preflight check, even on a busy machine.
 DRAIN_WAIT_MAX_S = 30.0  # The longest remaining drain of the last upgrade that the next one waits for.
 OLD_WORKERS_EXIT_S = 10.0  # Seconds for the last upgrade's workers to exit after their drain.
-WORKERS_TIMEOUT_S = 30.0  # Seconds for the new workers to serve, while ours also load the machine.
-READY_TIMEOUT_S = 10.0  # Seconds for the new controller to be ready, while ours is on standby.
 OVERLOAD_PER_CORE = 2.0  # The load average per core from which it may explain a timeout.
+START_TIMEOUT_S = 90.0  # Seconds for the new version to start and load the config, on a busy machine.
+READY_TIMEOUT_S = 30.0  # Seconds for the new controller and workers to serve, while ours is on standby.
 ABORT_TIMEOUT_S = 5.0  # Seconds for a failed new supervisor to release the data_dir.
 # Extra seconds after `drain` for a new supervisor that failed before that handover.
 ABORT_DRAIN_MARGIN_S = 10.0
@@ -56,9 +56,9 @@ class UpgradeStep(Enum):
 
     NONE = "none"
     PREFLIGHT = "preflight"  # The preflight check is running.
-    STARTING = "starting"  # The new workers are starting alongside ours.
+    STARTING = "starting"  # The new version is starting, and loads the config.
     HANDOVER = "handing over"  # Our controller is releasing the data_dir.
-    WAITING = "waiting"  # The new controller is starting.
+    WAITING = "waiting"  # The new controller and workers are beginning to serve.
     ROLLBACK = "rolling back"  # Rolling back: ours resumes once the new controller has stopped.
     DONE = "done"  # The new supervisor owns the instance; our workers are draining.
 
@@ -208,7 +208,7 @@ class Upgrader:
             return
         self._workers.update_quic_routing()
         self._schedule_failure_timeout(
-            WORKERS_TIMEOUT_S, f"the new workers did not start serving within {WORKERS_TIMEOUT_S:g} s"
+            START_TIMEOUT_S, f"the new version did not start within {START_TIMEOUT_S:g} s"
         )
 
     def _schedule_failure_timeout(self, seconds: float, error: str) -> None:
@@ -286,8 +286,8 @@ class Upgrader:
             send(message, fds)
 
     def _hand_over_control(self) -> None:
-        """Reply to the requester and hand over control, now that the new workers are serving."""
-        log.info("upgrade: the new workers are serving; handing over to the new controller")
+        """Reply to the requester and hand over control, now that the new version has accepted the config."""
+        log.info("upgrade: the new version has accepted the config; handing over to the new controller")
         self._step = UpgradeStep.HANDOVER
         self._cancel_timeout()
         self._respond_to_upgrade_requests("")
@@ -303,7 +303,7 @@ class Upgrader:
         self._step = UpgradeStep.WAITING
         child.channel.send(handover.TakeControl(self._control.disk_failed))
         self._schedule_failure_timeout(
-            READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s"
+            READY_TIMEOUT_S, f"the new version was not ready within {READY_TIMEOUT_S:g} s"
         )
 
     def _complete_upgrade(self, child: Child) -> None:

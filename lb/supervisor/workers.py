@@ -97,10 +97,12 @@ class WorkerManager:
                 if not self._supervisor.kill_if_build_differs(child, message):
                     child.stage = ChildStage.CONNECTED
                     self._supervisor.report_workers()
-                    if self._instance.snapshot_fds:
+                    if self._instance.snapshot_fds and not self._instance.is_snapshot_inherited:
                         self._send_initial_state(slot, child)
             case msg.Heartbeat():
                 self._supervisor.on_heartbeat(child, message)
+            case msg.CannotTakeOver(reason):
+                self._supervisor.on_takeover_failure(reason)
             case msg.Serving():
                 child.stage = ChildStage.SERVING
                 self._reclaim_sockets(slot)
@@ -143,7 +145,12 @@ class WorkerManager:
             instance.relay_rules,
         ]
         child.channel.send(
-            msg.InitWorker(os.getpid(), instance.settings(), stopping=instance.phase is Phase.GRACE),
+            msg.InitWorker(
+                os.getpid(),
+                instance.settings(),
+                stopping=instance.phase is Phase.GRACE,
+                taking_over=instance.phase is Phase.TAKING_OVER,
+            ),
             [slot.metrics, *shared, *instance.snapshot_fds],
         )
         child.channel.send(self._quic_indexes)
@@ -166,14 +173,6 @@ class WorkerManager:
         """Send the settings that are not part of the config snapshot."""
         for worker in self._instance.workers():
             worker.channel.send(self._instance.settings())
-
-    def send_config_snapshot(self) -> None:
-        """Send the latest config snapshot, during an upgrade when no controller does so."""
-        snapshot_fds = self._instance.snapshot_fds
-        assert snapshot_fds, "internal error: no config is loaded"
-        for worker in self._instance.workers():
-            if worker.is_initialized:
-                worker.channel.send_latest(msg.Snapshot(), snapshot_fds)
 
     def update_quic_routing(self) -> None:
         """

@@ -10,9 +10,11 @@ import pytest
 from harness.admin_api import APP, FIRST, AdminHarness
 from harness.peer_reports import status_report
 from lb.admin import views
+from lb.admin.alarms.cluster_checks import cluster_findings
 from lb.admin.peers import peer_calls
 from lb.admin.peers.peer_calls import GetBackendViews, Routed, WaitRouted, config_hash, local_backend_views
 from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.log.status import ClusterStatus, MemberStatus
 from lb.cluster.membership.calls import GetStatus
 from lb.config.load import load
 from lb.model import Health
@@ -153,6 +155,17 @@ def test_config_hash_ignores_per_instance_settings(admin_api: AdminHarness) -> N
     own = own.replace("127.0.0.1:8080", "127.0.0.2:8080")
     assert named(text) == named(own + '\n[log]\nlevel = "debug"\n')
     assert named(text) != named(text.replace("9001", "9101"))
+
+
+@pytest.mark.parametrize(("version", "is_alarm"), [("1.0.0", True), ("1.0.1", False)])
+def test_config_hashes_are_compared_only_within_a_version(version: str, is_alarm: bool) -> None:
+    members = (
+        MemberStatus("a", "a:1", "voter", 1, version="1.0.0", config_hash="one"),
+        MemberStatus("b", "b:1", "voter", 2, version=version, config_hash="two"),
+    )
+    status = ClusterStatus("id", "leader", "a", 1, 1, 1, 1, quorum=True, state="ok", members=members)
+
+    assert ("configs-differ" in [each.name for each in cluster_findings(status, "a")]) == is_alarm
 
 
 def test_config_hash_ignores_the_directory(tmp_path: Path) -> None:

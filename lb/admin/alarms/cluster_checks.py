@@ -38,7 +38,9 @@ def cluster_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]
             "transfer-leader`"
         )
         yield Finding("disk-slow", own_name, text)
-    if len({each.config_hash for each in cluster.members if each.config_hash}) > 1:
+    # The hash covers expanded sites and built-in plugins, so it is comparable only within one version.
+    hashes = {(each.version, each.config_hash) for each in cluster.members if each.config_hash}
+    if len(hashes) > len({version for version, _ in hashes}):
         text = "cluster members have different configs; see the CONFIG column of `lb cluster status`"
         yield Finding("configs-differ", CLUSTER, text)
 

@@ -168,7 +168,7 @@ class ActionHandlers:
         """
         Upgrade this instance to the installed version without downtime.
 
-        The response is sent when the new workers are serving. This controller then exits, and the
+        The response is sent when the new version accepts the config. This controller then exits, and the
         admin API is unavailable until the new controller has started.
         """
         self._log_audit("upgrade", request)

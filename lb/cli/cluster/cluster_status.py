@@ -138,8 +138,8 @@ def _describe_healthy(status: api.ClusterDetails) -> Iterator[str]:
             f"{format_short_duration(window_s)}, as long as none of its"
             " new features are used"
         )
-    hashes = {each["config_hash"] for each in members if each["config_hash"]}
-    if len(hashes) > 1:
+    hashes = {(each["version"], each["config_hash"]) for each in members if each["config_hash"]}
+    if len(hashes) > len({version for version, _ in hashes}):  # Each version has its own hashes.
         yield (
             "the members' configs differ (see CONFIG): an address may differ, or a member may not"
             " have been reloaded"

@@ -27,9 +27,9 @@ from lb.errors import AccordError, OperatorError
 from lb.ipc.supervisor_messages import TRANSFERS_MAX_S
 from lb.storage.data_dir import read_supervisor_pid
 
-# Covers the timeouts for importing the new version and starting its workers.
-UPGRADE_TIMEOUT_S = 120.0
-READY_TIMEOUT_S = 30.0  # Further time for the new or the old controller to respond.
+# Covers the timeouts for importing the new version and loading the config.
+UPGRADE_TIMEOUT_S = 210.0
+READY_TIMEOUT_S = 60.0  # Further time for the new or the old controller to respond.
 
 
 @click.command()
@@ -89,7 +89,7 @@ def _wait_for_upgrade(instance: AdminClient, pid: int, previous: api.UpgradeStat
         found.append(data)
         return True
 
-    # The API responds when the new workers serve, but after a signal the whole upgrade is still to come.
+    # The API responds shortly before the handover, but after a signal the whole upgrade is still to come.
     timeout_s = READY_TIMEOUT_S if pid else UPGRADE_TIMEOUT_S + READY_TIMEOUT_S
     if not poll_until(is_finished, timeout_s):
         raise UnknownOutcomeError("the admin API has not reported the result of the upgrade; see the log")

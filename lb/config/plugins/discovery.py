@@ -3,7 +3,7 @@ Discovers plugins, runs their code once, and validates their settings.
 
 The validated source code and each entry's complete settings are embedded in the config. Workers run
 that copy and never read the plugin directories, so they always run the code that was checked, even
-if the files change later.
+if the files change later. An upgrade repeats all of this, so each version runs its own built-in plugins.
 
 A plugin is identified by the `name` in its class, not by its file name. The name is read without
 executing the file, and only plugins that the config uses are executed.
@@ -14,7 +14,7 @@ from __future__ import annotations
 import ast
 import os
 import stat
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import field
 from functools import lru_cache, partial
@@ -123,7 +123,7 @@ class PluginValidationResult:
     findings: list[ConfigErrorAtKey] = field(default_factory=list)
     problems: list[Problem] = field(default_factory=list)
     files: list[str] = field(default_factory=list)  # the files in `plugins.dirs`
-    sources: list[bytes] = field(default_factory=list)
+    sources: dict[str, str] = field(default_factory=dict)  # the text of those that the config uses
     warnings: list[str] = field(default_factory=list)
     private_files: list[str] = field(default_factory=list)  # the values of `File` settings
     secret_files: dict[str, str] = field(default_factory=dict)  # the content of each `NAME_file`, by its name
@@ -135,15 +135,26 @@ class PluginValidationResult:
 
 
 def discover_plugins(
-    directories: list[str], enable: list[str], protected: ProtectedFiles | None = None
+    directories: list[str],
+    enable: list[str],
+    protected: ProtectedFiles | None = None,
+    sources: Mapping[str, str] | None = None,
 ) -> PluginCatalogue:
-    """Discover the built-in plugins, those in `directories`, and the entry points in `enable`."""
+    """
+    Discover the built-in plugins, those in `directories`, and the entry points in `enable`.
+
+    `sources` replaces the content of `directories`; see `WrittenConfig.plugins`.
+    """
     known = PluginCatalogue()
     for directory in _BUILTIN_DIRS:
         if directory.is_dir():
             _scan_directory(directory, known, None, builtin=True)
             break
-    for index, name in enumerate(directories):
+    for file, source in (sources or {}).items():
+        known.paths_read.append(file)
+        if source:
+            _add_file(known, partial(_parse_plugin_file, file, source.encode()))
+    for index, name in enumerate(directories if sources is None else ()):
         at: KeyPath = ("plugins", "dirs", index)
         try:
             _check_directory_ownership(name)
@@ -171,20 +182,23 @@ def involves_plugins(config: Config) -> bool:
 
 
 def validate_plugins(
-    config: Config, directory: str, substituted: Collection[KeyPath] | None = None
+    config: Config,
+    directory: str,
+    substituted: Collection[KeyPath] | None = None,
+    sources: Mapping[str, str] | None = None,
 ) -> PluginValidationResult:
     """
     Validate every plugin entry of an otherwise valid config.
 
     Relative file names are resolved against `directory`. For a rollout, `substituted` holds the key
-    paths of the values that contained variables.
+    paths of the values that contained variables. `sources` is passed to `discover_plugins`.
     """
     if not involves_plugins(config):
         return PluginValidationResult(config)
     uses = list(iter_plugin_entries(config.plugins, config.listener, config.route))
     others = _custom_balancers_and_health_checks(config)
     protected = protect(config.instance.protected)
-    known = discover_plugins(config.plugins.dirs, config.plugins.enable, protected)
+    known = discover_plugins(config.plugins.dirs, config.plugins.enable, protected, sources)
     rollout = None if substituted is None or protected is None else RolloutLimits(protected, substituted)
     previous = set_plugin_file_rules(PluginFileRules(tuple(config.instance.protected)))
     try:
@@ -207,8 +221,9 @@ def validate_plugins(
         served = result.public_files if rollout else []
         internal = {"code": result.code, "public_only": served, "secret_files": list(result.secret_files)}
         result.config = _embed_plugin_code_and_settings(config, result.entries, internal)
-    # Only used plugins count, so that an upgrade of an unused one leaves the config digest alone.
-    result.sources = [entry["source"].encode() for entry in result.code.values() if "source" in entry]
+    # Built-in plugins are left out, so that the same files have the same digest in every version.
+    used = (each for each in result.code.values() if each["file"] in known.paths_read)
+    result.sources = {each["file"]: each["source"] for each in used}
     return result
 
 
@@ -385,22 +400,26 @@ def _scan_directory(
         file = str(directory / name)
         if not builtin:
             known.paths_read.append(file)
-        try:
-            found = read_plugin_file(file, builtin=builtin, protected=protected)
-        except PluginError as error:
-            known.problems.append(plugin_error_to_diagnostic(error))
-            continue
-        if not found.names:
-            known.warnings.append(f"{file} does not define a plugin")
-        for each in found.names:
-            if each in known.files:
-                first = known.files[each]
-                kind, called = each
-                message = f"{kind.replace('_', ' ')} {called} is defined twice"
-                duplicate = PluginError(message, f"first defined in {first.file}", file, found.line)
-                known.problems.append(plugin_error_to_diagnostic(duplicate))
-            else:
-                known.files[each] = found
+        _add_file(known, partial(read_plugin_file, file, builtin=builtin, protected=protected))
+
+
+def _add_file(known: PluginCatalogue, read: Callable[[], PluginFile]) -> None:
+    try:
+        found = read()
+    except PluginError as error:
+        known.problems.append(plugin_error_to_diagnostic(error))
+        return
+    if not found.names:
+        known.warnings.append(f"{found.file} does not define a plugin")
+    for each in found.names:
+        if each in known.files:
+            first = known.files[each]
+            kind, called = each
+            message = f"{kind.replace('_', ' ')} {called} is defined twice"
+            duplicate = PluginError(message, f"first defined in {first.file}", found.file, found.line)
+            known.problems.append(plugin_error_to_diagnostic(duplicate))
+        else:
+            known.files[each] = found
 
 
 def read_plugin_file(

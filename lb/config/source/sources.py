@@ -45,6 +45,7 @@ from lb.config.source.toml_positions import (
     line_starts,
     scan_positions,
 )
+from lb.config.source.written import WrittenConfig
 from lb.config.values.secrets import redact_text
 from lb.config.values.section import Section
 from lb.config.values.value_types import quote_value, redact_password
@@ -166,8 +167,14 @@ class ConfigFiles:
         environ: Mapping[str, str],
         draft: CandidateFile | None = None,
         parsed: ParsedFiles | None = None,
+        written: WrittenConfig | None = None,
     ) -> None:
-        """`parsed` spares parsing the files that an earlier object has read, and is updated."""
+        """
+        Args:
+            parsed: Spares parsing the files that an earlier object has read, and is updated.
+            written: The texts to use instead of the files on disk.
+        """
+        self.written = written
         self.tree: dict[str, Any] = {}
         self.names: list[str] = []  # Absolute, in the order of reading.
         self.patterns: list[str] = []  # Absolute glob patterns of `include`.
@@ -177,6 +184,9 @@ class ConfigFiles:
         self.rollout_digest = ""  # the rollout's `rollout.shared_sections_digest`
         self.rollout_variables: dict[Path, list[str]] = {}  # expanded values in a rollout
         self.plugin_sections: Mapping[str, type[Section]] = {}  # See `SourceFile`.
+        self._texts: dict[str, str] = {}
+        self._matches: dict[str, list[str]] = {}
+        self._rollout: StoredRollout | None = None
         self._origins = Origins()
         self._environ = environ
         self._candidate = draft
@@ -194,6 +204,10 @@ class ConfigFiles:
         """A digest over the contents of all files, in the order of reading."""
         return self._digest.hexdigest()
 
+    def as_written(self, plugins: dict[str, str]) -> WrittenConfig:
+        """Return the texts that have been read, together with the sources of the operator's `plugins`."""
+        return WrittenConfig(self._texts, self._matches, self._rollout, plugins)
+
     def read(self, name: str) -> None:
         """Read a file and what it includes into `tree`."""
         self._add_file(name, (), partial(_main_file_problem, name))
@@ -208,6 +222,7 @@ class ConfigFiles:
         """Replace everything except the instance-local sections with a rollout's content."""
         self.tree = {key: value for key, value in self.tree.items() if key in LOCAL_SECTIONS}
         self._owners = {path: each for path, each in self._owners.items() if path[0] in LOCAL_SECTIONS}
+        self._rollout = rollout
         self.add_to_digest(rollout.text.encode())
         source = SourceFile(rollout.name, rollout.text, is_rollout=True)
         self._sources.append(source)
@@ -338,11 +353,16 @@ class ConfigFiles:
             return None
         return pickled
 
-    def _read_source(self, name: str, on_error: ProblemFactory) -> SourceFile | None:
+    def _read_bytes(self, name: str) -> bytes:
+        if self.written and (text := self.written.files.get(os.path.abspath(name))) is not None:
+            return text.encode()
         draft = self._candidate
         is_candidate = draft is not None and os.path.realpath(name) == os.path.realpath(draft.install_path)
+        return read_regular_file(draft.file if draft and is_candidate else name, self._bytes_left)
+
+    def _read_source(self, name: str, on_error: ProblemFactory) -> SourceFile | None:
         try:
-            content = read_regular_file(draft.file if draft and is_candidate else name, self._bytes_left)
+            content = self._read_bytes(name)
         except OSError as error:
             self.problems.append(on_error(describe_read_error(error)))
             return None
@@ -362,6 +382,7 @@ class ConfigFiles:
             message = f"invalid UTF-8: byte 0x{content[error.start]:02x}"
             self.problems.append(Problem(name, line, column, message, hint="save it as UTF-8"))
             return None
+        self._texts[self.names[-1]] = text
         text = text.removeprefix("\ufeff")  # Some editors write a byte order mark.
         return SourceFile(name, text.replace("\r\n", "\n"))
 
@@ -419,19 +440,24 @@ class ConfigFiles:
         names = [pattern]
         if glob.has_magic(pattern):
             self.patterns.append(os.path.abspath(os.path.join(directory, pattern)))
-            names = glob.glob(pattern, root_dir=directory or ".")
-            names = sorted({*names, *self._candidate_paths_matching_glob(directory, pattern)})
-            parent = os.path.join(directory, os.path.dirname(pattern))
-            if _is_unlistable(parent or "."):  # `glob` would silently leave out its files.
-                reason = describe_read_error(PermissionError())
-                self.problems.append(_include_problem(source, path, parent, reason))
-            elif not (names or glob.has_magic(parent) or os.path.isdir(parent or ".")):
-                self.warnings.append(
-                    f'include "{pattern}" matches no files: directory {parent} does not exist'
-                )
+            key = os.path.join(os.path.abspath(directory), pattern)
+            known = self.written.matches.get(key) if self.written else None
+            names = self._matches[key] = self._match_glob(source, path, pattern) if known is None else known
         for name in names:
             file = os.path.join(directory, name)
             self._add_file(file, ancestors, partial(_include_problem, source, path, file))
+
+    def _match_glob(self, source: SourceFile, path: Path, pattern: str) -> list[str]:
+        directory = os.path.dirname(source.name)
+        names = glob.glob(pattern, root_dir=directory or ".")
+        names = sorted({*names, *self._candidate_paths_matching_glob(directory, pattern)})
+        parent = os.path.join(directory, os.path.dirname(pattern))
+        if _is_unlistable(parent or "."):  # `glob` would silently leave out its files.
+            reason = describe_read_error(PermissionError())
+            self.problems.append(_include_problem(source, path, parent, reason))
+        elif not (names or glob.has_magic(parent) or os.path.isdir(parent or ".")):
+            self.warnings.append(f'include "{pattern}" matches no files: directory {parent} does not exist')
+        return names
 
     def _candidate_paths_matching_glob(self, directory: str, pattern: str) -> Iterator[str]:
         """Yield the draft's target path if `pattern` would match it, as glob would spell it."""

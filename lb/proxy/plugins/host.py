@@ -286,6 +286,16 @@ class PluginHost:
         """The names of all loaded plugins, including those that only in-flight requests use."""
         return {loaded.name for loaded in self._contexts}
 
+    def describe_failed_start(self) -> str:
+        """Describe one configured plugin or balancer that could not be started, or return ""."""
+        for use, broken in self._broken.items():
+            return f"plugin {use.plugin} ({use.config_path}) cannot be started: {broken.reason}"
+        for name in self._code:
+            kind, _, own = name.partition(":")
+            if kind == "balancer" and own and own not in self.balancers:
+                return f"balancer {own} cannot be loaded"
+        return ""
+
     def access_rules_with(self, name: str) -> tuple[AccessRule, ...]:
         """Return the access rules of all chains that may have the plugin `name`."""
         if name not in self._access_rules:

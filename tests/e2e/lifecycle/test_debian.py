@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from harness.daemons import other_version
 from harness.daemons.systemd_machine import build_debian_package, cgroups, machine
 
 CONFIG = """\
@@ -120,3 +122,48 @@ def test_the_sandbox_of_the_service_allows_http3(tmp_path: Path, monkeypatch: py
         before = debian.run(PID)
         debian.run(f"dpkg -i /lb.deb; until test $({PID}) != {before.strip()}; do sleep 0.1; done")
         assert debian.run(ask) == "hello"
+
+
+def repackage_as_other_version(package: Path, directory: Path) -> Path:
+    """Build a package with the changes of `make_other_version` and a higher version number."""
+    root, other = directory / "other", directory / "other.deb"
+    subprocess.run(["dpkg-deb", "--raw-extract", package, root], check=True)
+    [code] = root.glob("usr/lib/accord-lb/lib/*/site-packages/lb")
+    for path in other_version.make_other_version(code):
+        for bytecode in path.parent.glob(f"__pycache__/{path.stem}.*"):
+            bytecode.unlink()  # Python does not compare the package's bytecode with its source.
+    control = root / "DEBIAN/control"
+    control.write_text(re.sub(r"(?m)^Version: .*", "Version: 1.99.0", control.read_text()))
+    subprocess.run(["dpkg-deb", "-Znone", "--build", root, other], check=True, capture_output=True)
+    return other
+
+
+@pytest.mark.timeout(900)
+def test_upgrade_and_downgrade_replace_plugins_and_access_rules(tmp_path: Path) -> None:
+    (tmp_path / "machine").mkdir()
+    package = build_debian_package(tmp_path)
+    other = repackage_as_other_version(package, tmp_path)
+    config, setting = other_version.CONFIG.replace("{port}", "80"), other_version.NEW_SETTING
+    ask = "curl --silent --output /dev/null --write-out '%{http_code} ' http://127.0.0.1"
+    statuses = f"{ask}/; {ask}/filtered; {ask}/denied"
+    with machine(tmp_path / "machine") as debian:
+
+        def switch(command: str) -> list[str]:
+            old = debian.run(PID).strip()
+            debian.run(f"{command} && while test -e /proc/{old}; do sleep 0.1; done")
+            return debian.run(statuses).split()
+
+        debian.run(f"cp {package} /this.deb; cp {other} /other.deb; dpkg -i /this.deb")
+        debian.put("/etc/lb/lb.toml", config)
+        debian.run("systemctl enable --now lb")
+        assert debian.run(statuses).split() == ["200", "403", "403"]
+        assert switch("dpkg -i /other.deb") == ["200", "200", "200"]
+        assert switch("dpkg -i /this.deb") == ["200", "403", "403"]
+
+        switch("dpkg -i /other.deb")
+        debian.put("/etc/lb/lb.toml", config.replace("allow =", f"{setting} = true, allow ="))
+        debian.run("lb reload")
+        assert "the new version rejects the config" in debian.run("! dpkg -i /this.deb 2>&1")
+        assert debian.run(statuses).split() == ["200", "200", "200"]
+        debian.put("/etc/lb/lb.toml", config)
+        assert switch("dpkg --configure accord-lb") == ["200", "403", "403"]

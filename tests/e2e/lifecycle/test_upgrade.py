@@ -25,8 +25,6 @@ from harness.daemons.daemon import (
     Daemon,
     HttpResponse,
     ask,
-    child_pids,
-    command_line,
     copy_of_package,
     free_ports,
     is_alive,
@@ -168,15 +166,13 @@ def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Pat
         config += f'[upstream.app]\nbackends = ["{origin.address}"]\n'
         one = daemon(config, workers=1, environ=of(package)).start()
         old_worker = one.workers()[0]
-        change(package, "supervisor/upgrade_new.py", new="Takeover.report_if_serving = lambda self: None\n")
+        change(package, "supervisor/upgrade_new.py", new="Takeover.on_controller_ready = lambda self: None\n")
         assert pages() == {1}
         one.send(signal.SIGUSR2)
 
-        until(lambda: "taking over" in one.log(), "the new supervisor")
+        until(lambda: status(one)["pid"] != one.supervisor, "the new version to serve")
         os.kill(old_worker, signal.SIGSTOP)  # Only the new worker accepts the next connections.
         try:
-            # No controller waits for the new worker, so it could miss a confirmed purge.
-            assert one.ask("/other").text != one.ask("/other").text
             assert one.ask("/page", "POST").status == 200
         finally:
             os.kill(old_worker, signal.SIGCONT)
@@ -284,15 +280,10 @@ def test_changes_during_an_upgrade_reach_the_new_workers(
     one.send(signal.SIGUSR2)
     until(lambda: "taking over" in one.log(), "the upgrade is in progress")
 
-    def serving() -> bool:
-        [new] = [pid for pid in supervisors(one) if pid != one.supervisor]
-        return len(listening_for(new, one.port)) > 0
-
     with under_load(one.port, fresh=True) as load:
-        until(serving, "new workers accept, and only the old controller works")
         drained = f"/v1/upstreams/app/backends/{backends[1].address}"
         assert one.admin(drained, "PATCH", body={"state": "draining"}).status == 200
-        until(lambda: {one.ask().text for _ in range(20)} == {"a"}, "both programs know")
+        until(lambda: {one.ask().text for _ in range(20)} == {"a"}, "the old workers know")
         [port] = free_ports(1)
         one.write(f'{config_of(backends)}[listener.other]\naddress = "127.0.0.1:{port}"\n')
         assert lb(one, "reload").status == 0
@@ -303,20 +294,6 @@ def test_changes_during_an_upgrade_reach_the_new_workers(
         assert {ask(port).text for _ in range(20)} == {"a"}
         load.wait_for_more(50)
     assert load.failures == []
-
-
-def listening_for(supervisor: int, port: int) -> list[int]:
-    """Return workers of a supervisor that listen on a port."""
-    found = []
-    there = f":{port:04X} 00000000:0000 0A"
-    table = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
-    inodes = {each[9] for each in table if there in " ".join(each[1:4])}
-    for pid in child_pids(supervisor):
-        if "lb.proxy.worker" in command_line(pid):
-            links = [os.readlink(each) for each in Path(f"/proc/{pid}/fd").iterdir()]
-            if any(f"socket:[{inode}]" in links for inode in inodes):
-                found.append(pid)
-    return found
 
 
 def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
@@ -427,7 +404,7 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
     one.workers_count = served_by
     with changed(one, module, old=old, new=new) as before, under_load(one.port, fresh=True) as load:
         result = lb(one, "upgrade")
-        assert result.status == 5
+        assert result.status == (1 if module == "proxy/worker.py" else 5)  # It fails after the handover.
         assert "exited with status 3" in result.err
         until(lambda: supervisors(one) == [one.supervisor], "nothing is left of it")
         load.wait_for_more(50)
@@ -439,6 +416,7 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
 def test_a_controller_that_is_never_ready(daemon: Make, plain: str, tmp_path: Path) -> None:
     """The old controller resumes even if a change of Python version has removed its files."""
     old, new = copy_of_package(tmp_path / "old"), tmp_path / "new"
+    change(old, "supervisor/upgrade_old.py", new="READY_TIMEOUT_S = 10.0\n")
     one = daemon(plain, environ={"PYTHONPATH": f"{new}:{old}"}).start()
     workers, controller, page = one.workers(), one.controller(), one.admin("/").body
     old.rename(new)
@@ -451,11 +429,11 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, tmp_path: Pa
     with under_load(one.port, fresh=True) as load:
         result = lb(one, "upgrade")
         assert result.status == 1
-        assert "the new controller was not ready within 10 s" in result.err
+        assert "the new version was not ready within 10 s" in result.err
         load.wait_for_more(50)
     assert load.failures == []
     assert one.workers() == workers
-    assert "the new controller was not ready" in json.dumps(status(one)["upgrade"])
+    assert "the new version was not ready" in json.dumps(status(one)["upgrade"])
     assert (one.controller(), one.admin("/").body) == (controller, page)
     assert lb(one, "backend", "add", "app", "127.0.0.1:9").status == 0
 

@@ -1,0 +1,108 @@
+"""What the new version of an upgrade takes from the running config, and what it reads from disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import orjson
+import pytest
+
+from lb.config.load import LoadedConfig, load
+from lb.config.source.rollout import StoredRollout
+from lb.control.active_config import PART, ActiveConfig
+from lb.control.inherited_config import InheritedConfig
+from lb.control.parser_client import ParserClient
+from lb.errors import OperatorError
+from lb.ipc.config_snapshot import ConfigSnapshot
+
+Inherit = Callable[[object], ActiveConfig]
+
+LISTENER = '[listener.web]\naddress = "127.0.0.1:8080"\n'
+ROUTE = '[route.{0}]\npath = "/{0}"\nrespond.status = 200\n'
+PLUGIN = 'from lb.plugin import Plugin\nclass Own(Plugin):\n    name = "own"\n'
+
+
+@pytest.fixture
+def main(tmp_path: Path) -> Path:
+    path = tmp_path / "lb.toml"
+    path.write_text(LISTENER + ROUTE.format("a"))
+    return path
+
+
+@pytest.fixture
+def inherit(main: Path) -> Iterator[Inherit]:
+    """Return a function that loads the result of `saved` as a new version does."""
+    with asyncio.Runner() as runner, closing(ParserClient(str(main))) as parser:
+        inherited = InheritedConfig(parser)
+        yield lambda data: runner.run(inherited.load(snapshot(data)))
+
+
+def saved(loaded: LoadedConfig) -> Any:
+    return orjson.loads(ActiveConfig(loaded, 7, loaded.files[0], 1.0).part)
+
+
+def snapshot(data: object) -> ConfigSnapshot:
+    return ConfigSnapshot(number=1, revision=1, parts={PART: orjson.dumps(data)})
+
+
+def test_files_includes_and_plugins_are_not_read_again(main: Path, inherit: Inherit) -> None:
+    extra = main.with_name("extra")
+    extra.mkdir(0o700)
+    padding = "#" * 200_000  # The request is larger than a pipe's buffer.
+    main.write_text(f'include = "extra/*.toml"\nplugins.dirs = "extra"\n{LISTENER}{padding}')
+    (extra / "a.toml").write_text(ROUTE.format("a") + 'plugins = [{ use = "own" }]')
+    (extra / "own.py").touch(0o600)
+    (extra / "own.py").write_text(PLUGIN)
+    running = load(str(main), {})
+    main.write_text("invalid")
+    (extra / "own.py").write_text("invalid")
+    (extra / "a.toml").unlink()
+    (extra / "b.toml").write_text(ROUTE.format("b"))
+
+    active = inherit(saved(running))
+
+    assert (active.generation, active.loaded.digest, active.loaded.files) == (
+        7,
+        running.digest,
+        running.files,
+    )
+    assert list(active.loaded.config.route) == ["a"]
+    assert active.loaded.config.plugins.code["own"]["source"] == PLUGIN
+    assert active.loaded.written == running.written
+
+
+def test_rollout_stays_active_or_detached(main: Path, inherit: Inherit) -> None:
+    rollout = StoredRollout(3, "new.toml", LISTENER + ROUTE.format("b"))
+    attached = load(str(main), {}, rolled_out=lambda _: rollout)
+
+    for running in (attached, replace(attached, rollout=None)):
+        loaded = inherit(saved(running)).loaded
+        assert (list(loaded.config.route), loaded.rollout) == (["b"], running.rollout)
+
+
+def test_only_settings_that_need_a_restart_are_kept(main: Path, inherit: Inherit) -> None:
+    data = saved(load(str(main), {}))
+    data["loaded"]["config"]["instance"] |= {"name": "running", "drain_timeout": "7s", "added_later": 1}
+    data["loaded"]["config"]["route"] = "another format"
+
+    instance = inherit(data).loaded.config.instance
+
+    assert instance.name == "running"
+    assert instance.drain_timeout != 7
+
+
+def test_files_replace_a_rejected_config_unless_undone(main: Path, inherit: Inherit) -> None:
+    data = saved(load(str(main), {}))
+    data["loaded"]["written"]["files"][str(main)] += "added_later = 1"
+    main.write_text(LISTENER + ROUTE.format("b"))
+
+    active = inherit(data)
+
+    assert (active.generation, list(active.loaded.config.route)) == (8, ["b"])
+    with pytest.raises(OperatorError, match='unknown key "added_later"'):
+        inherit(data | {"rolled_back_digest": active.loaded.digest})
