@@ -102,7 +102,6 @@ ALARMS: Final = {
         command="lb backend list {upstream}",
         has_status_line=True,
         topic="backend",
-        delay_s=0.0,  # The evidence has already taken time.
     ),
     "backend-forced": AlarmKind(
         INFO,

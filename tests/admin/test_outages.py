@@ -23,7 +23,12 @@ from admin.simulated_site import (
     steady,
 )
 from lb.admin.alarms.active import Finding
-from lb.admin.alarms.upstream_watch import Symptoms, UpstreamWatch, upstream_findings
+from lb.admin.alarms.upstream_watch import (
+    Symptoms,
+    UpstreamWatch,
+    delay_for_pending_checks,
+    upstream_findings,
+)
 from lb.admin.stats.backend_status import BackendStatus
 
 PAGES = ("/", "/cart", "/about")
@@ -188,7 +193,7 @@ def unhealthy(reason: str) -> BackendStatus:
         ([unhealthy("PRIVATE")], Symptoms(), "down: its only backend fails its health check"),
         (
             [unhealthy("status 404, expected 200")] * 2,
-            Symptoms(is_working=True),
+            Symptoms(worked_at=1),
             "at risk: both backends return 4xx to their health check, although requests still succeed",
         ),
         ([USABLE, *[unhealthy("")] * 3], Symptoms(), "at risk: it can use only 1 of its 4 backends"),
@@ -209,6 +214,34 @@ def test_effect_precedes_the_cause(backends: list[BackendStatus], symptoms: Symp
     [finding] = upstream_findings("shop", backends, symptoms, is_panic=True)
 
     assert finding.text == f"shop is {expected}"
+
+
+@pytest.mark.parametrize(("recovered_at", "alarms"), [(1040, 1), (1060, 0)])
+def test_recovered_health_check_ends_an_outage_without_requests(recovered_at: int, alarms: int) -> None:
+    backend = USABLE._replace(since=recovered_at, down_s=40)
+    symptoms = Symptoms(is_down=True, cause="refused", failed_at=50)
+
+    assert len([*upstream_findings("shop", [backend], symptoms, is_panic=False, wall_offset=1000)]) == alarms
+
+
+def test_message_waits_only_if_the_remaining_backends_are_failing_their_checks() -> None:
+    down = unhealthy("")
+    falling = down._replace(usable=True, health="healthy")
+    cases = ([down, falling], [down, falling, USABLE], [down, down])
+
+    assert [delay_for_pending_checks(each) for each in cases] == [60, 0, 0]
+
+
+@pytest.mark.parametrize(("failures", "later_delay_s"), [(1, 0), (3, inf)])
+def test_suspected_outage_postpones_the_alarms_of_backends(failures: int, later_delay_s: float) -> None:
+    watch = UpstreamWatch()
+    alarms = [Finding("backend-failing", "shop/a", "")]
+    simulate([Request(30 * each, "visitor", "/", REFUSED) for each in range(failures)], watch=watch)
+    assert watch.postpone_backend_alarms(alarms, 62)[0].delay_s == inf
+
+    simulate([Request(90, "visitor", "/")], watch=watch)
+
+    assert watch.postpone_backend_alarms(alarms, 92)[0].delay_s == later_delay_s
 
 
 def test_backend_is_notified_only_if_it_outlasts_the_outage() -> None:

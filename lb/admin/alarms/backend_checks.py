@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from time import monotonic
 
 from lb.admin.alarms.active import Finding
 from lb.admin.alarms.backend_watch import Diagnosis
-from lb.admin.alarms.upstream_watch import Symptoms, describe_unusable, upstream_findings
+from lb.admin.alarms.upstream_watch import (
+    Symptoms,
+    delay_for_pending_checks,
+    describe_unusable,
+    upstream_findings,
+)
 from lb.admin.controller_api import ControllerApi, PrimaryState
 from lb.admin.stats.backend_comparison import BackendKey
 from lb.admin.stats.backend_status import BackendStatus, StatusReader, unanswered_former_primary
@@ -17,6 +23,7 @@ from lb.health.ejections import CAUSES
 from lb.health.overrides import DOWN
 from lb.model import FOLLOW, STOP, Health, State
 from lb.registry.deploys import DeployStage
+from lb.support.wall_clock import wall_time
 from lb.telemetry.alarm_kinds import PLANNED_WORK_S
 
 
@@ -29,6 +36,7 @@ def backend_findings(
     """Yield the problems of the configured upstreams. This reads the status of every backend."""
     problems = stats.problem_backends()
     panics = stats.figures.totals.sum_by("lb_upstream_panic", "upstream")
+    wall_offset = wall_time() - monotonic()
     for name, upstream in instance.config.upstream.items():
         reader = StatusReader(instance, name)
         backends = upstream_entry(instance, name).backends
@@ -37,23 +45,27 @@ def backend_findings(
         starting: set[str] = set()
         if deploy and deploy.stage is DeployStage.WAITING:
             starting = {each.key for each in deploy.settings.select(backends.values())}
-        statuses = []
+        statuses = {key: reader.status(each, problems.get((name, key), "")) for key, each in backends.items()}
+        checks_s = delay_for_pending_checks(statuses.values())
         for key, backend in backends.items():
             subject = f"{name}/{key}"
-            status = reader.status(backend, problems.get((name, key), ""))
-            if not status.replaced:
-                statuses.append(status)
+            status = statuses[key]
             if key in forced:
                 yield Finding("backend-forced", subject, f"backend {subject} is forced {forced[key]}")
                 if forced[key] == DOWN or (name, key) not in problems:
                     continue
             if status.reason and backend.state is State.ACTIVE and backend.weight:
                 alarm, detail = _classify(status, faults.get((name, key)))
-                delay_s = PLANNED_WORK_S if key in starting else 0.0
+                delay_s = PLANNED_WORK_S if key in starting else checks_s
                 yield Finding(alarm, subject, f"backend {subject}: {status.reason}", detail, delay_s)
         if _is_watched(instance, name, upstream):
+            current = [each for each in statuses.values() if not each.replaced]
             yield from upstream_findings(
-                name, statuses, symptoms.get(name, Symptoms()), is_panic=(name,) in panics
+                name,
+                current,
+                symptoms.get(name, Symptoms()),
+                is_panic=(name,) in panics,
+                wall_offset=wall_offset,
             )
         if expired := sum(each.suspect for each in backends.values()):
             text = f"upstream {name} still uses backends whose lease has expired: {expired}"

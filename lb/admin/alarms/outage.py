@@ -59,6 +59,7 @@ class OutageDetector:
         cause: The most common of the latest failures, if there were any.
         responded_at: When a backend last returned any status.
         worked_at: When a request for a page last succeeded.
+        failed_at: When a failure last counted as evidence.
     """
 
     def __init__(self, history: PageHistory) -> None:
@@ -66,22 +67,29 @@ class OutageDetector:
         self.cause: RequestResult | None = None
         self.responded_at = -inf
         self.worked_at = -inf
+        self.failed_at = -inf
         self._history = history
         self._evidence: dict[tuple[int, ...], _Evidence] = {}
         self._working_pages: OrderedDict[int, float] = OrderedDict()  # With the time of the last success.
         self._working_assets: OrderedDict[int, float] = OrderedDict()
-        self._failed_at = -inf
         self._ends_at = inf
 
     def resume_outage(self, now: float) -> None:
         """Continue an outage that a previous controller has announced, although its history is lost."""
         if self.down_since is None and self.worked_at == -inf:
             self.down_since = now
+            self.failed_at = now
             self._ends_at = now + SUSPICION_S
 
     def is_suspected(self, now: float) -> bool:
         """Return whether the latest requests look like the start of an outage."""
-        return bool(self._evidence) and self._failed_at > max(self.worked_at, now - SUSPICION_S)
+        return bool(self._evidence) and self.failed_at > max(self.worked_at, now - SUSPICION_S)
+
+    @property
+    def failing_s(self) -> float:
+        """The time from the first to the last failure since a page has worked."""
+        starts = [each.first_at for each in self._evidence.values() if each.first_at > self.worked_at]
+        return self.failed_at - min(starts) if starts else 0.0
 
     def update(self, rows: Sequence[UpstreamSamples], now: float) -> None:
         """Add the workers' samples of the period that ends `now`, to this object and to the history."""
@@ -100,7 +108,7 @@ class OutageDetector:
             latest = failures  # Without a history, any failure continues an outage.
         if latest:
             [(self.cause, _)] = Counter(each["result"] for each in latest).most_common(1)
-            self._failed_at = now
+            self.failed_at = now
             self._ends_at = now + SILENCE_S
             if self.down_since is None and self._is_conclusive(now):
                 self.down_since = min(each.first_at for each in self._evidence.values())

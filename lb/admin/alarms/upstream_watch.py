@@ -8,7 +8,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from lb.admin.alarms.active import Finding
-from lb.admin.alarms.outage import DOWN_AFTER_S, RECOVERY_S, SUSPICION_S, OutageDetector
+from lb.admin.alarms.outage import DOWN_AFTER_S, SUSPICION_S, OutageDetector
 from lb.admin.alarms.overload import OverloadDetector
 from lb.admin.alarms.page_history import PageHistory
 from lb.admin.stats.backend_status import BackendStatus
@@ -54,21 +54,22 @@ LIMIT_ADVICE: Final = (
 
 class Symptoms(NamedTuple):
     """
-    What an upstream's requests show. See `OutageDetector` and `OverloadDetector` for the flags.
+    What an upstream's requests show. See `OutageDetector` and `OverloadDetector` for the other fields.
 
     Attributes:
         cause: A key of `PREDICATES`, or "".
         silent_s: For how much of the outage no backend has responded.
-        is_working: Requests for pages have just succeeded, and none has failed since.
     """
 
     is_down: bool = False
     is_suspected: bool = False
-    is_working: bool = False
     is_backlogged: bool = False
     is_rejecting: bool = False
     cause: str = ""
     silent_s: float = 0.0
+    failing_s: float = 0.0
+    worked_at: float = -inf
+    failed_at: float = -inf
 
 
 class _Detectors:
@@ -82,15 +83,16 @@ class _Detectors:
         outage.update(rows, now)
         overload.update(rows, now)
         since = outage.down_since
-        is_suspected = outage.is_suspected(now)
         return Symptoms(
             is_down=since is not None,
-            is_suspected=is_suspected,
-            is_working=now - outage.worked_at < RECOVERY_S and not is_suspected,
+            is_suspected=outage.is_suspected(now),
             is_backlogged=overload.is_backlogged,
             is_rejecting=overload.is_rejecting,
             cause="overloaded" if overload.is_backlogged else outage.cause or "",
             silent_s=0.0 if since is None else now - max(since, outage.responded_at),
+            failing_s=outage.failing_s,
+            worked_at=outage.worked_at,
+            failed_at=outage.failed_at,
         )
 
 
@@ -138,20 +140,37 @@ class UpstreamWatch:
             is_postponed = False
             if ALARMS[each.name].topic == "backend":
                 upstream = each.subject.partition("/")[0]
-                at = now if upstream in down else before.get(each.subject, -inf)
+                symptoms = self.symptoms.get(upstream, Symptoms())
+                # A member with few requests may only suspect an outage that another has announced.
+                is_lasting = symptoms.is_suspected and symptoms.failing_s >= DOWN_AFTER_S
+                at = now if upstream in down or is_lasting else before.get(each.subject, -inf)
                 self._in_outage_at[each.subject] = at
                 grace_s = SUSPICION_S if each.name == "backend-down" else PLANNED_WORK_S
-                is_postponed = now - at < grace_s or self.symptoms.get(upstream, Symptoms()).is_suspected
+                is_postponed = now - at < grace_s or symptoms.is_suspected
             result.append(each._replace(delay_s=inf) if is_postponed else each)
         return result
 
 
 def upstream_findings(
-    name: str, backends: Sequence[BackendStatus], symptoms: Symptoms, *, is_panic: bool
+    name: str,
+    backends: Sequence[BackendStatus],
+    symptoms: Symptoms,
+    *,
+    is_panic: bool,
+    wall_offset: float = 0.0,
 ) -> Iterator[Finding]:
-    """Yield the problems of an upstream as a whole. Requests and health checks raise the same alarm."""
-    if detail := _describe_outage(backends, symptoms, is_panic=is_panic):
-        yield Finding(DOWN, name, f"{name} {detail}", detail)
+    """
+    Yield the problems of an upstream as a whole. Requests and health checks raise the same alarm.
+
+    `wall_offset` turns the monotonic times of `symptoms` into the Unix times of `backends`.
+    """
+    # A site may get no requests after its repair, so a health check's recovery also ends an outage.
+    recovered_at = max((each.since or 0.0 for each in backends if each.usable and each.down_s), default=-inf)
+    if recovered_at > symptoms.failed_at + wall_offset:
+        symptoms = symptoms._replace(is_down=False)
+    if detail := _describe_outage(backends, symptoms, wall_offset, is_panic=is_panic):
+        delay_s = 0.0 if symptoms.is_down else delay_for_pending_checks(backends)
+        yield Finding(DOWN, name, f"{name} {detail}", detail, delay_s)
     if symptoms.is_backlogged:
         effect = "most requests take several times as long as usual, or time out"
         text = f"{effect}; unless a dependency such as the database is slow, add backends, and {LIMIT_ADVICE}"
@@ -162,27 +181,41 @@ def upstream_findings(
         yield Finding(OVERLOADED, name, f"the backends of {name} are overloaded: {text}", effect)
 
 
+def delay_for_pending_checks(backends: Iterable[BackendStatus]) -> float:
+    """
+    Return the seconds for which a message may wait, because all usable backends have failed their last check.
+
+    The checks are staggered, so in an outage, the backends become unhealthy one after another.
+    """
+    checks = [each.last_check for each in backends if each.usable]
+    return SUSPICION_S if checks and all(each and not each["ok"] for each in checks) else 0.0
+
+
 def describe_unusable(backend: BackendStatus) -> str:
     """Return a fixed phrase for the reason that an active backend is unusable."""
     cause = _check_cause(backend)
     return f"it {PREDICATES[cause][0]}" if cause else "it has no usable address"
 
 
-def _describe_outage(backends: Sequence[BackendStatus], symptoms: Symptoms, *, is_panic: bool) -> str:
+def _describe_outage(
+    backends: Sequence[BackendStatus], symptoms: Symptoms, wall_offset: float, *, is_panic: bool
+) -> str:
     """Return what follows the upstream's name in the message, or "" if there is no outage."""
     if not backends:
         return "is down: it has no backends"
     usable = sum(each.usable for each in backends)
-    if symptoms.is_down and usable:
+    causes = [cause for each in backends if (cause := _check_cause(each))]
+    overload_fails_checks = symptoms.is_backlogged and not usable and "timeout" in causes
+    if (symptoms.is_down and usable) or overload_fails_checks:
         in_service = sum(each.usable or each.ejected or bool(_check_cause(each)) for each in backends)
         return f"is down: {_describe_failures(in_service, symptoms)}"
     if usable:
         return f"is at risk: it can use only {usable} of its {len(backends)} backends" if is_panic else ""
-    causes = [cause for each in backends if (cause := _check_cause(each))]
     if not causes:
         return f"is down: {_all_backends(len(backends), 'unusable')}"
     cause = causes[0] if len(set(causes)) == 1 else "check"
-    if is_panic and symptoms.is_working and not symptoms.is_down and cause.startswith("check"):
+    has_worked_since = all(symptoms.worked_at + wall_offset > (each.since or 0.0) for each in backends)
+    if is_panic and has_worked_since and not symptoms.is_down and not symptoms.is_suspected:
         return f"is at risk: {_all_backends(len(causes), cause)}, although requests still succeed"
     return f"is down: {_all_backends(len(causes), cause)}"
 

@@ -137,7 +137,9 @@ async def break_and_repair(sites: Sequence[Site], cluster: Cluster, receiver: Re
     for site in sites:
         site.fail()
     delays = await wait_for_each(sites, lambda each: events(receiver, each))
-    status = await asyncio.to_thread(run, "status", LB_ADMIN=f"127.0.0.1:{cluster['b'].admin_port}")
+    [hung] = [each for each in sites if each.name == "hangs-plain"]
+    reporter = cluster[events(receiver, hung)[0]["instances"][0]]
+    status = await asyncio.to_thread(run, "status", LB_ADMIN=f"127.0.0.1:{reporter.admin_port}")
     assert "hangs-plain is down: no backend has responded for" in status.stdout
     assert "removed a route" not in status.stdout
     assert receiver.alarms("ended") == []
