@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from importlib import import_module
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from lb.http.regex_syntax import TURKISH_I, required_text, translate
 from lb.http.regex_work import OverlapWork
-from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, active_budget, charge
+from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge, remembered
 
 REGEX_SIZE_MAX = 10_000  # RE2 instructions: about an expression's length with `{n}` written out.
 REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
@@ -125,15 +125,8 @@ class RegexSet:
             lower = text.lower()
             if not any(each in lower for each in self._required):
                 return []
-        budget = active_budget()
-        if budget is None:
-            return self._search(text)
         # Each reading of a request's headers looks up the same paths again.
-        hits = cast("list[int] | None", budget.recall(self, text))
-        if hits is None:
-            hits = self._search(text)
-            budget.remember(self, text, hits)
-        return list(hits)
+        return list(remembered(self._search, text))
 
     def _search(self, text: str) -> list[int]:
         data = _encode(text)

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import is_below, paths_overlap
-from lb.http.access.directory_urls import root_paths
+from lb.http.access.directory_urls import known_roots
 from lb.http.access.exposes import is_exposed, refuses, refuses_or_checks, upstream_names
 from lb.http.access.rewrite_analysis import shape_start, target_shapes
 from lb.http.access.rewrite_guards import target_roots
@@ -47,11 +47,9 @@ class _Mount(NamedTuple):
 
     @classmethod
     def of(cls, route: Route) -> _Mount:
-        known = set(root_paths(route.files) if route.files else ())
-        if route.fastcgi is None or not route.fastcgi.root:
-            return cls(route, known, known)
-        known.add(route.fastcgi.root.rstrip("/") + "/")
-        return cls(route, known, known | {os.path.realpath(route.fastcgi.root).rstrip("/") + "/"})
+        known = set(known_roots(route, route.files))
+        has_root = route.fastcgi is not None and route.fastcgi.root
+        return cls(route, known, known | {_resolved_root(route) + "/"} if has_root else known)
 
 
 def find_shared_script_errors(
@@ -87,12 +85,17 @@ def find_shared_script_errors(
                     yield _error(route, avoided[0], script)
 
 
+def _resolved_root(route: Route) -> str:
+    """Return a FastCGI route's directory as a pool on this machine resolves it, without a trailing slash."""
+    assert route.fastcgi is not None
+    return os.path.realpath(route.fastcgi.root or (route.files.directory if route.files else "/")).rstrip("/")
+
+
 def _script_roots(route: Route) -> list[str]:
     """Return the names of a route's directory, including the one that a pool on this machine resolves."""
     roots = target_roots(route, on_disk=True)
     if route.fastcgi is not None:
-        directory = route.fastcgi.root or (route.files.directory if route.files else "/")
-        resolved = os.path.realpath(directory).rstrip("/")
+        resolved = _resolved_root(route)
         roots += [f"{name}:{resolved}" for name in upstream_names(route)]
     return list(dict.fromkeys(roots))
 
@@ -112,9 +115,7 @@ def _find_hidden_overlaps(siblings: list[Route]) -> Iterator[ConfigErrorAtKey]:
             if not _is_same_site(owner, route):
                 continue
             hidden = _overlaps(mount.real, other.real) - _overlaps(mount.known, other.known)
-            if hidden and not all(
-                _enforces(route, _ScriptRule(rule, owner, "")) for rule in _rules_of(owner, siblings)
-            ):
+            if hidden and not all(_enforces(route, rule, owner) for rule in _rules_of(owner, siblings)):
                 yield _symlink_error(route, owner)
                 break
 
@@ -166,7 +167,7 @@ def _is_same_site(other: Route, route: Route) -> bool:
 def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, script: str) -> bool:
     """Whether a route that runs `script` in its directory `root` lacks a rule for that script's pages."""
     rule = found.rule
-    if _enforces(route, found):
+    if _enforces(route, rule, found.owner):
         return False
     if covers_application(rule):
         return True
@@ -188,7 +189,7 @@ def _avoids(route: Route, found: _ScriptRule, siblings: list[Route], root: str, 
     is_repeated = any(
         _conditions(each) in ((), _conditions(rule))
         and is_below(rule.path or "/", each.path or "/")
-        and _enforces(each, found)
+        and _enforces(each, rule, found.owner)
         and not _yields_to(each, route, rule)
         for each in own
     )
@@ -213,13 +214,13 @@ def _yields_to(copy: Route, route: Route, rule: Route) -> bool:
     )
 
 
-def _enforces(route: Route, found: _ScriptRule) -> bool:
+def _enforces(route: Route, rule: Route, owner: Route) -> bool:
     """Whether a route is as strict as a rule. A further login or allow list may replace a refusal."""
     if refuses(route):
         return True
-    if missing_checks(found.rule, route):
+    if missing_checks(rule, route):
         return False
-    return not refuses(found.rule) or any(map(_excludes_strangers, missing_checks(route, found.owner)))
+    return not refuses(rule) or any(map(_excludes_strangers, missing_checks(route, owner)))
 
 
 def _excludes_strangers(check: Check) -> bool:

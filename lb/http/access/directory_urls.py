@@ -37,12 +37,12 @@ def front_controller_urls(route: Route, roots: list[str], mounts: list[Directory
     Only the script's file identifies an application, because another directory, fallback or set of variables
     may still lead to the same pages. `roots` has the paths of the directory of `route`.
     """
-    own_prefix = canonical_path(mount_prefix(route.mount_path))
+    own_prefix = canonical_prefix(route)
     fallback = "" if route.fastcgi is None else route.fastcgi.fallback
     fallbacks = [root + fallback for root in roots if fallback.endswith(".php")]
     found: dict[tuple[str, str, str, str], ScriptUrl] = {}
     for other, prefix, root in mounts:
-        if not has_same_disk(other, route) or prefix != canonical_path(mount_prefix(other.mount_path)):
+        if not has_same_disk(other, route) or prefix != canonical_prefix(other):
             continue
         # Thousands of sites may mount the directory as this route does, and they add no URL.
         mount = route if prefix == own_prefix and root in roots else other
@@ -86,6 +86,19 @@ def root_paths(files: Files) -> list[str]:
     """Return the paths of a directory, as configured and as resolved, with a trailing slash."""
     paths = (files.directory, files.resolved or files.directory)
     return list(dict.fromkeys(each.rstrip("/") + "/" for each in paths))
+
+
+def known_roots(route: Route, files: Files | None) -> list[str]:
+    """Return the `root_paths` of a route's `files`, and its `fastcgi.root`, which is not resolved."""
+    roots = [] if files is None else root_paths(files)
+    if route.fastcgi is not None and route.fastcgi.root:
+        roots.append(route.fastcgi.root.rstrip("/") + "/")
+    return list(dict.fromkeys(roots))
+
+
+def canonical_prefix(route: Route) -> str:
+    """Return the `canonical_path` of the URL prefix at which a route mounts its directory."""
+    return canonical_path(mount_prefix(route.mount_path))
 
 
 def canonical_path(path: str) -> str:

@@ -30,11 +30,12 @@ from urllib.parse import urlsplit
 from lb.http.access.directory_urls import (
     DirectoryUrl,
     canonical_path,
+    canonical_prefix,
     directory_urls,
     front_controller_urls,
+    known_roots,
     page_mounts_by_script,
     reachable_mounts,
-    root_paths,
 )
 from lb.http.access.exposes import (
     TargetRefusal,
@@ -191,15 +192,13 @@ class FileAccessChecker:
         self._router = router
         self._listener = listener
         self._route = route
-        roots = self._roots = root_paths(files)
-        if route.fastcgi is not None and route.fastcgi.root:
-            roots[:] = dict.fromkeys([*roots, route.fastcgi.root.rstrip("/") + "/"])
+        roots = self._roots = known_roots(route, files)
         self._mounts = [  # Keep the mounts that may serve the same files.
             (each, prefix, root)
             for each, prefix, root in mounts
             if files.external_symlinks or any(own.startswith(root) or root.startswith(own) for own in roots)
         ]
-        self._prefix = canonical_path(mount_prefix(route.mount_path))
+        self._prefix = canonical_prefix(route)
         self._scripts = front_controller_urls(route, roots, self._mounts)
         self._page_mounts = page_mounts_by_script(self._scripts, self._prefix, roots)
         self._applications = [  # These protect a whole application with a check that this route lacks.
@@ -334,7 +333,7 @@ class FileAccessChecker:
         self, request: RoutingInputs, script: ScriptCall, info: str, *, is_fallback: bool
     ) -> TargetRefusal | None:
         """Check the routes that protect one of a script's URLs, or the page that the path `info` names."""
-        paths = self._full_paths(script.name) + self._full_paths(script.real)
+        paths = self._script_paths(script)
         # Another route's front controller shows pages even if this route has another fallback, or none.
         has_pages = is_fallback or any(each in self._page_mounts for each in paths)
         for url, base_url in self._file_urls(request.host, script.name, script.real).items():
@@ -350,15 +349,19 @@ class FileAccessChecker:
                     return refusal
         return self._check_page(request, script, info, is_rewritten=False) if has_pages and info else None
 
-    def _other_mounts(self, script: str) -> list[PageMount]:
-        return [each for path in self._full_paths(script) for each in self._page_mounts.get(path, [])]
+    def _script_paths(self, script: ScriptCall) -> list[str]:
+        """Return the full paths of a script, by its name and without symlinks."""
+        return self._full_paths(script.name) + self._full_paths(script.real)
+
+    def _other_mounts(self, script: ScriptCall) -> list[PageMount]:
+        return [each for path in self._script_paths(script) for each in self._page_mounts.get(path, [])]
 
     def _check_page(
         self, request: RoutingInputs, script: ScriptCall, page: str, *, is_rewritten: bool
     ) -> TargetRefusal | None:
         """Check the routes that protect one of a script's pages under a URL that has not been routed."""
         prefixes = [self._prefix] if is_rewritten else []
-        for mount, prefix in self._other_mounts(script.name) + self._other_mounts(script.real):
+        for mount, prefix in self._other_mounts(script):
             if prefix not in prefixes and _serves_host(mount, request.host):
                 prefixes.append(prefix)
         for prefix in prefixes:
@@ -372,7 +375,7 @@ class FileAccessChecker:
         """Check the routes that protect a page by a URL with the fallback or its directory."""
         if not self._long_prefixes and script.real == script.name:
             return None
-        paths = dict.fromkeys(self._full_paths(script.name) + self._full_paths(script.real))
+        paths = dict.fromkeys(self._script_paths(script))
         known = [each for path in paths for each in self._long_prefixes.get(path, [])]
         starts = [(start, prefix) for mount, prefix, start in known if _serves_host(mount, request.host)]
         if script.real != script.name:  # The config does not show where a symlink leads.
@@ -403,7 +406,7 @@ class FileAccessChecker:
     def _check_front_controller(self, request: RoutingInputs, script: ScriptCall) -> TargetRefusal | None:
         """Check the routes that protect a whole application, whichever route has this script's own URL."""
         for owner, prefix, root in self._applications:
-            paths = self._full_paths(script.name) + self._full_paths(script.real)
+            paths = self._script_paths(script)
             for front in front_controllers(owner):
                 if root + front not in paths or not _serves_host(owner, request.host):
                     continue
@@ -626,7 +629,7 @@ def optional_fallback_directory(route: Route, routes: Sequence[Route]) -> str:
     directory = fallback.rpartition("/")[0]
     if not directory or not fallback.endswith(".php"):
         return ""
-    prefix = canonical_path(mount_prefix(route.mount_path))
+    prefix = canonical_prefix(route)
     serves_top = any(
         path_matches(with_canonical_path(each).path, prefix + ANY_NAME)
         for each in (route, *routes)

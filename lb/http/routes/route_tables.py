@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Iterator
-from typing import Final, cast
+from typing import Final
 
 from lb.http.paths import decode_path, fold_case
 from lb.http.regex import RegexSet, compile_regex_set
@@ -21,7 +21,7 @@ from lb.http.routes.route_patterns import (
 )
 from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.routes.value_patterns import ValueLookup
-from lb.http.work_budget import STEP_WORK, active_budget, charge, charge_rules
+from lb.http.work_budget import STEP_WORK, active_budget, charge, charge_rules, remembered
 from lb.model import Route
 
 UNNAMED_PATH: Final = "/%01"  # No route names this segment.
@@ -173,18 +173,14 @@ class PathTable:
         loose = self._loose
         if loose is None:
             return []
-        budget = active_budget()
-        if budget is None:
+        if active_budget() is None:  # Ordinary requests need no bound method and no copy.
             return loose._match_loosely(path)
-        rules = cast("list[RouteConditions] | None", budget.recall(loose, path))
-        if rules is None:
-            charge(STEP_WORK + len(path))
-            rules = loose._match_loosely(path)
-            budget.remember(loose, path, rules)
+        rules = remembered(loose._match_loosely, path)
         charge_rules(len(rules))
         return list(rules)
 
     def _match_loosely(self, path: str) -> list[RouteConditions]:
+        charge(STEP_WORK + len(path))
         decoded = decode_path(path) if "%" in path else path
         rules = self._literal_rules(fold_case(decoded))
         if self._patterns:
