@@ -40,6 +40,7 @@ OVERDUE_FACTOR: Final = 3.0  # A request is unusually slow after this many typic
 # An endpoint is doubtful if it is faster by one of these log durations than the others.
 DOUBT: Final = 1.5
 SUDDEN_DOUBT: Final = 0.9
+INSTANT: Final = log(2 * figures.FLOOR_S)  # Below this log duration, a response has needed no work.
 BASELINE_SAMPLES: Final = 16
 # An avoided endpoint gets a request after this many lost turns, and a second for each unit of its load.
 PROBE_TURNS: Final = 10
@@ -84,6 +85,12 @@ class UpstreamLoad(RecordLease):
     def age_period_s(self) -> float:
         """Return a time within which nearly all of the upstream's ordinary requests end."""
         return max(AGE_MIN_S, AGE_FACTOR * figures.typical_s(self.words))
+
+    def usual_log_duration(self) -> float:
+        """Return the log duration of a healthy endpoint, or 0 if neither the past nor a majority shows it."""
+        baseline: float = self.words[figures.BASELINE]
+        typical: float = self.words[figures.TYPICAL]
+        return baseline or (typical if len(self.peers) > 2 else 0.0)
 
     def on_tick(self, endpoints: Sequence[EndpointLoad], now: float) -> None:
         """Maintain the records of all `endpoints`, including those that get no traffic."""
@@ -338,12 +345,21 @@ class EndpointLoad(RecordLease):
         words[figures.SLOWNESS], words[figures.SAMPLED_AT] = slowness, now
         mean_s: float = words[figures.MEAN_S] or exp(typical)
         words[figures.MEAN_S] = mean_s + GAIN / 2 * (exp(log_duration) - mean_s)
+        self._update_instant_rate(log_duration, now)
         self._samples += 1
         if slowness > figures.TOLERANCE:
             self._mark(now + MARK_S)
             self.upstream.randomise_turns(now)
         if log_duration - typical > log(OVERDUE_FACTOR):
             self.upstream.note_bad_request(now)
+
+    def _update_instant_rate(self, log_duration: float, now: float) -> None:
+        baseline = self.upstream.usual_log_duration()
+        is_instant = baseline != 0.0 and log_duration < min(INSTANT, baseline - SUDDEN_DOUBT)
+        rate: float = self.words[figures.INSTANT_RATE]
+        self.words[figures.INSTANT_RATE] = rate + GAIN * (float(is_instant) - rate)
+        if is_instant:
+            self._mark(now + MARK_S)
 
     def _mark(self, until: float) -> None:
         self.words[figures.MARKED_UNTIL] = max(until, self.words[figures.MARKED_UNTIL])
@@ -373,7 +389,7 @@ class EndpointLoad(RecordLease):
             self._errors = figures.error_load(words, now)
             self._scale = exp(max(0.0, figures.slowness(words, now) - figures.TOLERANCE))
             self.is_doubtful = bool(words[figures.DOUBTFUL])
-            self._unserved = words[figures.ERROR_RATE]
+            self._unserved = words[figures.ERROR_RATE] + words[figures.INSTANT_RATE]
         else:
             self._errors, self._scale, self.is_doubtful = 0.0, 1.0, False
             self._unserved = 0.0
@@ -384,9 +400,15 @@ class EndpointLoad(RecordLease):
         """
         Whether this endpoint may take the turn of a busier one. Call `cost` of both first.
 
-        An endpoint that serves fewer of its requests is less busy for that very reason.
+        An endpoint that returns more errors or instant responses may be less busy for that very reason.
         """
-        return not self.is_doubtful and self._unserved <= due._unserved + UNSERVED_MARGIN
+        if self.is_doubtful:
+            return False
+        return self._unserved <= due._unserved + UNSERVED_MARGIN or due._has_slowed_down()
+
+    def _has_slowed_down(self) -> bool:
+        latency: float = self.words[figures.LATENCY]
+        return self._scale > 1.0 and latency > self.upstream.usual_log_duration() + DOUBT
 
     def open_attempts(self) -> float:
         """Return the requests, streams and connections that all workers have in flight."""

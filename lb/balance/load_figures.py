@@ -39,6 +39,7 @@ RATE_BEFORE_RUN: Final = 30  # ERROR_RATE at the last success.
 BRIEF_STREAMS: Final = 31  # A fading count of the streams that ended soon after they opened, at BRIEF_AT.
 BRIEF_AT: Final = 32
 DROPS_UNTIL: Final = 33  # Until this time, having few open streams earns the endpoint no further ones.
+INSTANT_RATE: Final = 34  # The moving average of the fraction of successes that took unusually little time.
 
 # The words of an upstream's record.
 TYPICAL: Final = 0  # The moving average of the log duration of all endpoints.

@@ -31,11 +31,12 @@ from lb.proxy.sockets.deadlines import NEVER
 
 
 def opens_stream(exchange: BackendExchange, upstream: LiveUpstream) -> bool:
-    """Whether a request asks for a WebSocket, or looks like an EventSource's. This is quick, not exact."""
-    if len(exchange.upgrade):
-        return True
-    if not upstream.load.has_lasting:
-        return False
+    """Whether a request asks for a WebSocket or, if the upstream has any open streams, for events."""
+    return len(exchange.upgrade) > 0 or (upstream.load.has_lasting and asks_for_events(exchange))
+
+
+def asks_for_events(exchange: BackendExchange) -> bool:
+    """Whether a request looks like that of an EventSource. This is quick rather than exact."""
     return exchange.method == b"GET" and b"text/event-stream" in exchange.head.fields.forwarded
 
 

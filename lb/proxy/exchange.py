@@ -77,6 +77,7 @@ from lb.net.tls import HTTP2
 from lb.proxy.access_log import FLUSH_LINES
 from lb.proxy.attempt_reports import report_cancellation, report_failure, report_unserved
 from lb.proxy.attempt_rules import (
+    asks_for_events,
     find_idle_connection,
     is_excused_by_client_deadline,
     may_retry_timeout,
@@ -682,6 +683,8 @@ class Exchange(FilterExchange):
         self._response_head = head
         if self._endpoint is not None:
             self._endpoint.load.has_answered = True
+            if head.fields.length < 0 and head.status == 200 and asks_for_events(self):
+                self._set_stream_aside(self._endpoint, now)
         if self._body is not None:
             self._body.discard_replay_data()
         if head.fields.accel_redirect:
@@ -690,6 +693,11 @@ class Exchange(FilterExchange):
             self.filters[0].send_head(head, body, payload, now)
         else:
             self.send_head(head, body, payload, now)
+
+    def _set_stream_aside(self, endpoint: LiveEndpoint, now: float) -> None:
+        if not self._is_set_aside:
+            self._is_set_aside = True
+            self._upstream.record_tunnel(endpoint, self._attempt_started, now)
 
     def _intercept_accel_redirect(self, head: ResponseHead) -> None:
         """Insert the filter that replaces this response, unless a proxy in front is to do that."""
@@ -853,9 +861,7 @@ class Exchange(FilterExchange):
         upstream, endpoint = self._upstream, self._endpoint
         if endpoint is not None:
             self._record_outcome(endpoint, _SUCCESS, "", now)
-            if not self._is_set_aside:
-                self._is_set_aside = True
-                upstream.record_tunnel(endpoint, self._attempt_started, now)
+            self._set_stream_aside(endpoint, now)
             if upstream.deploy is not None:  # A tunnel can outlast a deploy.
                 self._key = upstream.deploy.record(
                     self._key, endpoint, _SUCCESS, head.status, seconds, now, self._affinity()
