@@ -31,6 +31,7 @@ DIFFERENCE_MAX: Final = 2.5  # A sample differs from an average by at most this 
 DEBT_S_MAX: Final = 20.0  # The time constant of errors that only this endpoint returns.
 PARTIAL_DEBT_MAX: Final = 2.0  # The most lasting load from errors for some URLs, which must cost no capacity.
 UNSERVED_MARGIN: Final = 0.07  # A difference between two error rates is clear if it exceeds one error.
+FILLING_RUN: Final = 12  # To leave a free place unused can fail good requests, so it takes this many errors.
 RUN_CHANCE: Final = 0.01  # A run of errors is significant if it is less likely than this.
 RUN_RATE_MIN: Final = 0.2  # Assuming this error rate makes the shortest significant run three errors.
 MARK_S: Final = 20.0  # Any slowness has faded to `TOLERANCE` after this time.
@@ -40,7 +41,8 @@ OVERDUE_FACTOR: Final = 3.0  # A request is unusually slow after this many typic
 # An endpoint is doubtful if it is faster by one of these log durations than the others.
 DOUBT: Final = 1.5
 SUDDEN_DOUBT: Final = 0.9
-INSTANT: Final = log(2 * figures.FLOOR_S)  # Below this log duration, a response has needed no work.
+INSTANT_S: Final = 0.02  # Including `FLOOR_S`, a response that needed no work takes less than this.
+MEAN_FACTOR: Final = 2.5  # Two mean durations differ clearly if one is this many times the other.
 BASELINE_SAMPLES: Final = 16
 # An avoided endpoint gets a request after this many lost turns, and a second for each unit of its load.
 PROBE_TURNS: Final = 10
@@ -86,11 +88,18 @@ class UpstreamLoad(RecordLease):
         """Return a time within which nearly all of the upstream's ordinary requests end."""
         return max(AGE_MIN_S, AGE_FACTOR * figures.typical_s(self.words))
 
-    def usual_log_duration(self) -> float:
-        """Return the log duration of a healthy endpoint, or 0 if neither the past nor a majority shows it."""
-        baseline: float = self.words[figures.BASELINE]
-        typical: float = self.words[figures.TYPICAL]
-        return baseline or (typical if len(self.peers) > 2 else 0.0)
+    def is_instant(self, seconds: float) -> bool:
+        """Whether a duration, including `FLOOR_S`, is too short for the upstream's usual work."""
+        usual_s: float = self.words[figures.USUAL_MEAN_S]
+        return seconds < min(INSTANT_S, usual_s / MEAN_FACTOR)
+
+    def review_usual_mean(self, means_s: list[float]) -> None:
+        """Follow the endpoints' ascending `MEAN_S` while they agree, to know later which have changed."""
+        if means_s[-1] < MEAN_FACTOR * means_s[0]:
+            self.words[figures.USUAL_MEAN_S] = means_s[(len(means_s) - 1) // 2]
+        else:  # Of three or more, the fastest may have been wrong from the start.
+            least_s = means_s[1 if len(means_s) > 2 else 0]
+            self.words[figures.USUAL_MEAN_S] = max(least_s, self.words[figures.USUAL_MEAN_S])
 
     def on_tick(self, endpoints: Sequence[EndpointLoad], now: float) -> None:
         """Maintain the records of all `endpoints`, including those that get no traffic."""
@@ -345,7 +354,7 @@ class EndpointLoad(RecordLease):
         words[figures.SLOWNESS], words[figures.SAMPLED_AT] = slowness, now
         mean_s: float = words[figures.MEAN_S] or exp(typical)
         words[figures.MEAN_S] = mean_s + GAIN / 2 * (exp(log_duration) - mean_s)
-        self._update_instant_rate(log_duration, now)
+        self._update_instant_rate(exp(log_duration), now)
         self._samples += 1
         if slowness > figures.TOLERANCE:
             self._mark(now + MARK_S)
@@ -353,9 +362,8 @@ class EndpointLoad(RecordLease):
         if log_duration - typical > log(OVERDUE_FACTOR):
             self.upstream.note_bad_request(now)
 
-    def _update_instant_rate(self, log_duration: float, now: float) -> None:
-        baseline = self.upstream.usual_log_duration()
-        is_instant = baseline != 0.0 and log_duration < min(INSTANT, baseline - SUDDEN_DOUBT)
+    def _update_instant_rate(self, seconds: float, now: float) -> None:
+        is_instant = self.upstream.is_instant(seconds)
         rate: float = self.words[figures.INSTANT_RATE]
         self.words[figures.INSTANT_RATE] = rate + GAIN * (float(is_instant) - rate)
         if is_instant:
@@ -407,8 +415,9 @@ class EndpointLoad(RecordLease):
         return self._unserved <= due._unserved + UNSERVED_MARGIN or due._has_slowed_down()
 
     def _has_slowed_down(self) -> bool:
-        latency: float = self.words[figures.LATENCY]
-        return self._scale > 1.0 and latency > self.upstream.usual_log_duration() + DOUBT
+        mean_s: float = self.words[figures.MEAN_S]
+        usual_s: float = self.upstream.words[figures.USUAL_MEAN_S]
+        return self._scale > 1.0 and mean_s > 2 * MEAN_FACTOR * usual_s
 
     def open_attempts(self) -> float:
         """Return the requests, streams and connections that all workers have in flight."""
@@ -444,6 +453,8 @@ class EndpointLoad(RecordLease):
         An endpoint that fails at once always has a free place, so the queue would drain into it.
         """
         if now == self._probed_at or not self.is_failing(now) or not self._fails_everything():
+            return False
+        if self.words[figures.RUN] < FILLING_RUN:
             return False
         # A waiting request asks again and again, so the number of lost turns says little.
         return figures.error_load(self.words, now) >= limit and self._skip_or_probe(now, inf)
@@ -521,8 +532,9 @@ class EndpointLoad(RecordLease):
         if spread < figures.TOLERANCE and upstream[figures.SAMPLES] >= BASELINE_SAMPLES:
             upstream[figures.BASELINE] = upstream[figures.TYPICAL]
         is_doubtful = is_implausibly_fast(own, others, upstream[figures.BASELINE])
-        means = self.upstream.figures_of_peers(self, figures.MEAN_S)
-        is_doubtful = is_doubtful or does_no_work(self.words[figures.MEAN_S], means)
+        means_s = [each for each in self.upstream.figures_of_peers(self, figures.MEAN_S) if each]
+        self.upstream.review_usual_mean(sorted([*means_s, self.words[figures.MEAN_S]]))
+        is_doubtful = is_doubtful or self.upstream.is_instant(self.words[figures.MEAN_S])
         self.words[figures.DOUBTFUL] = float(is_doubtful)
         if is_doubtful:
             self._mark(now + MARK_S)
@@ -548,15 +560,6 @@ def is_implausibly_fast(own: float, others: list[float], baseline: float) -> boo
         return len(others) > 1 and others[0] - own > DOUBT
     usual = others[len(others) // 2]
     return usual - own > SUDDEN_DOUBT and baseline - own > 2 * (usual - baseline)
-
-
-def does_no_work(own_s: float, others_s: list[float]) -> bool:
-    """
-    Whether an endpoint responds to everything at once, while most others take time for some requests.
-
-    The arguments are values of `MEAN_S`, in ascending order. A single other endpoint may just be slow.
-    """
-    return len(others_s) > 1 and own_s < min(2 * figures.FLOOR_S, others_s[(len(others_s) - 1) // 2] / 2)
 
 
 def _clamp(difference: float) -> float:

@@ -47,6 +47,7 @@ SAMPLES: Final = 1
 BASELINE: Final = 2  # TYPICAL when the endpoints were last about equally fast, or 0.
 RANDOM_UNTIL: Final = 3  # Until this time, `auto` draws the turns at random.
 REMOTE_UNTIL: Final = 4  # Until this time, REMOTE is valid. Only the controller writes it.
+USUAL_MEAN_S: Final = 5  # The median of MEAN_S when the endpoints last agreed on it.
 
 FLOOR_S: Final = 0.01  # With this, a few milliseconds make no difference.
 TOLERANCE: Final = 0.4  # The SLOWNESS that has no effect, which is a factor of 1.5.

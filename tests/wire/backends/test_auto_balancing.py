@@ -19,7 +19,8 @@ from harness.wire.plugin import proxy_with_hooks
 from harness.wire.proxy import GET_CLOSE, LISTENER, Connection, Origin, Proxy, read_all, response, until
 from http2.harness import h2_script
 from lb.balance.canary_analysis import GROUPS
-from lb.balance.load_figures import ACTIVE, DEBT, FLOOR_S, LASTING, TYPICAL
+from lb.balance.load import FILLING_RUN
+from lb.balance.load_figures import ACTIVE, DEBT, FLOOR_S, LASTING, RUN, TYPICAL
 from lb.ipc.deploy_plans import DeployPlan
 from lb.model import TCP, Endpoint, Upstream, UpstreamLimits
 
@@ -133,6 +134,7 @@ def test_the_queue_does_not_drain_into_a_failing_backend(stack: ExitStack) -> No
     until(lambda: served(proxy, 5) and figures(proxy, DEBT)[0] > 3, "several errors")
     send(stack, proxy, HANG)
     until(lambda: proxy.running == 1, "a full backend")
+    until(lambda: proxy.talk(GET_CLOSE) and figures(proxy, RUN)[0] >= FILLING_RUN, "a long run of errors")
 
     responses = [read_all(sock) for sock in [send(stack, proxy, GET_CLOSE) for _ in range(10)]]
 
