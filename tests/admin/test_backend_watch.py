@@ -95,6 +95,13 @@ def test_members_add_up_their_evidence(site: Site) -> None:
     assert site.run(1) == ["backend-failing"]
 
 
+@pytest.mark.parametrize(("third", "alarms"), [(OK, ["backend-slow"]), (IDLE, [])])
+def test_members_agree_on_a_backend_that_was_always_slow(site: Site, third: str, alarms: list[str]) -> None:
+    site.elsewhere = {"slow": {"app/127.0.0.1:1": 3}}
+
+    assert site.run(20, SLOW, OK, third) == alarms
+
+
 def test_alarm_expires_on_an_instance_without_traffic(site: Site) -> None:
     site.run(10, OK, OK, OK)
     assert site.run(20, "5xx", "5xx", OK) == ["backend-failing"] * 2

@@ -87,17 +87,18 @@ class _Pool:
 
         On a quiet site, a page and its missing icon alternate between two backends. So do a login challenge
         and its answer, and a preflight and its slow call. Evidence against that takes time, which costs too
-        much if a pool that used to work begins to fail or to be slow.
+        much if a pool that used to work begins to fail or to be slow, or if several members agree.
         """
         streaks = self.symptoms[symptom].streaks
         streak = streaks[name]
         if streak.is_bad_out_of_turn:
             return False
-        if symptom == REJECTING or not (streak.is_new and streak.stands_out):
+        fits_pairs = 2 * len(streaks) >= len(self._medians.keys() | streaks.keys())
+        is_suspicious = streak.is_new or (streak.is_seen_elsewhere and not fits_pairs)
+        if symptom == REJECTING or not (is_suspicious and streak.stands_out):
             return True
         if symptom == SLOW and self._medians.get(name, 0.0) <= VERY_SLOW_S:
             return balance in ROTATING or streak.own.bad < SLUGGISH_RESPONSES or not streak.is_unbroken
-        fits_pairs = 2 * len(streaks) >= len(self._medians.keys() | streaks.keys())
         return fits_pairs and streak.own.bad < ALTERNATING_RESPONSES
 
     def _slow_tallies(

@@ -55,6 +55,7 @@ class Streak:
         peers_before: `peers.total` at the backend's latest response.
         out_of_turn: Its bad responses while it got no regular turns, less its good ones.
         is_new: The pool had hardly any bad responses before the streak.
+        is_seen_elsewhere: Another member, whose turns are independent, has a streak for the same backend.
         is_confirmed: Chance does not explain the streak.
         is_proven: A client's choice of backend does not explain it either.
     """
@@ -68,6 +69,7 @@ class Streak:
     peers_before: float = 0
     out_of_turn: float = 0
     is_new: bool = False
+    is_seen_elsewhere: bool = False
     is_confirmed: bool = False
     is_proven: bool = False
 
@@ -131,6 +133,7 @@ class PoolStreaks:
             streak.peers = streak.peers.plus(peers)
             if (latest := tallies.get(backend)) and latest.total:
                 streak.count_turns(latest, shares[backend])
+            streak.is_seen_elsewhere = elsewhere.get(backend, 0) >= BAD_MIN
             streak.is_confirmed |= self._is_convincing(streak, elsewhere.get(backend, 0), now)
 
     def confirm(self, backend: str, reason: str, now: float) -> None:
