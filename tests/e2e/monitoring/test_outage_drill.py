@@ -97,7 +97,7 @@ class Site:
         writer.write(
             f"GET {path} HTTP/1.1\r\nHost: {self.name}.example\r\nConnection: close\r\n\r\n".encode()
         )
-        with closing(writer), suppress(TimeoutError):
+        with closing(writer), suppress(TimeoutError, ConnectionResetError):  # A starved worker sheds load.
             response = await asyncio.wait_for(reader.read(), 5 if self.outage.fault == "hangs" else None)
             self.successes += path not in STILL_WORKING and response.startswith(b"HTTP/1.1 200")
 
