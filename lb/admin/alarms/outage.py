@@ -134,7 +134,7 @@ class OutageDetector:
                 known.sample, known.last_at = sample, now
                 known.count += count
         else:
-            self._make_room(sample["client"])
+            self._evict_if_full(sample["client"])
             self._evidence[key] = _Evidence(sample, successes, now - sample["seconds"], now, count)
 
     def _precedent(self, sample: RequestSample) -> tuple[tuple[int, ...], Successes | None, bool]:
@@ -151,7 +151,7 @@ class OutageDetector:
             return (sample["url"],), successes, False
         return (sample["page"],), self._history.get(sample["group"]), False
 
-    def _make_room(self, client: int) -> None:
+    def _evict_if_full(self, client: int) -> None:
         """Evict the newest evidence if a limit is reached, because the oldest marks the outage's start."""
         own = [key for key, each in self._evidence.items() if each.sample["client"] == client]
         if len(own) >= CLIENT_EVIDENCE_MAX:
