@@ -111,6 +111,17 @@ need_integration_programs() {
   need systemctl systemd
 }
 
+# NetBox compiles its PostgreSQL driver.
+need_recipe_programs() {
+  need cc gcc libc6-dev
+  need git git
+  need ip iproute2
+  need mariadbd mariadb-server
+  need pg_ctlcluster postgresql
+  need redis-server redis-server
+  [ -e /usr/include/postgresql/libpq-fe.h ] || missing="$missing libpq-dev"
+}
+
 # from_conda DIRECTORY PROGRAM [=VERSION [PACKAGE]]: install a program in out/DIRECTORY, if micromamba is available.
 # Without it, the tests and benchmarks that need the program are skipped.
 from_conda() {
@@ -151,6 +162,40 @@ install_login_servers() {
   from_npm oidc-provider
   from_conda gitea-1.25.5 gitea =1.25.5
   from_conda oauth2-proxy-7.15.1 oauth2-proxy =7.15.1
+}
+
+# from_pypi DIRECTORY REQUIREMENT...: install an application that needs a recent Python in out/DIRECTORY.
+from_pypi() {
+  directory=out/$1
+  shift
+  [ ! -e "$directory/ready" ] || return 0
+  from_conda application-python python =3.14
+  out/application-python/bin/python -m venv "$directory"
+  "$directory/bin/pip" install --quiet --no-compile "$@"
+  touch "$directory/ready"
+}
+
+# Ghost's package pins its dependencies in a lock file for pnpm.
+install_ghost() (
+  [ ! -e "out/ghost-$1/ready" ] || return 0
+  from_conda node-24 node =24 nodejs
+  PATH=$PWD/out/node-24/bin:$PATH
+  mkdir -p "out/ghost-$1"
+  cd "out/ghost-$1"
+  tar --extract --strip-components 1 --file "$(npm pack --silent "ghost@$1")"
+  npx --yes pnpm@12.4.2 install --prod --frozen-lockfile --ignore-scripts >/dev/null
+  touch ready
+)
+
+# The tests in tests/e2e/recipes use these, and docs/guides/recipes.md names their versions.
+install_recipe_applications() {
+  have micromamba || return 0
+  from_conda gitea-1.25.5 gitea =1.25.5
+  from_conda minio-2025.01.20 minio =2025.01.20 minio-server
+  from_pypi home-assistant-2026.11.0 homeassistant==2026.11.0 home-assistant-frontend==20261028.4 aiohasupervisor==0.8.1
+  from_pypi netbox-4.7.3 netbox==4.7.3
+  from_pypi synapse-1.163.2 matrix-synapse==1.163.2
+  install_ghost 6.65.0
 }
 
 # apt waits only for dpkg's locks, so retry if another program has locked the package lists or the downloads.
@@ -208,10 +253,12 @@ case ${1-} in
     need_application_servers
     need_web_servers
     need_integration_programs
+    need_recipe_programs
     need_php_applications
     install_missing
     install_frameworks
     install_login_servers
+    install_recipe_applications
     have traefik || from_conda traefik traefik
     have actionlint || from_conda actionlint actionlint
     from_conda compose docker-compose
@@ -231,6 +278,11 @@ case ${1-} in
     need wrk wrk
     need_php_applications
     install_missing
+    ;;
+  recipes)
+    need_recipe_programs
+    install_missing
+    install_recipe_applications
     ;;
   servers)
     need nginx nginx-light
@@ -304,7 +356,7 @@ case ${1-} in
     ;;
   *)
     echo "Usage: $0 GROUP" >&2
-    echo "The groups are venv, compiler, test, integration, frameworks, php, servers, balancing, bench, day, etcd, instructions, deb, release, apt, skopeo and gh." >&2
+    echo "The groups are venv, compiler, test, integration, frameworks, php, recipes, servers, balancing, bench, day, etcd, instructions, deb, release, apt, skopeo and gh." >&2
     exit 2
     ;;
 esac

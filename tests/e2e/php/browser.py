@@ -76,6 +76,14 @@ class Browser:
         """Submit a form."""
         return self._request(url, POSTFIELDS=urlencode(fields), HTTPHEADER=list(headers))
 
+    def send(
+        self, method: str, url: str, body: bytes = b"", headers: Sequence[str] = (), **options: object
+    ) -> Page:
+        """Send any request, as a script does. `options` are further options of libcurl."""
+        if body:
+            options["POSTFIELDS"] = body
+        return self._request(url, CUSTOMREQUEST=method, HTTPHEADER=list(headers), **options)
+
     def upload(self, url: str, fields: Mapping[str, str], field: str, name: str, content: bytes) -> Page:
         """Submit a form whose `field` is a file."""
         parts = [(f'name="{key}"', value.encode()) for key, value in fields.items()]

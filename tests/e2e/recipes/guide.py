@@ -1,0 +1,34 @@
+"""Reads the recipes from the documentation, and adapts them to a test's addresses and directories."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+from harness.daemons.daemon import ROOT
+from harness.wire.tls import CA, pem_of
+
+GUIDE = (ROOT / "docs/guides/recipes.md").read_text()
+RECIPES: dict[str, str] = {
+    name: text for text, name in re.findall(r"^```toml\n(\[site\.([\w-]+)\].*?)^```", GUIDE, re.M | re.S)
+}
+CERTIFICATE = pem_of(CA.issue_cert("example.com", "*.example.com"))
+OFFICE = "127.0.0.2"  # Stands for the network that a recipe allows.
+
+
+def host_of(name: str) -> str:
+    """Return the host name of a recipe."""
+    return str(tomllib.loads(RECIPES[name])["site"][name]["host"])
+
+
+def config_of(name: str, directory: Path, *backends: str) -> str:
+    """Return a recipe with an HTTPS listener, `directory/app` for `/srv/NAME`, and these backends."""
+    pem = directory / "site.pem"
+    pem.write_bytes(CERTIFICATE)
+    pem.chmod(0o600)
+    addresses = iter(backends)
+    text = re.sub(r'backends = ".*?"', lambda _: f'backends = "{next(addresses)}"', RECIPES[name])
+    text = text.replace(f"/srv/{name}", f"{directory}/app").replace("192.0.2.0/24", OFFICE)
+    text = text.replace("\n", f'\ntls = {{ cert = "{pem}", key = "{pem}" }}\n', 1)
+    return f'[listener.https]\naddress = "127.0.0.1:{{port}}"\ntls = true\n{text}'

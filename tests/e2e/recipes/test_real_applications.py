@@ -1,0 +1,293 @@
+"""
+Runs the recipes in front of the applications that have a package.
+
+Each test has its own network namespace, so the recipes keep their ports, and nothing reaches the internet.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import shutil
+import socket
+import subprocess
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+from soak.netns import isolate_thread_network
+from websockets.sync.client import connect
+
+from e2e.conftest import Make
+from e2e.php.browser import Browser, Page
+from e2e.recipes.guide import GUIDE, RECIPES, config_of, host_of
+from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, ask, kill_process_group, until
+from harness.daemons.php_fpm import write_tree
+from harness.daemons.tcp_servers import Postgres, query, run, server_directory, wait_for_port
+from harness.needs import program
+from harness.wire.tls import CA, trusting_context
+
+SETUP_TIMEOUT_S = 1200  # NetBox's database migrations take minutes.
+START_TIMEOUT_S = 240
+
+pytestmark = [
+    pytest.mark.long("needs six applications and their databases"),
+    pytest.mark.needs("root", "git", "mariadbd", "redis-server"),
+    pytest.mark.timeout(2 * SETUP_TIMEOUT_S),
+]
+
+VERSIONS = {
+    title.lower().replace(" ", "-"): version
+    for title, version in re.findall(r"was tested with ([A-Za-z ]+) ([0-9.]+[0-9])", GUIDE)
+}
+PASSWORD = "tulip-anchor-41-violin"
+LARGE_FILE = random.Random(1).randbytes(6_000_000)
+
+
+class Machine:
+    """Runs one application, its databases and Accord, until `stack` is closed."""
+
+    def __init__(self, name: str, directory: Path, daemon: Make, stack: ExitStack) -> None:
+        self.package = ROOT / f"out/{name}-{VERSIONS[name]}"
+        if not self.package.exists():
+            pytest.skip(f"{name} is not installed: `packaging/install_packages.sh recipes` installs it")
+        self.home = directory / "app"
+        self.home.mkdir()
+        self.ca = directory / "ca.pem"
+        CA.cert_pem.write_to_path(self.ca)
+        path = f"{self.package}/bin:{os.environ['PATH']}"
+        self.environ = {"HOME": str(self.home), "PATH": path, "USER": "root"}
+        self.stack = stack
+        self._name, self._daemon, self._log = name, daemon, directory / "programs.log"
+
+    def start(self, *command: object) -> subprocess.Popen[bytes]:
+        """Start a program in `home`."""
+        with self._log.open("ab") as log:
+            process = subprocess.Popen(
+                list(map(str, command)),
+                stdout=log,
+                stderr=log,
+                cwd=self.home,
+                env=self.environ,
+                start_new_session=True,
+            )
+        self.stack.callback(kill_process_group, process)
+        return process
+
+    def run(self, *command: object) -> None:
+        """Run a program in `home` to its successful end."""
+        assert self.start(*command).wait(SETUP_TIMEOUT_S) == 0, self._log.read_text()
+
+    def serve(self, *command: object, ready: str = "/") -> Browser:
+        """Start the application, wait until it serves the path `ready`, and then start Accord."""
+        [port] = re.findall(r'backends = "127.0.0.1:([0-9]+)"', RECIPES[self._name])
+        host, process = host_of(self._name), self.start(*command)
+
+        def is_ready() -> bool:
+            assert process.poll() is None, self._log.read_text()
+            return ask(int(port), ready, fields={"Host": host}).status < 400
+
+        until(is_ready, self._log.read_text, START_TIMEOUT_S)
+        config = config_of(self._name, self.home.parent, f"127.0.0.1:{port}")
+        one = self._daemon(config.replace("{port}", "443"), workers=1)
+        one.launch("-B")  # With an option, it is started by this thread, and so in its namespace.
+        one.ready()
+        return self.stack.enter_context(closing(Browser(host, 443, self.ca)))
+
+
+def call(browser: Browser, method: str, url: str, body: Any, headers: Sequence[str] = ()) -> Page:
+    """Send JSON to an API, and require success."""
+    page = browser.send(method, url, json.dumps(body).encode(), ["Content-Type: application/json", *headers])
+    assert page.status < 300, page.text
+    return page
+
+
+def check_ghost(machine: Machine) -> None:
+    directory, user = machine.stack.enter_context(server_directory("mysql"))
+    options = ["--no-defaults", f"--user={user}", f"--datadir={directory}/data"]
+    run(program("mariadb-install-db"), *options, "--skip-test-db")
+    machine.start(program("mariadbd"), *options, "--skip-grant-tables", f"--socket={directory}/socket")
+    wait_for_port(3306)
+    shutil.copytree(machine.package / "content", machine.home / "content")
+    machine.environ |= {
+        "NODE_ENV": "production",
+        "url": "https://example.com",
+        "paths__contentPath": f"{machine.home}/content",
+        "security__staffDeviceVerification": "false",  # It needs a mail server.
+    }
+    browser = machine.serve("env", "-C", machine.package, ROOT / "out/node-24/bin/node", "index.js")
+
+    assert browser.broken_assets(browser.get("/")) == []
+    assert browser.get("https://www.example.com/about").url == "https://example.com/about/"
+    api, origin = "/ghost/api/admin", ["Origin: https://example.com"]
+    owner = {"name": "Ann", "email": "ann@example.com", "password": PASSWORD, "blogTitle": "Notes"}
+    call(browser, "POST", f"{api}/authentication/setup/", {"setup": [owner]}, origin)
+    call(browser, "POST", f"{api}/session/", {"username": owner["email"], "password": PASSWORD}, origin)
+    call(
+        browser, "POST", f"{api}/posts/", {"posts": [{"title": "First post", "status": "published"}]}, origin
+    )
+    assert "<title>First post" in browser.get("/first-post/").text
+
+
+def check_gitea(machine: Machine) -> None:
+    settings = """
+    I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true
+    [server]
+    ROOT_URL = https://example.com/gitea/
+    [database]
+    DB_TYPE = sqlite3
+    [security]
+    INSTALL_LOCK = true
+    [repository]
+    ENABLE_PUSH_CREATE_USER = true
+    """
+    write_tree(machine.home, {"custom/conf/app.ini": settings})
+    machine.environ |= {"GITEA_WORK_DIR": str(machine.home)}
+    browser = machine.serve("gitea", "web")
+    account = ["--username=ann", f"--password={PASSWORD}", "--email=ann@example.com"]
+    machine.run("gitea", "admin", "user", "create", *account)
+
+    git = ["git", "-c", f"http.sslCAInfo={machine.ca}", "-c", "http.curloptResolve=example.com:443:127.0.0.1"]
+    remote = f"https://ann:{PASSWORD}@example.com/gitea/ann/app.git"
+    machine.run(*git, "init", "--initial-branch=fix/typo", "app")
+    (machine.home / "app/a #1.bin").write_bytes(LARGE_FILE)
+    machine.run(*git, "-C", "app", "add", ".")
+    machine.run(
+        *git, "-C", "app", "-c", "user.name=Ann", "-c", "user.email=ann@example.com", "commit", "-mAdd"
+    )
+    machine.run(*git, "-C", "app", "push", remote, "fix/typo")
+    machine.run(*git, "clone", "--branch=fix/typo", remote, "copy")
+    assert (machine.home / "copy/a #1.bin").read_bytes() == LARGE_FILE
+
+    login = browser.get("/gitea/user/login")
+    assert browser.broken_assets(login) == []
+    browser.post(login.url, login.hidden_fields() | {"user_name": "ann", "password": PASSWORD})
+    raw = "/gitea/ann/app/raw/branch/fix/typo/a%20%231.bin"
+    until(lambda: browser.get(raw).body == LARGE_FILE, "Gitea has processed the push")
+    token = browser.send("GET", "/v2/token", USERPWD=f"ann:{PASSWORD}").json()["token"]
+    assert browser.get("/v2/", [f"Authorization: Bearer {token}"]).status == 200
+
+
+def check_home_assistant(machine: Machine) -> None:
+    settings = "http: { server_port: 8123, use_x_forwarded_for: true, trusted_proxies: 127.0.0.1 }"
+    write_tree(machine.home, {"configuration.yaml": settings})
+    browser = machine.serve("python", "-m", "homeassistant", "--config", machine.home, "--skip-pip")
+
+    assert browser.broken_assets(browser.get("/")) == []
+    client = {"client_id": "https://home.example.com/"}
+    owner = {"name": "Ann", "username": "ann", "password": PASSWORD, "language": "en"}
+    code = call(browser, "POST", "/api/onboarding/users", client | owner).json()["auth_code"]
+    tokens = browser.post("/auth/token", client | {"grant_type": "authorization_code", "code": code}).json()
+    sock = socket.create_connection(("127.0.0.1", 443))
+    with connect("wss://home.example.com/api/websocket", sock=sock, ssl=trusting_context()) as websocket:
+        assert "auth_required" in str(websocket.recv(WAIT_TIMEOUT_S))
+        websocket.send(json.dumps({"type": "auth", "access_token": tokens["access_token"]}))
+        assert "auth_ok" in str(websocket.recv(WAIT_TIMEOUT_S))
+
+
+def check_minio(machine: Machine) -> None:
+    machine.environ |= {"MINIO_ROOT_USER": "ann", "MINIO_ROOT_PASSWORD": PASSWORD}
+    browser = machine.serve("minio", "server", "data", ready="/minio/health/cluster")
+
+    def signed(method: str, url: str, body: bytes = b"") -> Page:
+        headers = ["x-amz-meta-owner_id: 7", "Content-Type: application/octet-stream"]
+        page = browser.send(
+            method, url, body, headers, AWS_SIGV4="aws:amz:us-east-1:s3", USERPWD=f"ann:{PASSWORD}"
+        )
+        assert page.status == 200, page.text
+        return page
+
+    signed("PUT", "/files")
+    for key in "a b+c.bin", "day=1/a;b%.bin", ".config/café":
+        signed("PUT", f"/files/{quote(key)}", LARGE_FILE)
+        assert signed("GET", f"/files/{quote(key)}").body == LARGE_FILE
+    assert "<KeyCount>3<" in signed("GET", "/files?delimiter=%2F&list-type=2").text
+
+
+def check_netbox(machine: Machine) -> None:
+    postgres = Postgres(*machine.stack.enter_context(server_directory("postgres")), "netbox")
+    machine.stack.callback(postgres.stop)
+    query(postgres.start().port, "CREATE DATABASE netbox ENCODING 'UTF8' TEMPLATE template0")
+    machine.start(program("redis-server"), "--save", "")
+    settings = {
+        "ALLOWED_HOSTS": ["netbox.example.com"],
+        "DATABASES": {
+            "default": {"NAME": "netbox", "USER": "postgres", "HOST": "127.0.0.1", "PORT": postgres.port}
+        },
+        "REDIS": {"tasks": {"DATABASE": 0}, "caching": {"DATABASE": 1}},
+        "SECRET_KEY": 3 * PASSWORD,
+        "API_TOKEN_PEPPERS": {1: 3 * PASSWORD},
+        "ISOLATED_DEPLOYMENT": True,
+    }
+    source = "".join(f"{key} = {value!r}\n" for key, value in settings.items())
+    write_tree(machine.home, {"conf/configuration.py": source})
+    machine.environ |= {"NETBOX_ROOT": str(machine.home), "DJANGO_SUPERUSER_PASSWORD": PASSWORD}
+    machine.run("netbox", "collectstatic", "--no-input")
+    machine.run("netbox", "migrate")
+    machine.run("netbox", "createsuperuser", "--no-input", "--username=ann", "--email=ann@example.com")
+    browser = machine.serve(
+        "gunicorn", "--bind=127.0.0.1:8001", "--timeout=0", "netbox.wsgi", ready="/login/"
+    )
+
+    login = browser.get("/")
+    assert browser.broken_assets(login) == []
+    fields = login.hidden_fields() | {"username": "ann", "password": PASSWORD}
+    assert browser.post(login.url, fields, ["Origin: https://netbox.example.com"]).status == 200
+    [user] = browser.get("/api/users/users/").json()["results"]
+    assert user["url"].startswith("https://netbox.example.com/api/")
+
+
+def check_synapse(machine: Machine) -> None:
+    resources = [{"names": ["client", "federation"]}]
+    settings = {
+        "server_name": "matrix.example.com",
+        "public_baseurl": "https://matrix.example.com/",
+        "serve_server_wellknown": True,
+        "listeners": [{"port": 8008, "type": "http", "x_forwarded": True, "resources": resources}],
+        "database": {"name": "sqlite3", "args": {"database": "synapse.db"}},
+        "enable_registration": True,
+        "enable_registration_without_verification": True,
+        "report_stats": False,
+    }
+    write_tree(machine.home, {"homeserver.yaml": json.dumps(settings)})
+    browser = machine.serve("synapse_homeserver", "-c", "homeserver.yaml", ready="/health")
+
+    assert browser.get("/.well-known/matrix/server").json() == {"m.server": "matrix.example.com:443"}
+    assert browser.get("/_matrix/federation/v1/version").json()["server"]["name"] == "Synapse"
+    assert browser.get("/_synapse/admin/v1/server_version").status == 404
+    api = "/_matrix/client/v3"
+    account = {"username": "ann", "password": PASSWORD, "auth": {"type": "m.login.dummy"}}
+    token = call(browser, "POST", f"{api}/register", account).json()["access_token"]
+    as_ann = [f"Authorization: Bearer {token}"]
+    room = call(browser, "POST", f"{api}/createRoom", {}, as_ann).json()["room_id"]
+    key = "irc://example.org/%23lobby"
+    call(browser, "PUT", f"{api}/rooms/{quote(room)}/state/m.bridge/{quote(key, safe='')}", {"a": 1}, as_ann)
+    events = browser.get(f"{api}/sync", as_ann).json()["rooms"]["join"][room]["timeline"]["events"]
+    assert events[-1]["state_key"] == key
+    uploaded = browser.send(
+        "POST", "/_matrix/media/v3/upload", LARGE_FILE, [*as_ann, "Content-Type: video/mp4"]
+    )
+    media = uploaded.json()["content_uri"].removeprefix("mxc://")
+    assert browser.get(f"/_matrix/client/v1/media/download/{media}", as_ann).body == LARGE_FILE
+
+
+CHECKS: dict[str, Callable[[Machine], None]] = {
+    "ghost": check_ghost,
+    "gitea": check_gitea,
+    "home-assistant": check_home_assistant,
+    "minio": check_minio,
+    "netbox": check_netbox,
+    "synapse": check_synapse,
+}
+
+
+@pytest.mark.parametrize("name", sorted({*CHECKS, *VERSIONS}))
+def test_recipe_with_the_version_that_the_guide_names(daemon: Make, tmp_path: Path, name: str) -> None:
+    with ThreadPoolExecutor(1, initializer=isolate_thread_network) as namespace, ExitStack() as stack:
+        namespace.submit(CHECKS[name], Machine(name, tmp_path, daemon, stack)).result()
