@@ -15,7 +15,9 @@ from typing import Final
 from lb.plugin import Transform
 
 KEPT_BYTES_MAX: Final = 16 * 1024**2  # Complete bodies in one worker, including those that are being sent.
-RECORDING_BYTES_MAX: Final = 8 * 1024**2  # Incomplete bodies in one worker, and so also the largest body.
+RECORDING_BYTES_MAX: Final = 16 * 1024**2  # Incomplete bodies in one worker.
+# What one client can hold of both by reading slowly, and so also the largest body.
+CLIENT_BYTES_MAX: Final = 8 * 1024**2
 UNUSED_S_MAX: Final = 60.0
 OVERHEAD_BYTES: Final = 512  # The key and the objects of a body.
 
@@ -25,6 +27,7 @@ class _KeptBody:
         self.data = data
         self.used_at = now
         self.readers = 0
+        self.first_reader = ""  # The client that it counts for while it has readers.
 
 
 class CompressedBodies:
@@ -34,14 +37,19 @@ class CompressedBodies:
         self.kept_bytes = self.recording_bytes = 0
         self._bodies: dict[bytes, _KeptBody] = {}
         self._unread: OrderedDict[bytes, _KeptBody] = OrderedDict()  # In the order of their last use.
+        self._held: dict[str, int] = {}  # The bytes that cannot be evicted, by client.
 
-    def acquire(self, key: bytes) -> bytes | None:
-        """Return a body, if it is kept. It then stays, and counts towards the limit, until `release`."""
+    def acquire(self, key: bytes, client: str) -> bytes | None:
+        """Return a body, if it is kept and fits into the client's share. It then stays until `release`."""
         body = self._bodies.get(key)
         if body is None:
             return None
+        if not body.readers:
+            if not self._hold(client, len(body.data)):
+                return None
+            body.first_reader = client
+            del self._unread[key]
         body.readers += 1
-        self._unread.pop(key, None)
         return body.data
 
     def release(self, key: bytes, now: float) -> None:
@@ -51,6 +59,19 @@ class CompressedBodies:
         if not body.readers:
             body.used_at = now
             self._unread[key] = body
+            self._free(body.first_reader, len(body.data))
+
+    def reserve_recording(self, client: str, size: int) -> bool:
+        """Count `size` more bytes of an incomplete body. Return False if there is no room for them."""
+        if self.recording_bytes + size > RECORDING_BYTES_MAX or not self._hold(client, size):
+            return False
+        self.recording_bytes += size
+        return True
+
+    def release_recording(self, client: str, size: int) -> None:
+        """Give back the bytes that `reserve_recording` has granted."""
+        self.recording_bytes -= size
+        self._free(client, size)
 
     def keep(self, key: bytes, data: bytes, now: float) -> None:
         """Add a body, if there is room for it after evicting others."""
@@ -68,6 +89,18 @@ class CompressedBodies:
         """Free the bodies that have not been used for `UNUSED_S_MAX` seconds."""
         while self._unread and now - next(iter(self._unread.values())).used_at > UNUSED_S_MAX:
             self._evict_oldest()
+
+    def _hold(self, client: str, size: int) -> bool:
+        held = self._held.get(client, 0) + size
+        if held > CLIENT_BYTES_MAX:
+            return False
+        self._held[client] = held
+        return True
+
+    def _free(self, client: str, size: int) -> None:
+        held = self._held.pop(client, 0) - size
+        if held:
+            self._held[client] = held
 
     def _evict_oldest(self) -> None:
         key, body = self._unread.popitem(last=False)
@@ -87,6 +120,7 @@ class ReusableCompression:
     def __init__(self, settings: bytes, make: Callable[[], Transform]) -> None:
         self._key = settings
         self._make = make
+        self._client = ""
         self._compressor: Transform | None = None
         self._bodies: CompressedBodies | None = None
         self._kept: bytes | None = None
@@ -95,10 +129,11 @@ class ReusableCompression:
         self._unseen = 0  # The bytes of the original that the recording still lacks.
         self._has_ended = False
 
-    def reuse(self, bodies: CompressedBodies, version: bytes, length: int) -> None:
+    def reuse(self, bodies: CompressedBodies, version: bytes, length: int, client: str) -> None:
         """Declare that the input is the whole body with this version and length. `close` must follow."""
         self._key += b" " + version
-        self._bodies, self._kept, self._unseen = bodies, bodies.acquire(self._key), length
+        self._bodies, self._unseen, self._client = bodies, length, client
+        self._kept = bodies.acquire(self._key, client)
 
     def chunk(self, data: bytes) -> bytes:
         """Return the next part of the result."""
@@ -135,14 +170,13 @@ class ReusableCompression:
     def _record(self, output: bytes) -> bytes:
         bodies = self._bodies
         if bodies is not None:
-            if bodies.recording_bytes + len(output) > RECORDING_BYTES_MAX:
-                self._detach(bodies)
-            else:
-                bodies.recording_bytes += len(output)
+            if bodies.reserve_recording(self._client, len(output)):
                 self._recording.extend(output)
+            else:
+                self._detach(bodies)
         return output
 
     def _detach(self, bodies: CompressedBodies) -> None:
-        bodies.recording_bytes -= len(self._recording)
+        bodies.release_recording(self._client, len(self._recording))
         self._recording.clear()
         self._bodies = None

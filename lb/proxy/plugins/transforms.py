@@ -52,7 +52,8 @@ class TransformFilter(ResponseFilter):
         """Compress the body with this `body_version` only once, unless another transform gets it first."""
         first = self._transforms[0]
         if isinstance(first, ReusableCompression):
-            first.reuse(self._exchange.worker.compressed_bodies, head.body_version, head.fields.length)
+            bodies = self._exchange.worker.compressed_bodies
+            first.reuse(bodies, head.body_version, head.fields.length, self._client)
             self._reused = first
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:

@@ -16,8 +16,8 @@ from harness.wire.plugin import plugin, proxy_with_hooks
 from harness.wire.proxy import DEADLINE_S, Connection, Proxy, response, until
 from lb.model import Files, Route
 from lb.plugin.builtin.compressed_bodies import (
+    CLIENT_BYTES_MAX,
     KEPT_BYTES_MAX,
-    RECORDING_BYTES_MAX,
     UNUSED_S_MAX,
     CompressedBodies,
     ReusableCompression,
@@ -120,14 +120,14 @@ def test_a_private_response_is_not_kept(tmp_path: Path, query: str, setting: str
         (10, 10, True, True),
         (10, 10, False, False),
         (10, 9, True, False),
-        (RECORDING_BYTES_MAX + 1, RECORDING_BYTES_MAX + 1, True, False),
+        (CLIENT_BYTES_MAX + 1, CLIENT_BYTES_MAX + 1, True, False),
     ],
 )
 def test_only_a_complete_result_within_the_limit_is_kept(
     length: int, sent: int, has_ended: bool, is_kept: bool
 ) -> None:
     bodies, transform = CompressedBodies(), ReusableCompression(b"", Unchanged)
-    transform.reuse(bodies, b"1", length)
+    transform.reuse(bodies, b"1", length, "client")
 
     output = (
         transform.chunk(b"a") + transform.chunk(bytes(sent - 1)) + (transform.end() if has_ended else b"")
@@ -137,13 +137,42 @@ def test_only_a_complete_result_within_the_limit_is_kept(
     assert (len(output), bodies.kept_bytes > 0, bodies.recording_bytes) == (sent, is_kept, 0)
 
 
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_client_that_stops_reading_leaves_room_for_others(is_kept: bool) -> None:
+    bodies, body = CompressedBodies(), bytes(1_000_000)
+
+    def start(version: bytes, client: str) -> ReusableCompression:
+        transform = ReusableCompression(b"", Unchanged)
+        transform.reuse(bodies, version, len(body), client)
+        transform.chunk(body)
+        return transform
+
+    def finish(transform: ReusableCompression) -> None:
+        transform.end()
+        transform.close(0.0)
+
+    stalled = []
+    for number in range(40):
+        if is_kept:
+            finish(start(b"%d" % number, "other"))
+        stalled.append(start(b"%d" % number, "slow"))
+
+    finish(start(b"new", "other"))
+    repeated = start(b"new", "other")
+
+    assert repeated._compressor is None
+    for each in (*stalled, repeated):
+        finish(each)
+    assert (bodies._held, bodies.recording_bytes) == ({}, 0)
+
+
 def test_a_body_counts_towards_the_limit_while_it_is_read_and_is_freed_when_unused() -> None:
     bodies, large = CompressedBodies(), bytes(KEPT_BYTES_MAX // 3)
     for key in (b"a", b"b", b"c"):
         bodies.keep(key, large, 0.0)
-    assert [bodies.acquire(key) is large for key in (b"a", b"b", b"c")] == [False, True, True]
+    assert [bodies.acquire(key, key.decode()) is large for key in (b"a", b"b", b"c")] == [False, True, True]
     bodies.keep(b"d", large, 0.0)
-    assert bodies.acquire(b"d") is None
+    assert bodies.acquire(b"d", "d") is None
 
     bodies.on_tick(1000.0)
     bodies.release(b"b", 1000.0)
