@@ -15,6 +15,8 @@ from lb.support.linux import call_libc, file_system_type
 
 SYMLINKS_MAX: Final = 40  # The kernel's limit for one path.
 READ_BYTES_MAX: Final = 1024 * 1024  # More than the kernel's default queue holds with ordinary names.
+WATCH_RETRY_CALLS: Final = 1_000  # Calls that an `EntryWatcher` refuses after it has run out of watches.
+OVERLAY_FILE_SYSTEM: Final = 0x794C7630
 _EVENT: Final = struct.Struct("iIII")  # The watch, the mask, a cookie, and the length of the name.
 # Constants from <sys/inotify.h>.
 _MODIFY, _ATTRIB, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
@@ -23,10 +25,11 @@ _CHANGES: Final = _MODIFY | _ATTRIB | _MOVED_FROM | _MOVED_TO | _CREATE | _DELET
 # The file systems that only this kernel changes, so that it reports every change. See <linux/magic.h>.
 _LOCAL_FILE_SYSTEMS: Final = {
     0x9123683E: "btrfs",
+    0x00001CD1: "devpts",
     0xE0F5E1E2: "erofs",
     0x0000EF53: "ext2, ext3 and ext4",
     0xF2F52010: "f2fs",
-    0x794C7630: "overlay",
+    OVERLAY_FILE_SYSTEM: "overlay",
     0x858458F6: "ramfs",
     0x73717368: "squashfs",
     0x01021994: "tmpfs",
@@ -152,6 +155,7 @@ class EntryWatcher:
         self.lock = threading.Lock()
         self._version = 0
         self._is_outdated = False
+        self._calls_until_retry = 0
         self._inotify = self._mounts = -1
         self._poller = select.poll()
         self._watches: dict[str, int] = {}  # By the real path of the directory.
@@ -164,15 +168,13 @@ class EntryWatcher:
         Raises:
             OSError: inotify is unavailable, or one of its limits has been reached.
         """
+        self._calls_until_retry = max(0, self._calls_until_retry - 1)
+        self._require_free_watches()
         if self._inotify < 0:
             self._open()
         was_outdated, self._is_outdated = self._is_outdated, True  # An error must not lose a change.
         if self._take_changes() or was_outdated:
-            self._version += 1
-            watches, self._watches, self._names = self._names, {}, {}
-            for watch in watches:
-                with suppress(OSError):  # The kernel removes the watch of a deleted directory.
-                    call_libc("inotify_rm_watch", self._inotify, watch)
+            self._start_version()
         self._is_outdated = False
         return self._version
 
@@ -182,14 +184,22 @@ class EntryWatcher:
 
         Raises:
             OSError: The directory is unreadable or not on a local file system, or there are too many watches.
+                The last case ends this version and frees its watches, because other processes need some too.
         """
+        self._require_free_watches()
         if directory not in self._watches:
             if file_system_type(directory) not in _LOCAL_FILE_SYSTEMS:
                 raise OSError(errno.EREMOTE, "not on a local file system", directory)
             events = (_CHANGES & ~_MODIFY) | _ONLYDIR
-            self._watches[directory] = call_libc(
-                "inotify_add_watch", self._inotify, os.fsencode(directory), events
-            )
+            try:
+                watch = call_libc("inotify_add_watch", self._inotify, os.fsencode(directory), events)
+            except OSError as error:
+                if error.errno == errno.ENOSPC:
+                    self._calls_until_retry = WATCH_RETRY_CALLS
+                    self._start_version()
+                    self._require_free_watches()
+                raise
+            self._watches[directory] = watch
         self._names.setdefault(self._watches[directory], set()).add(_fold(name))
 
     def forget(self) -> None:
@@ -204,6 +214,21 @@ class EntryWatcher:
                 os.close(self._mounts)
             self._inotify, self._names, self._is_outdated = -1, {}, True
             self.lock.release()
+
+    def _require_free_watches(self) -> None:
+        if self._calls_until_retry:
+            raise OSError(errno.ENOSPC, "this user has reached max_user_watches")
+
+    def _start_version(self) -> None:
+        self._version += 1
+        watches, self._watches, self._names = self._names, {}, {}
+        for watch in watches:
+            with suppress(OSError):  # The kernel removes the watch of a deleted directory.
+                call_libc("inotify_rm_watch", self._inotify, watch)
+        # Each removal queues an event. If those overflowed the queue, they would end the new version too.
+        with suppress(BlockingIOError):
+            while os.read(self._inotify, READ_BYTES_MAX):
+                pass
 
     def _open(self) -> None:
         self._mounts = os.open("/proc/self/mounts", os.O_RDONLY)

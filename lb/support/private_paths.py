@@ -21,6 +21,9 @@ The resolved paths are safe to reuse for these reasons:
 5. A path with an entry that cannot be watched is resolved for every check. The two `OUTPUTS` are such
    entries, but a worker never reopens them, so a check only reads their current names. The entries along
    those names are watched.
+6. Overlayfs can give a file a new identity without a report, when it copies the file to its upper layer. The
+   file's name still matches, but a hard link to it would not. So a file with several links on overlayfs is
+   checked with `matches_private_paths`.
 """
 
 from __future__ import annotations
@@ -34,7 +37,8 @@ from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Final
 
-from lb.support.path_watcher import SYMLINKS_MAX, EntryWatcher
+from lb.support.linux import file_system_type
+from lb.support.path_watcher import OVERLAY_FILE_SYSTEM, SYMLINKS_MAX, EntryWatcher
 from lb.support.safe_open import DELETED, OUTPUTS, FileId, file_id
 
 log = logging.getLogger(__name__)
@@ -48,7 +52,7 @@ _MISSING: Final = (-1, -1)
 _Entry = tuple[FileId, str]
 
 
-def matches_private_paths(private: Sequence[str], real_path: str, identity: FileId) -> bool:
+def matches_private_paths(private: Sequence[str], real_path: str, info: os.stat_result) -> bool:
     """
     Whether the open file at `real_path` is one of `private`, is inside one, or is a copy of one.
 
@@ -60,7 +64,7 @@ def matches_private_paths(private: Sequence[str], real_path: str, identity: File
     """
     parts = real_path.split("/")
     parents = [file_id("/".join(parts[:end]) or "/") or _MISSING for end in range(1, len(parts))]
-    return _Index(private).matches(parts[-1], [*parents, identity])
+    return _Index(private).matches(parts[-1], [*parents, (info.st_dev, info.st_ino)])
 
 
 class PrivatePaths:
@@ -74,10 +78,11 @@ class PrivatePaths:
         self._snapshot: _Snapshot | None = None
         self._has_reported = False
 
-    def matches(self, path: str, real_path: str, identity: FileId) -> bool:
+    def matches(self, path: str, real_path: str, info: os.stat_result) -> bool:
         """Return `matches_private_paths` for the file that was opened as `path`. It may block on a disk."""
         if not self._paths:
             return False
+        identity = info.st_dev, info.st_ino
         way: list[tuple[FileId, str, FileId]] = []
 
         def read(directory: str, parent: FileId, name: str) -> _Entry:
@@ -86,12 +91,18 @@ class PrivatePaths:
             return entry
 
         try:
+            is_overlay_link = info.st_nlink > 1 and file_system_type(real_path) == OVERLAY_FILE_SYSTEM
             reached, lineage = _resolve(path, self._root, read)
             snapshot = self._current_snapshot()
         except OSError:
-            return matches_private_paths(self._paths, real_path, identity)
-        if reached != real_path or lineage[-1] != identity or not snapshot.agrees_with(way):
-            return matches_private_paths(self._paths, real_path, identity)
+            return matches_private_paths(self._paths, real_path, info)
+        if (
+            is_overlay_link
+            or reached != real_path
+            or lineage[-1] != identity
+            or not snapshot.agrees_with(way)
+        ):
+            return matches_private_paths(self._paths, real_path, info)
         name = real_path.rpartition("/")[2]
         return snapshot.index.matches(name, lineage) or (
             bool(snapshot.unwatched) and _Index(snapshot.unwatched).matches(name, lineage)

@@ -30,8 +30,8 @@ _UNREACHABLE: Final = (
 )
 
 FileId = tuple[int, int]  # device and inode
-# Whether an open file must not be served, given the path that was opened, its real path and its identity.
-PrivateCheck = Callable[[str, str, FileId], bool]
+# Whether an open file must not be served, given the path that was opened, its real path and its status.
+PrivateCheck = Callable[[str, str, os.stat_result], bool]
 
 PROTECTED_ENTRIES_MAX: Final = 200_000  # Entries of protected directories to search for a hard link.
 PROTECTED_REASON: Final = (
@@ -290,7 +290,7 @@ def open_beneath(
         if real_path.endswith(DELETED) and not info.st_nlink:
             raise FileNotFoundError(errno.ENOENT, "the file has been deleted or has no path")
         is_outside = not _is_within(real_path, "/" if links else root_path)
-        if is_outside or is_private(f"{directory}/{name}", real_path, (info.st_dev, info.st_ino)):
+        if is_outside or is_private(f"{directory}/{name}", real_path, info):
             raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
         _check_regular(fd, info)
         if public:

@@ -117,24 +117,88 @@ IN_ANOTHER_PROCESS = """
 import os, subprocess, sys
 from lb.support.path_watcher import EntryWatcher
 from lb.support.private_paths import PrivatePaths
-from lb.support.safe_open import OUTPUTS, file_id
+from lb.support.safe_open import OUTPUTS
 
 private = PrivatePaths((os.path.abspath("data"), *OUTPUTS), EntryWatcher())
 path = os.path.abspath("www/a")
-assert not private.matches(path, path, file_id(path))
+assert not private.matches(path, path, os.stat(path))
 subprocess.run(sys.argv[1], shell=True, check=True)
-assert private.matches(path, path, file_id(path))
+assert private.matches(path, path, os.stat(path))
 """
 
 
-def test_a_new_mount_applies_to_the_next_file(tmp_path: Path) -> None:
-    unshare = ["unshare", "--mount", "--map-root-user"]
-    if subprocess.run([*unshare, "true"], check=False).returncode:
-        pytest.skip("needs a mount namespace")
-    shell(tmp_path, LAYOUT)
-    command = [*unshare, sys.executable, "-c", IN_ANOTHER_PROCESS, "mount --bind www data"]
+def run_in_namespace(directory: Path, setup: str, *python_arguments: str) -> int:
+    """Run the shell commands in `setup` and then Python in new namespaces. Return the exit status."""
+    unshare = ["unshare", "--mount", "--map-root-user", "sh", "-ec"]
+    if subprocess.run([*unshare, setup], cwd=directory, check=False).returncode:
+        pytest.skip("needs a user namespace that can mount file systems and set limits")
+    command = [*unshare, f'{setup}\nexec "$@"', "sh", sys.executable, "-c", *python_arguments]
+    return subprocess.run(command, cwd=directory, check=False).returncode
 
-    assert subprocess.run(command, cwd=tmp_path, check=False).returncode == 0
+
+def test_a_new_mount_applies_to_the_next_file(tmp_path: Path) -> None:
+    shell(tmp_path, LAYOUT)
+
+    assert run_in_namespace(tmp_path, "true", IN_ANOTHER_PROCESS, "mount --bind www data") == 0
+
+
+OVERLAY = """
+mount -t tmpfs layers "$PWD" && cd "$PWD"
+mkdir -p lower/www upper work merged
+touch lower/www/a lower/data
+ln lower/data lower/other
+mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work,userxattr overlay merged
+cd merged
+"""
+
+
+def test_a_link_that_makes_overlayfs_copy_a_private_file_is_private(tmp_path: Path) -> None:
+    assert run_in_namespace(tmp_path, OVERLAY, IN_ANOTHER_PROCESS, "ln -f data www/a") == 0
+
+
+OUT_OF_WATCHES = """
+import os, pathlib
+from lb.support.path_watcher import WATCH_RETRY_CALLS, EntryWatcher, PathWatcher
+from lb.support.private_paths import PrivatePaths
+
+keys = tuple(os.path.abspath(f"{number}/key") for number in range(30))
+watcher, path = EntryWatcher(), os.path.abspath("a")
+private = PrivatePaths(keys, watcher)
+assert not private.matches(path, path, os.stat(path))
+PathWatcher().watch([path])
+os.link(path, keys[0])
+pathlib.Path("/proc/sys/user/max_inotify_watches").write_text("100")
+assert all(private.matches(path, path, os.stat(path)) for _ in range(WATCH_RETRY_CALLS))
+assert watcher.current_version() == watcher.current_version()
+"""
+
+
+def test_a_worker_that_runs_out_of_watches_frees_them_and_tries_again_later(tmp_path: Path) -> None:
+    setup = "mkdir -p $(seq 0 29) && touch a && echo 30 >/proc/sys/user/max_inotify_watches"
+
+    assert run_in_namespace(tmp_path, setup, OUT_OF_WATCHES) == 0
+
+
+def test_removing_watches_leaves_no_events_that_could_overflow_the_queue(watcher: EntryWatcher) -> None:
+    watcher.current_version()
+    watcher.watch("/", "etc")
+
+    watcher.forget()
+    watcher.current_version()
+
+    with pytest.raises(BlockingIOError):
+        os.read(watcher._inotify, 4096)
+
+
+def test_a_log_on_a_terminal_can_be_watched(
+    tmp_path: Path, watcher: EntryWatcher, caplog: pytest.LogCaptureFixture
+) -> None:
+    shell(tmp_path, LAYOUT)
+
+    with caplog.at_level("INFO"):
+        assert is_served(tmp_path, "www/a", PrivatePaths(("/dev/pts/0",), watcher).matches)
+
+    assert not caplog.messages
 
 
 def test_a_renamed_output_makes_its_other_generations_private(tmp_path: Path) -> None:
@@ -197,8 +261,8 @@ def test_random_changes_give_the_same_answers_as_resolving_every_path(
             rng.choice(changes)(*rng.sample(paths, 2))
         if os.path.isfile(path := rng.choice(paths)):
             real_path, info = os.path.realpath(path), os.stat(path)
-            expected = matches_private_paths(private, real_path, (info.st_dev, info.st_ino))
-            assert reusing.matches(path, real_path, (info.st_dev, info.st_ino)) == expected
+            expected = matches_private_paths(private, real_path, info)
+            assert reusing.matches(path, real_path, info) == expected
             answers.add(expected)
 
     assert answers == {True, False}

@@ -110,7 +110,7 @@ def _find_file(
                 full,
                 links=files.external_symlinks,
                 public=files.public_files,
-                is_private=lambda _, path, identity: matches_private_paths(private, path, identity),
+                is_private=lambda _, path, info: matches_private_paths(private, path, info),
             )
         except OSError as error:
             reason = reason or describe_read_error(error)
