@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from math import nextafter
 from time import monotonic
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +15,7 @@ from harness.waiting import async_until
 from lb.model import Buffer
 from lb.proxy.bodies.buffer import create_buffer_store
 from lb.proxy.bodies.buffer_store import (
+    SLOW_AFTER_S,
     SLOW_BYTES_PER_S,
     WAITING_FILES_MAX,
     BodyBufferQueue,
@@ -199,9 +201,9 @@ def test_the_disk_budget_holds_two_of_the_largest_bodies(
     ("waiting", "age_s", "expected"),
     [
         pytest.param("small", 0, [], id="new bodies"),
-        pytest.param("small", 60, ["large", "small"], id="the largest slow one first"),
-        pytest.param("large", 60, ["large"], id="never for a client that holds more"),
-        pytest.param("small", 1000, ["upload", "large", "small"], id="a stalled upload"),
+        pytest.param("small", 5, ["large", "small"], id="the largest slow one first"),
+        pytest.param("large", 5, ["large"], id="never for a client that holds more"),
+        pytest.param("small", 11, ["upload", "large", "small"], id="a stall after a fast start"),
     ],
 )
 def test_only_slow_bodies_are_evicted(waiting: str, age_s: float, expected: list[str]) -> None:
@@ -227,3 +229,18 @@ def test_only_slow_bodies_are_evicted(waiting: str, age_s: float, expected: list
     asyncio.run(fill())
 
     assert evicted == expected
+
+
+def test_a_download_is_judged_from_when_its_client_falls_behind() -> None:
+    async def check() -> None:
+        budget = BufferBudget(asyncio.get_running_loop(), 1)
+        queue = BodyBufferQueue(budget, "a", ByteCounts(100, 0), lambda: None, lambda: None, replayable=False)
+        queue.on_evicted = queue.close
+        before_first_byte = monotonic()
+        queue.add(b"The earlier bytes went straight to the client.")
+
+        assert not queue.evict_slow_body(nextafter(before_first_byte + SLOW_AFTER_S, 0))
+        assert queue.evict_slow_body(monotonic() + SLOW_AFTER_S)
+        budget.close()
+
+    asyncio.run(check())

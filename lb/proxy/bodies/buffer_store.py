@@ -44,9 +44,11 @@ SHARE_FILES_MIN: Final = 8
 WAITING_FILES_MAX: Final = 32
 # None may wait if its uploads hold this fraction of the worker's disk budget, which is half of its share.
 UPLOAD_SHARE_DIVISOR: Final = 4
-# A body may be evicted if it is this old, and its client has transferred it at less than this average rate.
+# A body may be evicted if it has waited this long for its client, which has fallen behind this rate.
 SLOW_AFTER_S: Final = 2.0
 SLOW_BYTES_PER_S: Final = 32 * 1024
+# A faster transfer earns a pause of at most this length. Otherwise, one burst could hold a buffer for hours.
+EARNED_PAUSE_S_MAX: Final = 10.0
 READ_BYTES: Final = 128 * 1024  # size of one disk read
 DISK_RESERVE_BYTES: Final = 512 * 1024**2  # disk space to leave free for other programs
 TEMP_DIRECTORY: Final = "/var/tmp"  # used if $TMPDIR is unset; /tmp may be in memory
@@ -180,7 +182,6 @@ class BodyBufferQueue:
         "_client",
         "_client_usage",
         "_consumed",
-        "_created",
         "_file",
         "_is_upload",
         "_limits",
@@ -190,6 +191,7 @@ class BodyBufferQueue:
         "_pieces",
         "_read_offset",
         "_read_wanted",
+        "_slow_at",
         "_unwritten",
         "_unwritten_size",
         "_used",
@@ -233,7 +235,7 @@ class BodyBufferQueue:
         self._read_wanted = False  # The consumer is waiting for a disk read.
         self._is_upload = replayable  # Only request bodies are ever replayed.
         self.replayable = replayable
-        self._created = monotonic()
+        self._slow_at = monotonic() + SLOW_AFTER_S  # The client's progress postpones this.
         self.on_evicted: Callable[[], None] | None = None
         self.borrowed_max = 0
         self.remaining = 0  # bytes not yet consumed
@@ -297,9 +299,10 @@ class BodyBufferQueue:
         return True
 
     def _is_slow(self, now: float) -> bool:
-        age = now - self._created
-        transferred = self.total if self._is_upload else self.total - self.remaining
-        return self.on_evicted is not None and age >= SLOW_AFTER_S and transferred < age * SLOW_BYTES_PER_S
+        return self.on_evicted is not None and now >= self._slow_at
+
+    def _note_client_progress(self, size: int) -> None:
+        self._slow_at = min(self._slow_at + size / SLOW_BYTES_PER_S, monotonic() + EARNED_PAUSE_S_MAX)
 
     def note_over_share(self, now: float) -> float:
         """Return when the client first exceeded its share. That is forgotten once it holds few files."""
@@ -310,6 +313,10 @@ class BodyBufferQueue:
     def add(self, data: bytes) -> None:
         """Append bytes, even if the store is full: they were read before the sender was paused."""
         size = len(data)
+        if self._is_upload:
+            self._note_client_progress(size)
+        elif not self.remaining:  # The client has kept up with the response until now.
+            self._slow_at = max(self._slow_at, monotonic() + SLOW_AFTER_S)
         self.remaining += size
         self.total += size
         self._adjust_usage(size, 0)
@@ -343,6 +350,8 @@ class BodyBufferQueue:
             piece, self._loaded = self._loaded, b""
             self._adjust_usage(-len(piece), 0)
         self.remaining -= len(piece)
+        if not self._is_upload:
+            self._note_client_progress(len(piece))
         return piece
 
     def rewind(self) -> None:
