@@ -132,6 +132,10 @@ class Client(ABC):
     def close_after_response(self) -> None:
         """Make this the connection's last request."""
 
+    def drain_connection(self) -> None:
+        """Close the connection gracefully, even if other requests share it."""
+        self.close_after_response()
+
     @abstractmethod
     def on_request_done(self, now: float) -> None:
         """Handle the end of the exchange: continue with the next request, or close."""

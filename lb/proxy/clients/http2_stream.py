@@ -452,6 +452,9 @@ class Http2Stream(Client):
     def close_after_response(self) -> None:
         """Do nothing: the end of one stream must not close a shared connection."""
 
+    def drain_connection(self) -> None:
+        self._connection.close_when_idle()
+
     def on_request_done(self, now: float) -> None:
         self.exchange = None
         if self.pinned is not None:

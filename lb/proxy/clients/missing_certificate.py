@@ -18,5 +18,5 @@ def refuse_without_certificate(client: Client, host: str) -> Reply:
     """Return 403, or 421 if the client could present a certificate on a new connection (RFC 9110 15.5.20)."""
     server_name = client.info.unasked_name
     if server_name == host.removesuffix("."):  # A reload has protected the host since the handshake.
-        client.close_after_response()
+        client.drain_connection()
     return _NO_CLIENT_CERT if server_name is None else _NOT_ASKED

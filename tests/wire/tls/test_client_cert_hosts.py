@@ -111,6 +111,22 @@ def test_a_connection_is_closed_once_its_own_name_needs_a_certificate() -> None:
             assert status(sock, SHOP) == 200
 
 
+def test_an_http2_connection_is_closed_once_its_own_name_needs_a_certificate() -> None:
+    context = trusting_context(CLIENT)
+    context.set_alpn_protocols(["h2"])
+    with (
+        serving(OPTIONAL, routes=ROUTES) as (proxy, _),
+        connected(proxy, SHOP, context) as sock,
+        Client(sock) as client,
+    ):
+        client.authority = SHOP.encode()
+        assert client.wait(client.send()).status == 200
+        proxy.install(replace(proxy._plans, routes=(protected(SHOP),)))
+        assert client.wait(client.send()).status == 421
+        while sock.recv(4096):  # This times out if the connection stays open.
+            pass
+
+
 def test_the_client_hello_may_arrive_in_pieces() -> None:
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     context = trusting_context(UNTRUSTED_CERT)
