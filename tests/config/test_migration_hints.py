@@ -64,7 +64,7 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         ('[site.a]\ndeny = "~/\\.git"', "in single quotes"),
         ('[site.a]\ndeny = "/.*"', 'write "/" for all paths below it, or "~/[.]" for names'),
         ('[site.a]\ndeny = "/.env*"', r'to match longer names too, write "~^/\\.env"'),
-        ('[route.a]\npath = "/a/*/b"', r'write "~^/a/[^/]*/b$", which is a regular'),
+        ('[route.a]\npath = "/a/*/b"', r'write "~^/a/[^/]*/b(/|$)", which is a regular'),
         ('[route.a]\npath = "~* \\\\.php$"', r'write "~(?i)\\.php$"'),
         ('[route.a]\npath = "~ ^/x"', 'write "~^/x"'),
         ('[route.a]\npath = "^~ /x/"', 'write "/x/"'),

@@ -386,6 +386,31 @@ def test_many_flat_routes_can_each_have_their_own_settings(workdir: ConfigDir) -
 @pytest.mark.parametrize(
     ("pattern", "meant"),
     [
+        ("/users/*/private/", "/users/7/private/a"),
+        ("/users/*/private", "/users/7/private/a"),
+        ("*/.git/*", "/app/.git/refs/heads/main"),
+        ("/sites/.*/private/", "/sites/default/private/a"),
+        (r"/uploads/.*\.php$", "/uploads/2026/a.php"),
+        (r".*\.sql", "/dump.sql"),
+        ("/admin(/.*)?", "/admin/a"),
+        ("/(admin|staff)/.*", "/staff/a"),
+        ("/v[0-9]*/", "/v12/a"),
+        ("/admin/,/staff/", "/staff/a"),
+    ],
+)
+def test_the_suggested_pattern_denies_what_was_meant(workdir: ConfigDir, pattern: str, meant: str) -> None:
+    [error] = workdir.errors(f"{SHOP}deny = '{pattern}'")
+    [suggested] = re.findall(r'write (\[.*\]|"\S+")', error.hint)
+    router = router_of(workdir, f"{SHOP}deny = {suggested}")
+
+    assert outcome(router, "shop.test", meant) == 403
+    assert outcome(router, "shop.test", "/users/7/a") != 403
+
+
+@pytest.mark.parametrize(
+    ("pattern", "meant"),
+    [
+        ("/users/:id.json", "/users/7.json"),
         ("/users/{id}/admin", "/users/7/admin/a"),
         ("/users/:id/admin/", "/users/7/admin"),
         ("=/users/<int:id>", "/users/7"),

@@ -59,7 +59,7 @@ def file_with(key: str, value: str) -> str:
         (PATH, '" /api "', '"/api"'),
         (PATH, '"./api"', '"/api"'),
         (PATH, '"*.{jpg,png}"', r'"~\\.(jpg|png)$"'),
-        (PATH, '"/a/**/b"', '"~^/a/.*/b$"'),
+        (PATH, '"/a/**/b"', '"~^/a/.*/b(/|$)"'),
         (PATH, r'"~*\\.php$"', r'"~(?i)\\.php$"'),
         (PATH, r'"~ \\.php$"', r'"~\\.php$"'),
         (PATH, '"~* ("', ""),

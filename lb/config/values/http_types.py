@@ -50,9 +50,11 @@ _DOTFILES_HINT = '"~/[.]" for names that start with a dot'
 _BARE_EXTENSION = re.compile(r"\.\w[\w.-]*", re.ASCII)
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
 _ANCHORED_WITHOUT_SLASH = re.compile(r"~\^\w(?![?*{])[^|]*")
-# A framework's placeholder: `{id}`, `<int:id>`, or a whole segment such as `:id` or `[id]`.
-_PATH_PLACEHOLDER = re.compile(r"\{[A-Za-z_][^/{},]*\}|<[^/<>]+>|(?<=/)(?::[A-Za-z_]\w*|\[\w+\])(?=/|$)")
+# A framework's placeholder: `{id}`, `<int:id>`, or `:id` or `[id]` as a segment or before an extension.
+_PATH_PLACEHOLDER = re.compile(r"\{[A-Za-z_][^/{},]*\}|<[^/<>]+>|(?<=/)(?::[A-Za-z_]\w*|\[\w+\])(?=[/.]|$)")
 _REGEX_SYNTAX = re.compile(r"[\\|^*{\[]|\$$|\.\+|(?<=/)\(")
+# Syntax that a regular expression has, but a glob does not.
+_NOT_A_GLOB = re.compile(r"[\\|]|\$$|\]\*|\.\*[/.)]")
 _HOST_AND_PORT = re.compile(r"(?:\[([^\]%:]*:[^\]%]*)\]|([^:]+))(?::[0-9]{1,5})?")
 _PLACEHOLDER = re.compile(r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b")
 _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|sec|second|m|min|minute|h|hour|d|day)")
@@ -165,8 +167,10 @@ class DeniedPath(PathPattern):
     """An entry of `deny`. Nobody would notice that it matches nothing, so a doubtful one is an error."""
 
     def parse(self, value: object) -> str:
-        """Parse a pattern, rejecting placeholders and regular expressions without `~`."""
+        """Parse a pattern, rejecting lists, placeholders and regular expressions without `~`."""
         text = PathPattern.parse(self, value)
+        if ",/" in text and not text.startswith("~"):
+            raise value_error(f"{quote_value(text)} is not a single path", _suggest_list(text.split(",")))
         if mistake := find_literal_syntax(text):
             raise value_error(*mistake)
         return text
@@ -231,6 +235,8 @@ def _reject_dot_segment(pattern: str) -> None:
 
 def _suggest_prefix_or_regex(text: str) -> str:
     """Suggest a prefix or a regular expression in place of a path with `*` wildcards."""
+    if text.startswith(("/", ".*")) and _NOT_A_GLOB.search(text):
+        return f"{suggestion_hint(f'~{text}')} for a regular expression"
     prefix = "/" + text.rstrip("*").removeprefix("/")
     if "*" not in prefix:
         if prefix.endswith("/."):  # Either the regular expression `.*`, or a glob for dotfiles.
@@ -240,12 +246,14 @@ def _suggest_prefix_or_regex(text: str) -> str:
             hint += f"; to match longer names too, {suggestion_hint(f'~^{re.escape(prefix)}')}"
         return hint
     start = "^" if text.startswith("/") else ""
-    pattern = re.sub(r"(?:\\\*){2,}", ".*", re.escape(text.lstrip("*")))
+    # Like a prefix, a pattern for a directory must cover everything below it.
+    end = "" if text.endswith(("/", "*")) else "$" if "." in text.rpartition("/")[2] else "(/|$)"
+    pattern = re.sub(r"(?:\\\*){2,}", ".*", re.escape(text.strip("*")))
     pattern = re.sub(r"\\\*", "[^/]*", pattern)
     pattern = re.sub(  # `{jpg,png}`
         r"\\\{([^{},]*,[^{}]*)\\\}", lambda one: f"({one[1].replace(',', '|')})", pattern
     )
-    return f"{suggestion_hint(f'~{start}{pattern}$')}, which is a regular expression"
+    return f"{suggestion_hint(f'~{start}{pattern}{end}')}, which is a regular expression"
 
 
 class Location(ValueType):
