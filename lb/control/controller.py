@@ -158,10 +158,10 @@ class Controller:
             active, saved, fds[0], fds[1], disk_failed=init.disk_failed, serving=serving
         )
         await components.backends.resolver.wait_first_lookups(FIRST_LOOKUPS_S)
-        if components.storage.member.has_leader:
-            await components.reloader.start()
-        else:  # Traffic must not wait for cluster consensus.
-            self._start_background_task(components.reloader.start())
+        if components.storage.member.has_leader and not init.taking_over:
+            await self._propose_backend_edits()
+        else:  # Traffic must not wait for cluster consensus, and an upgrade ends only after this method.
+            self._start_background_task(self._propose_backend_edits())
         addresses = listener_addresses(config)
         await self._supervisor.bind_listeners(addresses)
         # This comes first, so that a local caller who finds `admin.address` open also finds the socket.
@@ -190,6 +190,11 @@ class Controller:
         malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
         self._start_periodic_tasks()
         self._supervisor.notify_ready(log_halted=components.storage.member.halted is not None)
+
+    async def _propose_backend_edits(self) -> None:
+        # If an upgrade removed a drained backend and then failed, the old version would add it as active.
+        await self._supervisor.wait_for_takeover()
+        await self._components.reloader.start()
 
     async def _initial_config(self, saved: ConfigSnapshot | None) -> ActiveConfig:
         """Return the previously active config. The file is read only when the instance starts."""

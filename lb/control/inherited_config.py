@@ -84,7 +84,7 @@ class InheritedConfig:
             return await self._parser.parse_for_upgrade(from_json(WrittenConfig, written))
         except ConfigErrors as errors:
             # The old version cannot reload once it is uninstalled, so corrected files must be read here.
-            loaded = await self._parser.parse_for_upgrade(None)
+            loaded = await self._parse_files_instead(errors)
             if loaded.digest == saved["rolled_back_digest"]:
                 raise
             log.warning(
@@ -93,6 +93,17 @@ class InheritedConfig:
                 errors.summary,
             )
             return loaded
+
+    async def _parse_files_instead(self, rejection: ConfigErrors) -> LoadedConfig:
+        try:
+            return await self._parser.parse_for_upgrade(None)
+        except ConfigErrors as errors:
+            if errors.summary == rejection.summary:
+                raise
+            raise OperatorError(
+                f"the new version rejects both the running config ({rejection.summary}) and the "
+                f"files on disk ({errors.summary})"
+            ) from None
 
 
 def _local_sections(config: dict[str, Any]) -> Config:

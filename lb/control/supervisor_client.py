@@ -90,6 +90,10 @@ class SupervisorClient:
 
         await self._changes.wait_until(lambda: not self.is_taking_over or are_serving(), None)
 
+    async def wait_for_takeover(self) -> None:
+        """During an upgrade, wait until it can no longer be rolled back."""
+        await self._changes.wait_until(lambda: not self.is_taking_over, None)
+
     def _on_response(self, message: msg.BindResult | msg.UpgradeResult, fds: list[int]) -> None:
         future = self._pending.pop(message.id, None)
         if future is None or future.done():  # The caller has stopped waiting, or there was none.

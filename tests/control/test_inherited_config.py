@@ -106,3 +106,12 @@ def test_files_replace_a_rejected_config_unless_undone(main: Path, inherit: Inhe
     assert (active.generation, list(active.loaded.config.route)) == (8, ["b"])
     with pytest.raises(OperatorError, match='unknown key "added_later"'):
         inherit(data | {"rolled_back_digest": active.loaded.digest})
+
+
+def test_unfinished_edit_does_not_hide_why_the_config_was_rejected(main: Path, inherit: Inherit) -> None:
+    data = saved(load(str(main), {}))
+    data["loaded"]["written"]["files"][str(main)] += "added_later = 1"
+    main.write_text("unfinished")
+
+    with pytest.raises(OperatorError, match=r'running config .*"added_later".* on disk .*invalid TOML'):
+        inherit(data)

@@ -45,9 +45,9 @@ def upgrade() -> None:
       lb upgrade
     """
     instance = resolve_admin_client()
-    previous = None
+    before = None
     try:
-        previous = instance.get(api.Status, "/v1/status")["upgrade"]
+        before = instance.get(api.Status, "/v1/status")
         response = instance.write(
             api.Upgrading, "POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S, retry=False
         )
@@ -55,9 +55,14 @@ def upgrade() -> None:
     except UnreachableError:
         pid = 0
         _request_upgrade_by_signal(get_option("config"))
-    data = _wait_for_upgrade(instance, pid, previous)
+    data = _wait_for_upgrade(instance, pid, before["upgrade"] if before else None)
     print_result({"pid": data["pid"], "version": data["version"], "build": data["build"]})
     echo_err(f"upgraded: process {data['pid']}, version {data['version']}, build {data['build']}")
+    if before and data["config"]["generation"] != before["config"]["generation"]:
+        echo_err(
+            "warning: the upgrade has also applied edits that had not been reloaded, either to files that "
+            "the config names or, if the log says that the running config was rejected, to the config itself"
+        )
     if data.get("has_old_workers"):
         echo_err(
             "the old workers are finishing their requests: steady uploads and downloads get up to "

@@ -19,6 +19,10 @@ def start(self):
         raise RuntimeError("planted")
 IpFilter.start = start
 """
+UPSTREAM = """
+[upstream.app]
+backends = ["127.0.0.1:1", "127.0.0.1:%d"]
+"""
 
 
 class Installation:
@@ -66,6 +70,7 @@ def test_fixes_take_effect_but_edits_that_were_not_reloaded_do_not(
     result = lb(instance, "upgrade")
 
     assert result.status == 0, result.err
+    assert "applied edits" not in result.err
     instance.wait_upgraded()
     assert instance.wait() == 0
     assert statuses(instance) == [200, 403, 403]
@@ -75,17 +80,22 @@ def test_downgrade_is_rolled_back_until_its_config_and_plugins_work(
     daemon: Make, installation: Installation
 ) -> None:
     config = CONFIG.replace('allow = "127', f'{NEW_SETTING} = true, allow = "127')
-    instance = daemon(config, workers=1, environ=installation.environ).start()
+    instance = daemon(config + UPSTREAM % 2, workers=1, environ=installation.environ).start()
+    assert lb(instance, "backend", "drain", "app", "127.0.0.1:2").status == 0
 
     with under_load(instance.port, fresh=True) as load:
         installation.install(FAILS_IN_WORKERS)
         assert f'unknown key "{NEW_SETTING}"' in failed_upgrade(instance)
 
-        instance.write(CONFIG)
+        instance.write(CONFIG + UPSTREAM % 3)
         assert "plugin ip_filter (listener.web) cannot be started" in failed_upgrade(instance)
+        assert "drained" in lb(instance, "backend", "list").out
 
         installation.install()
-        assert lb(instance, "upgrade").status == 0
+        result = lb(instance, "upgrade")
+        assert result.status == 0
+        assert "applied edits that had not been reloaded" in result.err
+        until(lambda: "127.0.0.1:3" in lb(instance, "backend", "list").out, "the edit of the backends")
         instance.wait_upgraded()
         assert instance.wait() == 0
 
