@@ -14,7 +14,7 @@ import pytest
 
 from cli.harness import run
 from harness.daemons.cluster import Cluster, running
-from harness.waiting import until
+from harness.waiting import async_until, until
 from harness.webhook import Receiver
 
 PROMISED_S = {5.0: 90, 0.1: 180}  # By requests per second.
@@ -164,7 +164,7 @@ async def drill(workdir: Path, outages: Sequence[Outage]) -> dict[str, int]:
     files = workdir / "www"
     (files / "files").mkdir(parents=True)
     (files / "files/page.html").write_text("static")
-    with ExitStack() as stack:
+    with ExitStack() as stack, ExitStack() as instances:
         receiver = stack.enter_context(Receiver())
         config = '[listener.web]\naddress = "127.0.0.1:{port}"\n' + receiver.config
         for site in sites:
@@ -172,12 +172,15 @@ async def drill(workdir: Path, outages: Sequence[Outage]) -> dict[str, int]:
             stack.callback(site.close)
             config += site.config(files)
         cluster = Cluster(workdir, config)
-        await asyncio.to_thread(stack.enter_context, running(cluster))
+        await asyncio.to_thread(instances.enter_context, running(cluster))
         async with asyncio.TaskGroup() as tasks:
             traffic = [tasks.create_task(site.send_at_pace(cluster)) for site in sites]
             delays = await break_and_repair(sites, cluster, receiver)
             for each in traffic:
                 each.cancel()
+        # The backends must finish their last connections before the event loop stops.
+        await asyncio.to_thread(instances.close)
+        await async_until(lambda: len(asyncio.all_tasks()) == 1)
     return delays
 
 
