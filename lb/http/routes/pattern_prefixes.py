@@ -13,6 +13,7 @@ from lb.http.regex import compile_regex
 
 LITERAL: Final = r"(?:[A-Za-z0-9_/~%-]|\\[./-]|\[\.\])"  # A part of an expression that matches one character.
 _LITERAL_START: Final = re.compile(rf"~\^({LITERAL}*)(?![?*{{])")
+_LITERAL_CHOICE: Final = re.compile(rf"(~\^{LITERAL}*)\((?:\?:)?((?:{LITERAL}|\|)*)\)(?![?*+{{])")
 # The escapes, classes and groups in which "|" is not a top-level alternation.
 _NESTED: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()\\[]*\)")
 _LOOKS_AHEAD: Final = re.compile(r"\$|\\[ZzbB]|\(\?!")
@@ -35,6 +36,14 @@ def literal_text(expression: str) -> str:
     return expression.replace("[.]", ".").replace("\\", "")
 
 
+def expand_first_group(pattern: str) -> list[str]:
+    """Return patterns that together match the same paths: `~^/(a|b)/` gives `~^/a/` and `~^/b/`."""
+    choice = _LITERAL_CHOICE.match(pattern)
+    if choice is None:
+        return [pattern]
+    return [choice[1] + each + pattern[choice.end() :] for each in choice[2].split("|")]
+
+
 def matches_all_from(pattern: str | None, start: str) -> bool:
     """Whether a pattern is known to match every path that begins with the text `start`."""
     if pattern is None or pattern[0] == "/":
@@ -46,6 +55,10 @@ def matches_all_from(pattern: str | None, start: str) -> bool:
 
 def may_match_from(expression: str, start: str) -> bool:
     """Whether a regular expression may match a path that begins with the text `start`."""
+    return any(_may_match_from(each[1:], start) for each in expand_first_group("~" + expression))
+
+
+def _may_match_from(expression: str, start: str) -> bool:
     own = common_start("~" + expression)
     if not (own.startswith(start) or start.startswith(own)):
         return False
