@@ -28,6 +28,8 @@ def write_files(workdir: ConfigDir, names: str) -> None:
         (NEXT, "/admin/", ["/admin.txt"]),
         (NEXT, "/admin", ["/admin.txt"]),
         (NEXT, "~^/admin(/|$)", ["/admin.txt"]),
+        (NEXT, "~^/admin/", ["/admin.txt"]),
+        (NEXT, "~^/(staff|admin)/", ["/admin.txt"]),
         (NEXT, "/admin/users/", ["/admin/users.txt"]),
         (NEXT, "=/admin", ["/admin.txt", "/admin/__next.admin.__PAGE__.txt"]),
         ("admin.html admin.html.gz admin.json", "=/admin.html", ["/admin.json"]),

@@ -26,6 +26,7 @@ from lb.http.access.file_places import url_aliases
 from lb.http.access.rewrite_analysis import pattern_shapes, shape_start
 from lb.http.files.static_paths import HTML_SUFFIX, INDEX
 from lb.http.paths import percent_encode
+from lb.http.routes.pattern_prefixes import expand_first_group
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.http.routes.routing import Router
 
@@ -81,13 +82,18 @@ def _find_public_siblings(
 
 def _sibling_urls(rule: model.Route, prefix: str, root: str) -> Iterator[str]:
     """If the directory `root`, served at `prefix`, has a page that `rule` names, yield its siblings."""
-    start = shape_start(pattern_shapes(rule.path)[0]).removesuffix(HTML_SUFFIX).rstrip("/")
+    for pattern in expand_first_group(rule.path or ""):
+        start = shape_start(pattern_shapes(pattern)[0]).removesuffix(HTML_SUFFIX).rstrip("/")
+        yield from _siblings_of_page(rule, start, prefix, root)
+
+
+def _siblings_of_page(rule: model.Route, start: str, prefix: str, root: str) -> Iterator[str]:
     if not f"{start}/".startswith(f"{prefix}/"):
         return
     top = root.rstrip("/")
     stem = top + unquote(start.removeprefix(prefix))
     for suffix in (HTML_SUFFIX, f"/{INDEX}"):
-        is_protected = any(path_matches(rule.path, each) for each in url_aliases(start + suffix))
+        is_protected = _protects_file(rule, start + suffix)
         if not is_protected or not os.path.isfile(stem + suffix):
             continue
         # Next.js also writes the parts of a page to a directory of the page's name.
@@ -95,6 +101,11 @@ def _sibling_urls(rule: model.Route, prefix: str, root: str) -> Iterator[str]:
             for file in islice(glob.iglob(glob.escape(stem) + pattern), SIBLINGS_MAX):
                 if file.startswith(root) and _may_be_copy(file):
                     yield prefix + percent_encode(os.fsencode(file.removeprefix(top)))
+
+
+def _protects_file(rule: model.Route, url: str) -> bool:
+    """Whether a rule matches one of a file's URLs. Protection ignores a final slash."""
+    return any(path_matches(rule.path, each + end) for each in url_aliases(url) for end in ("", "/"))
 
 
 def _may_be_copy(file: str) -> bool:
@@ -105,7 +116,7 @@ def _may_be_copy(file: str) -> bool:
 def _is_public(router: Router, listener: str, rule: model.Route, url: str) -> bool:
     """Whether a file is served without the protection of `rule`, although no route names that file."""
     aliases = url_aliases(url)
-    if any(path_matches(rule.path, each) for each in aliases):
+    if _protects_file(rule, url):
         return False
     routes = [router.find(listener, example_host(rule), each, "GET", lambda _: []).route for each in aliases]
     serving = routes[0]

@@ -49,6 +49,7 @@ from lb.http.access.exposes import (
 )
 from lb.http.access.file_places import (
     FilePlace,
+    is_page_behind_extension,
     means_directory,
     partial_mounts,
     served_url,
@@ -70,7 +71,7 @@ from lb.http.access.script_pages import (
     without_script_directory,
 )
 from lb.http.files.script_call import ScriptCall
-from lb.http.files.static_paths import mount_prefix, target_path
+from lb.http.files.static_paths import HTML_SUFFIX, mount_prefix, target_path
 from lb.http.paths import normalise_path, percent_encode
 from lb.http.regex import compile_regex
 from lb.http.rewriting import ANY_NAME
@@ -558,14 +559,19 @@ class FileAccessChecker:
     ) -> TargetRefusal | None:
         """Check the guards of the file `real`, whose own URL is `url`, under that or a shorter URL."""
         aliases = url_aliases(url)
+        has_exception = not is_page_behind_extension(self._route, request.path, url)
         for alias in aliases:
+            # A rule such as `~^/admin/` protects /admin only because a final slash is ignored.
+            is_loose = alias + HTML_SUFFIX in aliases
             # A regular expression may expect the percent-encoded spelling.
             for path in dict.fromkeys((alias, _encode_punctuation(alias))):
                 for method in dict.fromkeys((request.method, "GET")):
-                    for other in self._other_routes(request, path, method):
+                    for other in self._other_routes(request, path, method, is_loose=is_loose):
                         if (
                             self._restricts_access(other, path, aliases, exact=alias == url)
-                            and not self._overrides_guard(other, request, method, base_url)
+                            and not (
+                                has_exception and self._overrides_guard(other, request, method, base_url)
+                            )
                             and not self._exposes_file(other, url, real)
                         ):
                             return TargetRefusal(self._route, other, url, url)

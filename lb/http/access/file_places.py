@@ -47,6 +47,13 @@ def means_directory(route: Route, path: str, aliases: list[str]) -> bool:
     return route.path == path + "/" and path + HTML_SUFFIX in aliases
 
 
+def is_page_behind_extension(route: Route, path: str, url: str) -> bool:
+    """Whether a route such as `~[.]js$` reaches the file at `url` only because ".html" is added to `path`."""
+    if url != path + HTML_SUFFIX or "." not in path.rpartition("/")[2]:
+        return False
+    return (route.path or "").startswith("~") and not path_matches(route.path, url)
+
+
 def serves_name(route: Route, name: str) -> bool:
     """Whether a route does not hide a name, such as the `..data` to which a mounted volume's files link."""
     files = route.files

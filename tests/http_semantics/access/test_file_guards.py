@@ -171,6 +171,11 @@ def verdict(routes: list[Route], url: str, file: str, *, is_query_rewritten: boo
             "p/a>d/a",
         ),
         ([static(), deny("/a/")], "/a.html", "a.html"),
+        ([static(), deny("=/A")], "/a.html", "a.html"),
+        ([static(), deny("~^/(a|b)/")], "/a.html", "a.html"),
+        ([static(), static("~^/(a|b)/", LOGIN)], "/a.html.gz", "a.html.gz"),
+        ([static(), static("=/a/", LOGIN)], "/a.html", "a.html"),
+        ([static("~[.](css|js)$"), static(), respond("~^/d/", 403)], "/d/a.js", "d/a.js.html"),
         ([static(), static("/s/", mount="/www/d"), respond("/s/", 403, methods=("GET",))], "/d/a", "d/a"),
         ([static(), static("=/a%40b@", LOGIN)], "/c", "c>a@b@"),
         (
@@ -188,6 +193,9 @@ def test_a_protected_file_is_withheld(routes: list[Route], url: str, file: str) 
     ("routes", "url", "file"),
     [
         ([static(), deny("=/d/")], "/d/a", "d/a"),
+        ([static(), deny("~^/a/.")], "/a.html", "a.html"),
+        ([static("~^/d/(a|b)$"), static(), respond("~^/d/", 403)], "/d/a", "d/a.html"),
+        ([static("~[.](html|js)$"), static(), respond("~^/d/", 403)], "/d/a.js", "d/a.js.html"),
         ([static(), deny("=/d/")], "/d/ab", "d/ab"),
         ([static(), deny("=/a")], "/ab", "ab"),
         ([static(), respond("=/a", 399)], "/a.html", "a.html"),
@@ -229,7 +237,6 @@ def test_a_protected_file_is_withheld(routes: list[Route], url: str, file: str) 
             "/s/p/a",
             "a",
         ),
-        ([static(), deny("=/A")], "/a.html", "a.html"),
     ],
 )
 def test_another_file_is_served(routes: list[Route], url: str, file: str) -> None:
