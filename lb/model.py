@@ -674,6 +674,7 @@ class WorkerConfig:
     instances: int = 1  # Live instances in the cluster, which may share limits.
     acme_hosts: tuple[str, ...] = ()  # Hosts for which ACME challenges are served.
     acme_thumbprint: str = ""  # The thumbprint of the ACME account key.
+    acme_reserved_hosts: tuple[str, ...] = ()  # No route gets their challenges, because an order is pending.
     isolated: bool = False  # This instance reaches no backends, or lacks its cluster's registry; avoid it.
     private: tuple[str, ...] = ()  # Paths that no route may serve files from.
     protected: tuple[str, ...] = ()  # Paths that plugins must not read under a rollout.

@@ -55,6 +55,7 @@ from lb.certificates.order.order_process import (
     TransientError,
 )
 from lb.certificates.peer_copies import PeerCopies
+from lb.certificates.reservations import ChallengeReservations, has_challenge_route
 from lb.certificates.schedule import needs_renewal
 from lb.certificates.store import CertificateStore
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS
@@ -138,6 +139,7 @@ class AcmeManager:
     Obtains and renews the ACME certificates of one instance.
 
     `ready` returns whether the workers can serve the CA's challenges. `wall` returns Unix time.
+    Without `reservations`, a route for the challenge directory always gets the challenges first.
     """
 
     def __init__(
@@ -147,11 +149,13 @@ class AcmeManager:
         config: Callable[[], Config],
         ready: Callable[[], bool],
         wall: Callable[[], float],
+        reservations: ChallengeReservations | None = None,
     ) -> None:
         self._cluster = cluster
         self._certificates = certificates
         self._config = config
         self._ready = ready
+        self._reservations = reservations
         self._wall_clock = wall
         self._clock = asyncio.get_running_loop().time
         self.orders = OrderProcess()
@@ -417,7 +421,7 @@ class AcmeManager:
         )
         try:
             await asyncio.to_thread(_reserve_disk_space, *files)
-            result = await self._run_order(request)
+            result = await self._run_order_beside_backend(request)
             if isinstance(result, msg.Deferred):
                 self._deferred[name] = result.record
                 self._next_check.pop(name, None)
@@ -441,6 +445,22 @@ class AcmeManager:
                 )
         except (OperatorError, *WRITE_ERRORS) as error:
             self._record_failure(name, acme.directory, error)
+
+    async def _run_order_beside_backend(self, request: msg.OrderRequest) -> msg.Success:
+        """Run an order. After a refusal that a backend may have caused, reserve the challenges for it."""
+        name = request.name
+        if self._reservations is None or request.dns or not has_challenge_route(self._config(), name):
+            return await self._run_order(request)
+        failure = self._managed.last_failure(name)
+        if failure is None or not failure.count:  # The CA limits failures, so only one order is repeated.
+            try:
+                return await self._run_order(request)
+            except RateLimitedError:
+                raise
+            except CaRefusedError as error:
+                log.info("%s: repeating the request without the challenge route: %s", name, error.message)
+        async with self._reservations.reserved(name):
+            return await self._run_order(request)
 
     async def _run_order(self, request: msg.OrderRequest) -> msg.Success:
         """Run the order process, and hold the challenge record for as long as the CA may cache it."""

@@ -244,6 +244,11 @@ class CertificateStore:
         self._watching, self._polls_until_watch, self._turns = False, 0, cycle(wanted)
         self._rebuild_worker_certificates()
 
+    def set_reserved_hosts(self, names: tuple[str, ...]) -> None:
+        """Tell the workers the hostnames whose ACME challenges they must not pass to a route."""
+        self.current = replace(self.current, reserved_hosts=names)
+        self._on_change()
+
     @property
     def has_files(self) -> bool:
         """Whether the active config has a certificate or a CA bundle."""
@@ -428,6 +433,7 @@ class CertificateStore:
             parts,
             self.account.thumbprint if self.account else "",
             self._certs_outside_validity_period(),
+            self.current.reserved_hosts,
         )
 
     def _certs_outside_validity_period(self) -> frozenset[Key]:

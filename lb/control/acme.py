@@ -10,6 +10,7 @@ from lb.certificates.hosts.host_orders import HostOrders
 from lb.certificates.hosts.host_policy import CurrentPolicy, HostDeps
 from lb.certificates.peer_copies import GetCertificate
 from lb.certificates.renewal import AcmeManager
+from lb.certificates.reservations import APPLY_TIMEOUT_S, ChallengeReservations, ReserveChallenges
 from lb.certificates.store import CertificateStore
 from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import RpcHandler
@@ -44,7 +45,12 @@ class AcmeComponents:
             # The published rules decide, because workers answer challenges according to them.
             return config().acme, publisher.snapshot.host_rules if is_started() else NO_HOST_RULES
 
-        self.manager = AcmeManager(member, store, config, is_ready, wall_time)
+        async def publish() -> None:
+            if is_started():
+                await publisher.wait_applied(publisher.publish().number, APPLY_TIMEOUT_S)
+
+        self._reservations = ChallengeReservations(member, store.set_reserved_hosts, publish)
+        self.manager = AcmeManager(member, store, config, is_ready, wall_time, self._reservations)
         host_deps = HostDeps(
             cluster=member,
             files=HostFiles(acme_directory_in(config().instance.data_dir)),
@@ -61,4 +67,5 @@ class AcmeComponents:
     def rpc_handlers(self) -> list[RpcHandler]:
         """Return the handlers of the other members' calls."""
         share = GetCertificate.handled_by(self.manager.copies.share_certificate)
-        return [share, *self.host_orders.copies.rpc_handlers()]
+        reserve = ReserveChallenges.handled_by(self._reservations.apply)
+        return [share, reserve, *self.host_orders.copies.rpc_handlers()]

@@ -48,6 +48,7 @@ class LoadedCertificates:
         parts: The PEM data, by snapshot part name. Private keys appear only here.
         thumbprint: The thumbprint of the ACME account key.
         out_of_date: The pairs that have expired or are not valid yet.
+        reserved_hosts: The hostnames whose ACME challenges are reserved for a pending order.
     """
 
     pairs: Mapping[tuple[str, str], model.CertificateRef] = field(default_factory=dict)
@@ -55,6 +56,7 @@ class LoadedCertificates:
     parts: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     thumbprint: str = ""
     out_of_date: frozenset[tuple[str, ...]] = frozenset()
+    reserved_hosts: tuple[str, ...] = ()
 
     def ca_digest(self, name: str | None) -> str:
         """
@@ -88,6 +90,7 @@ def build_config_without_tables(
         instances=instances,
         acme_hosts=tuple(acme_cert_paths(config)),
         acme_thumbprint=certificates.thumbprint,
+        acme_reserved_hosts=certificates.reserved_hosts,
         isolated=isolated,
         private=tuple(config.instance.private),
         protected=tuple(config.instance.protected),

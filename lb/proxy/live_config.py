@@ -101,6 +101,7 @@ class LiveConfig:
         self._tick_shard = 0
         self.acme_hosts: frozenset[str] = frozenset()
         self.acme_thumbprint = ""
+        self.acme_reserved_hosts: tuple[str, ...] = ()
         self.isolated = False  # No backend is usable from this instance, so readiness fails.
         self.removed_upstreams: list[LiveUpstream] = []  # removed, but with in-flight requests
         self.blocks = Blocklist()
@@ -362,6 +363,7 @@ class LiveConfig:
         self.isolated = config.isolated
         self.maintenance = SitesInMaintenance(config.maintenance)
         self.acme_hosts, self.acme_thumbprint = frozenset(config.acme_hosts), config.acme_thumbprint
+        self.acme_reserved_hosts = config.acme_reserved_hosts
         names = {upstream.name for upstream in config.upstreams}
         self._install_listeners(config.listeners, names)
         self._worker.own_sockets.configure(self.addresses, config.control_addresses)

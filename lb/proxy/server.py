@@ -652,7 +652,7 @@ class ProxyServer(AdmissionServer):
             listener = find_challenge_listener(
                 config.router, config.listeners, client.listener, host, path, values
             )
-        if listener is None:
+        if listener is None or host in config.acme_reserved_hosts:
             self.respond(client, head, started, reply)
         else:
             self._route_and_open_exchange(

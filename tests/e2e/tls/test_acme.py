@@ -195,11 +195,10 @@ def test_cluster_shares_a_single_order(web: Web, group: MakeGroup, backends: lis
     assert "requesting a certificate from" not in wiped.log().rpartition("serving on")[2]
 
 
-def test_any_member_obtains_a_certificate_beside_a_backends_challenge_route(
+def test_any_member_obtains_a_certificate_although_the_backend_responds_to_every_challenge(
     web: Web, group: MakeGroup, backends: list[Backend]
 ) -> None:
     names = ["a.example", "b.example", "c.example"]
-    backends[0].status = "404 Not Found"
     three = group(
         f'{web.authority.section}[listener.plain]\naddress = "HERE:{web.port}"\n'
         '[listener.web]\naddress = "127.0.0.1:{port}"\ntls = true\n'
@@ -212,7 +211,12 @@ def test_any_member_obtains_a_certificate_beside_a_backends_challenge_route(
     three.start()
     for name in names:
         serves(three["a"], name, web.authority.root())
-    assert backends[0].requests, "the backend was offered the challenges"
+    until(
+        lambda: all(
+            ask(web.port, QUESTION, fields={"Host": each}).text == backends[0].name for each in names
+        ),
+        "the backend gets the challenges again",
+    )
 
 
 def test_certificate_near_expiry_is_renewed_without_a_quorum(
