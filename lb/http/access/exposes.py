@@ -60,6 +60,8 @@ class TargetRefusal:
         remedy = f"to allow this without that protection, set exposes = {entry} in {where}"
         if entry == '"/"' or self.target.endswith("/" + PHP_INDEX):
             return f"{remedy}, but that can make every page of the application public"
+        if self.url == self.target and self.url.endswith(".html") and missing_checks(self.rule, self.route):
+            return f"to serve it to permitted users, add the requested path to that route's path; {remedy}"
         return remedy
 
 

@@ -23,7 +23,7 @@ from http_semantics.access.routes import (
     static,
     use,
 )
-from lb.http.access.exposes import Verdict
+from lb.http.access.exposes import TargetRefusal, Verdict
 from lb.http.access.file_guards import (
     FileGuardFactory,
     RoutingInputs,
@@ -187,6 +187,12 @@ def verdict(routes: list[Route], url: str, file: str, *, is_query_rewritten: boo
 )
 def test_a_protected_file_is_withheld(routes: list[Route], url: str, file: str) -> None:
     assert is_withheld(routes, url, file)
+
+
+@pytest.mark.parametrize(("rule", "has_users"), [(static("/a/", LOGIN), True), (deny("/a/"), False)])
+def test_the_first_remedy_for_a_page_keeps_its_login(rule: Route, *, has_users: bool) -> None:
+    refusal = TargetRefusal(static(), rule, "/a.html", "/a.html")
+    assert refusal.remedy().startswith("to serve it to permitted users") == has_users
 
 
 @pytest.mark.parametrize(
