@@ -393,6 +393,7 @@ class Route:
         exposes: The path patterns of the targets that the route may reach without other routes' protection.
         upstream_aliases: Other upstreams with the same targets; see `Config.upstream_aliases`.
         challenge_listeners: The listeners that pass ACME challenges to the route instead of redirecting them.
+        canonical_host: For the route of a site's `redirect_from`, the host name that it redirects to.
     """
 
     name: str
@@ -431,6 +432,7 @@ class Route:
     upstream_aliases: tuple[str, ...] = ()
     priority: int = 0
     challenge_listeners: tuple[str, ...] = ()
+    canonical_host: str = ""
 
     @property
     def mount_path(self) -> str | None:

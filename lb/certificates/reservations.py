@@ -35,6 +35,7 @@ class ReserveChallenges(Call[Done], method="reserve_challenges"):
 def has_challenge_route(config: Config, name: str) -> bool:
     """Return whether a route may pass the hostname's challenges to a backend."""
     patterns = {name, *patterns_that_cover(name)}
+    patterns |= {route.canonical_host for route in config.route.values() if name in route.host}
     return any(
         any(map(names_acme_challenges, route.path))
         for route in config.route.values()
@@ -78,7 +79,7 @@ class ChallengeReservations:
         return Done()
 
     async def _tell_all(self, request: ReserveChallenges) -> None:
-        await asyncio.gather(self.apply(request), self._cluster.ask_others(request, PEER_TIMEOUT_S))
+        await self._cluster.ask_all(request, self.apply(request), PEER_TIMEOUT_S)
 
     def _set(self, name: str, *, reserved: bool) -> None:
         if expiry := self._expiries.pop(name, None):

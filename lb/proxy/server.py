@@ -10,7 +10,7 @@ from time import monotonic, thread_time
 from typing import Final
 
 from lb.errors import ClientError
-from lb.http.access.acme_challenges import find_challenge_listener
+from lb.http.access.acme_challenges import find_challenge_target
 from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.client_info import ClientInfo, direct_client
 from lb.http.header_policy import AUTH_CHECK_HEADER, AUTH_CHECK_VIA
@@ -649,15 +649,16 @@ class ProxyServer(AdmissionServer):
         reply = Reply(200, "ok", body=f"{token}.{config.acme_thumbprint}")
         values = HeaderCookieQueryLookup(head.fields.block, head.target).get
         with head.work_budget():
-            listener = find_challenge_listener(
+            target = find_challenge_target(
                 config.router, config.listeners, client.listener, host, path, values
             )
-        if listener is None or host in config.acme_reserved_hosts:
+        if target is None or host in config.acme_reserved_hosts:
             self.respond(client, head, started, reply)
         else:
-            self._route_and_open_exchange(
-                client, head, started, _NO_ROUTE_KEY, Challenge(listener, token, reply)
-            )
+            if target.host != host:
+                head = head.with_host_and_target(target.host.encode(), head.target)
+            routed = Challenge(target.listener, token, reply)
+            self._route_and_open_exchange(client, head, started, _NO_ROUTE_KEY, routed)
         return True
 
     def _respond_as_final_hop(self, client: Client, head: RequestHead, started: float) -> None:

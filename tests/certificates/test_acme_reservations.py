@@ -6,7 +6,6 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -19,6 +18,11 @@ from lb.certificates.reservations import ChallengeReservations, ReserveChallenge
 from lb.config.sections.schema import Config
 
 NAME = "a.example"
+STANDALONE: Any = SimpleNamespace(ask_all=lambda _request, own, _seconds: own)
+
+
+async def publish() -> None:
+    """There are no workers to wait for."""
 
 
 @pytest.mark.parametrize(
@@ -39,8 +43,8 @@ async def test_only_the_first_refused_order_is_repeated_at_once(
     config = Config.model_validate({"listener": {"web": listener}, "route": {"challenge": route}})
     store: Any = SimpleNamespace(has_file_error=lambda _: True)
     history: list[tuple[str, ...]] = [()]
-    reserving = ChallengeReservations(AsyncMock(), history.append, AsyncMock())
-    manager = AcmeManager(AsyncMock(), store, lambda: config, lambda: True, lambda: NOW, reserving)
+    reserving = ChallengeReservations(STANDALONE, history.append, publish)
+    manager = AcmeManager(STANDALONE, store, lambda: config, lambda: True, lambda: NOW, reserving)
     was_reserved = []
 
     async def fail(*_: object) -> None:
@@ -58,6 +62,6 @@ async def test_only_the_first_refused_order_is_repeated_at_once(
 async def test_the_reservation_of_a_dead_member_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reservations, "RESERVED_MAX_S", 0.0)
     changes: asyncio.Queue[tuple[str, ...]] = asyncio.Queue()
-    reserving = ChallengeReservations(AsyncMock(), changes.put_nowait, AsyncMock())
+    reserving = ChallengeReservations(STANDALONE, changes.put_nowait, publish)
     await reserving.apply(ReserveChallenges(NAME, reserved=True))
     assert [await changes.get(), await changes.get()] == [(NAME,), ()]

@@ -20,7 +20,7 @@ from lb.balance.outlier import Ejected
 from lb.config.sections.schema import Config
 from lb.config.values.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
-from lb.http.access.acme_challenges import find_challenge_listener
+from lb.http.access.acme_challenges import find_challenge_target
 from lb.http.access.ambiguity import PathReadings, route_request
 from lb.http.client_info import ClientInfo, direct_client
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
@@ -263,10 +263,8 @@ def _explain_challenge(
     """Explain an ACME HTTP-01 challenge for a name whose certificate Accord orders."""
     router, host, path, values = router_of(decoded), result["host"], result["path"], request.values().get
     reason = "the request is an ACME HTTP-01 challenge, which Accord handles itself"
-    if target := find_challenge_listener(router, decoded.config.listeners, listener, host, path, values):
-        route = router.find(target.name, host, path, "GET", values).route
-        assert route is not None, "internal error: the challenge has no route"
-        reason += f", unless route {route.name} returns a key authorization for it"
+    if target := find_challenge_target(router, decoded.config.listeners, listener, host, path, values):
+        reason += f", unless route {target.route.name} returns a key authorization for it"
     return result | {"action": "respond", "status": 200, "reason": reason}
 
 

@@ -455,6 +455,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
     inherits_destination: bool = internal_field(False, "*inherits_destination")
     needs_certificate: bool = internal_field(False, "*needs_certificate")  # The site uses TLS.
     challenge_listeners: list[str] = internal_field(list, "*challenge_listeners")  # See `lb.model.Route`.
+    canonical_host: str = internal_field("", "*canonical_host")  # See `lb.model.Route`.
     refusal: str = internal_field("", "*refusal")  # See `lb.model.Route`.
     # Only the route with a site's own name has these. The second lists the site's `tls` by file or name.
     runtime_hosts: RuntimeHosts | None = internal_field(None, "*runtime_hosts")

@@ -229,7 +229,7 @@ class SiteRoutes:
         )
         redirect = Written({"use": "redirect", "to": url + "{path}?{query}"}, origin)
         table = {"host": site.settings.redirect_from} | NOT_FOUND | _BEFORE_MAINTENANCE
-        self._add(name, table, origin, [*plugins, redirect])
+        self._add(name, table | internal_keys(canonical_host=target), origin, [*plugins, redirect])
 
     def _headers_entries(self) -> list[Written]:
         return [written for entry, written in self._plugins if entry.use == "headers"]

@@ -5,39 +5,51 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from lb.http.paths import names_acme_challenges
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import ValueLookup
-from lb.model import Listener
+from lb.model import Listener, Route
 
 RESPONSE_BYTES_MAX: Final = 1024  # A key authorization has fewer than 200 bytes.
 _WORD: Final = re.compile(rb"[A-Za-z0-9_-]+")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 
-def find_challenge_listener(
+class ChallengeTarget(NamedTuple):
+    """The route that gets a challenge, and the listener and host name with which it matches."""
+
+    route: Route
+    listener: Listener
+    host: str
+
+
+def find_challenge_target(
     router: Router,
     listeners: Iterable[Listener],
     arrival: Listener,
     host: str,
     path: str,
     values: ValueLookup,
-) -> Listener | None:
+) -> ChallengeTarget | None:
     """
-    Return the listener on which a challenge matches a route that names the challenge directory, or None.
+    Return where a challenge matches a route that names the challenge directory, or None.
 
-    That is `arrival`, or a listener to which `arrival` redirects the site's requests. The CA cannot follow
-    that redirect while the name has no certificate.
+    The search follows a site's redirects to HTTPS and from its `redirect_from` names. The CA cannot follow
+    them while the name has no certificate.
     """
     for listener in (arrival, *listeners):
-        route = router.find(listener.name, host, path, "GET", values).route
+        name = host
+        route = router.find(listener.name, name, path, "GET", values).route
+        if route is not None and route.canonical_host:
+            name = route.canonical_host
+            route = router.find(listener.name, name, path, "GET", values).route
         if route is None or not names_acme_challenges(route.path or ""):
             continue
         is_public = listener.tls is None or listener.tls.client_auth != "require"
         if listener is arrival or (is_public and arrival.name in route.challenge_listeners):
-            return listener
+            return ChallengeTarget(route, listener, name)
     return None
 
 

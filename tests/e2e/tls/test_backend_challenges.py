@@ -77,6 +77,7 @@ def instance(tmp_path_factory: pytest.TempPathFactory, proxied_port: int) -> Ite
         """
         for name, rest in SITES.items():
             config += f'[site.{name}]\nhost = "{name}.example.com"\nupstream = "app"\n{rest}\n'
+            config += f'redirect_from = "www.{name}.example.com"\n'
         made = Daemon(tmp_path_factory.mktemp("challenges"), config, workers=1)
         (made.directory / "tokens").mkdir()
         (made.directory / "tokens" / TOKEN).write_bytes(THEIRS)
@@ -93,7 +94,8 @@ def test_only_a_route_for_the_challenge_directory_gets_it(
     instance: Daemon, proxied_port: int, site: str
 ) -> None:
     expected = THEIRS if site in ("mail", "regex", "webroot") else challenge(instance.port, "unrouted")
-    assert [challenge(port, site) for port in (instance.port, proxied_port)] == [expected, expected]
+    for name in (site, f"www.{site}"):
+        assert [challenge(port, name) for port in (instance.port, proxied_port)] == [expected, expected]
 
 
 @pytest.mark.parametrize("kind", RESPONSES)
