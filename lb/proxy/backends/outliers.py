@@ -146,7 +146,9 @@ class OutlierDetector:
         """Whether a request that has failed on `live` is likely to succeed on another endpoint."""
         if live.ejection is not None:
             return True
-        others = live.load.upstream.figures_of_peers(live.load, evidence.FAILURE_RATE)
+        # An endpoint that is down returns no errors, but a retry there would turn the error page into a 502.
+        peers = [each.words for each in live.load.upstream.peers_of(live.load)]
+        others = sorted(each[evidence.FAILURE_RATE] for each in peers if not each[evidence.CONNECT_FAILURES])
         return self._rule.errors > 0 and evidence.fails_more(live.load.words, others)
 
     def note_failing_client(self, address: str, now: float) -> None:

@@ -283,6 +283,16 @@ def test_only_a_safe_request_is_retried_after_an_error_of_a_failing_backend(
         assert sum(b" 500 " in proxy.talk(sent) for _ in range(4)) == failures
 
 
+def test_error_page_is_not_discarded_for_a_backend_that_is_down() -> None:
+    stopped = backend(200)
+    with pool(backend(200), stopped, policy=NEVER_EJECTS) as proxy:
+        stopped.close()
+        for _ in range(2):
+            proxy.talk(request())
+
+        assert {proxy.talk(request("/broken")).split()[1] for _ in range(8)} == {b"503"}
+
+
 def test_error_of_a_failing_backend_is_retried_only_once() -> None:
     origins = [backend(500), backend(500), backend(200), backend(200)]
     with pool(*origins, policy=replace(NEVER_EJECTS, retries=Retries(attempts=4))) as proxy:
