@@ -274,7 +274,9 @@ class Retries(Section):
     noun = "an upstream's retries"
 
     attempts: Annotated[int, Integer(1, 10)] = setting(
-        2, "Maximum number of attempts per request, including the first. 1 disables retries."
+        2,
+        "Maximum number of attempts per request, including the first. 1 disables retries, except after a"
+        " backend refuses a connection or an HTTP/2 stream, or closes a reused connection.",
     )
     budget: Fraction = setting(
         0.2,
