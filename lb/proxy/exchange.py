@@ -167,6 +167,7 @@ class Exchange(FilterExchange):
         "_continue_sent",
         "_counted_active",
         "_endpoint",
+        "_is_response_counted",
         "_is_set_aside",
         "_key",
         "_preferred",
@@ -242,7 +243,7 @@ class Exchange(FilterExchange):
         self._connecting: ConnectionWaiter | None = None
         self._backend: ResponseSource | None = None
         self._request_sent = self.reused = False
-        self._is_set_aside = False  # See `EndpointLoad.set_aside`.
+        self._is_set_aside = self._is_response_counted = False  # See `_set_stream_aside`.
         self.started = self._attempt_started = started
         self.status = 0
         self.bytes_in = self.bytes_out = self.body_out = 0
@@ -695,6 +696,9 @@ class Exchange(FilterExchange):
             self.send_head(head, body, payload, now)
 
     def _set_stream_aside(self, endpoint: LiveEndpoint, now: float) -> None:
+        """Count a stream as a response, and no longer as load, because it may stay open for hours."""
+        self._is_response_counted = True
+        endpoint.responses.add(self.effective_status // 100, now - self._attempt_started)
         if not self._is_set_aside:
             self._is_set_aside = True
             self._upstream.record_tunnel(endpoint, self._attempt_started, now)
@@ -1281,7 +1285,7 @@ class Exchange(FilterExchange):
         if endpoint is None:
             return
         seconds = self.first_byte_s
-        if seconds is not None:
+        if seconds is not None and not self._is_response_counted:
             if self.delays is not None:
                 seconds = self.delays.without_upload(seconds, self._attempt_started, self.connect_s)
             endpoint.responses.add(self.effective_status // 100, seconds)

@@ -91,7 +91,7 @@ FAMILIES: dict[str, MetricFamily] = {
         f"{BACKEND} code",
         "Responses received from a backend, by status class (such as 2xx). gRPC statuses are mapped to these"
         " classes. If a request is retried, each attempt is counted. An established TCP connection counts as"
-        " 2xx.",
+        " 2xx. A WebSocket or event stream is counted when it opens.",
     ),
     "lb_backend_first_byte_seconds": _histogram(
         BACKEND,

@@ -85,7 +85,7 @@ class BackendTraffic:
     One backend's traffic in a period.
 
     Attributes:
-        requests: The attempts that have ended.
+        requests: The attempts that have ended, or have opened a stream.
         failures: Those without a response or with a 5xx status, by their key in `FAILURES`.
         rejected: Those with a 4xx status.
         durations: The times to the first byte of the responses.

@@ -56,7 +56,7 @@ class ShareSample(NamedTuple):
 
     Attributes:
         weight: Its weight, or 0 if it is a backup or is not active.
-        requests: The attempts that have ended.
+        requests: The attempts that have ended, or have opened a stream.
         symptom: The kind of its most serious symptom, or "".
         known_cause: A key of `REASONS` that would explain any difference, or "".
         has_changed: Its settings or health changed in the period, or it was in slow start.

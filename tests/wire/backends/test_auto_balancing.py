@@ -157,6 +157,23 @@ def test_a_new_backend_gets_the_streams_but_only_its_share_of_pages(stack: ExitS
     assert 15 <= served(proxy, 60).count(b"a") <= 45
 
 
+@pytest.mark.parametrize("stream", [SOCKET, EVENTS], ids=["WebSocket", "events"])
+def test_a_stream_counts_as_one_response_when_it_opens(stack: ExitStack, stream: bytes) -> None:
+    """Otherwise, a backend that keeps its streams open is reported as one that does not respond."""
+    proxy = stack.enter_context(Proxy([backend(stack, "a")], upstream=AUTO))
+
+    def responses() -> float:
+        proxy.await_ticks(2)
+        return sum(proxy.reading.refresh().sum_by("lb_backend_requests_total", "backend").values())
+
+    with send(stack, proxy, stream) as client:
+        client.recv(4096)
+        assert responses() == 1
+    until(lambda: proxy.running == 0, "the stream to end")
+
+    assert responses() == 1
+
+
 def test_tcp_is_balanced_by_open_connections(stack: ExitStack) -> None:
     old, new = backend(stack, "a"), backend(stack, "b")
     with Proxy([old], upstream=AUTO, listener=replace(LISTENER, protocol=TCP)) as proxy:
