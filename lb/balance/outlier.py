@@ -64,6 +64,10 @@ class Ejection:
         """When a trial stops waiting for a request that can be retried. A brief ejection stays brief."""
         return self.until + min(UNSAFE_AFTER_S, self.until - self.since)
 
+    def is_decided_by(self, started: float, now: float) -> bool:
+        """Whether an attempt that ends `now` counts as a trial. One from before the ejection is no news."""
+        return started >= self.since and now >= self.until
+
     def is_trial_due(self, slot: int, now: float) -> bool:
         """Whether worker `slot` should send a trial request. The reporting worker goes first."""
         delay = 0.0 if slot == self.slot else TRIAL_DELAY_S

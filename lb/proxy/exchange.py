@@ -684,8 +684,8 @@ class Exchange(FilterExchange):
         self._response_head = head
         if self._endpoint is not None:
             self._endpoint.load.has_answered = True
-            if head.fields.length < 0 and head.status == 200 and asks_for_events(self):
-                self._set_stream_aside(self._endpoint, now)
+            if head.fields.length < 0 and head.status == 200:
+                self._on_open_ended_response(self._endpoint, now)
         if self._body is not None:
             self._body.discard_replay_data()
         if head.fields.accel_redirect:
@@ -694,6 +694,14 @@ class Exchange(FilterExchange):
             self.filters[0].send_head(head, body, payload, now)
         else:
             self.send_head(head, body, payload, now)
+
+    def _on_open_ended_response(self, endpoint: LiveEndpoint, now: float) -> None:
+        if endpoint.in_trial:  # The endpoint must not stay ejected for as long as this response lasts.
+            endpoint.in_trial = False
+            if self.effective_status == 200 and self._is_stream():
+                self._record_outcome(endpoint, _SUCCESS, "", now)
+        if asks_for_events(self):
+            self._set_stream_aside(endpoint, now)
 
     def _set_stream_aside(self, endpoint: LiveEndpoint, now: float) -> None:
         """Count a stream as a response, and no longer as load, because it may stay open for hours."""
@@ -832,6 +840,9 @@ class Exchange(FilterExchange):
         script = probe_script(self.script, self._route.probe_script)
         send = partial(_send_probe, create, script, suspicion.timeout_s)
         upstream.outliers.probe(upstream, suspicion, self.outgoing_head, self.excluded, send)
+        if self._preferred is not None:
+            trials = [live for live in upstream.trials if live not in self.excluded]
+            upstream.outliers.probe_ejected(upstream, trials, self.outgoing_head, send)
 
     def _is_safe_to_reuse(self, endpoint: LiveEndpoint, now: float) -> bool:
         """Whether the connection can be reused without risk of leftover request body bytes."""
@@ -1596,7 +1607,7 @@ class ProbeExchange(BackgroundExchange):
     def _start_first_attempt(self, now: float) -> None:
         upstream = self._upstream
         endpoint = self._preferred
-        if endpoint is None or not upstream.is_in_service(endpoint):
+        if endpoint is None or not (upstream.is_in_service(endpoint) or endpoint in upstream.trials):
             self.respond(NO_BACKEND)
         elif upstream.dispatcher.places.claim(endpoint):
             upstream.count_attempt_start(endpoint)

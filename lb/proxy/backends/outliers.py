@@ -19,7 +19,7 @@ from lb.model import Outlier
 from lb.net.ip import subscriber_network
 from lb.proxy.backends.ejections import EjectingUpstream, EjectionReporter
 from lb.proxy.backends.endpoint import LiveEndpoint
-from lb.proxy.backends.outlier_probe import ROUNDS, OutlierProbe, SendProbe, Suspicion, probe_request
+from lb.proxy.backends.outlier_probe import PASSED, ROUNDS, OutlierProbe, SendProbe, Suspicion, probe_request
 
 REPORT_EVERY_S: Final = 0.5  # The minimum interval between reports about an endpoint.
 # Shared memory is slow, so a worker records an endpoint's successes only this often, unless it has seen a
@@ -71,15 +71,15 @@ class OutlierDetector:
         if ejection is None:
             evidence.record_success(live.load.words, started)
             live.next_success_at = now + SAMPLE_S
-        elif now >= ejection.until and now >= live.next_report_at:
+        elif ejection.is_decided_by(started, now) and now >= live.next_report_at:
             live.next_report_at = now + REPORT_EVERY_S
             self._reporter.report_recovery(upstream, live.id)
 
     def record_connect_failure(
-        self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, now: float
+        self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, started: float, now: float
     ) -> None:
         """Record a failure that no request can cause, and which therefore needs no comparison."""
-        is_counted = self._begin_failure(upstream, live, cause, now)
+        is_counted = self._begin_failure(upstream, live, cause, started, now)
         if is_counted and evidence.count(live.load.words, evidence.CONNECT_FAILURES) >= self._rule.errors:
             self._report(upstream, live, cause, now)
 
@@ -103,11 +103,11 @@ class OutlierDetector:
                 served nothing for this long.
         """
         if cause in CONNECT_CAUSES:
-            self.record_connect_failure(upstream, live, cause, now)
+            self.record_connect_failure(upstream, live, cause, started, now)
             return None
         if live.key in self._exempt and not is_pinned:  # It is never ejected, but its failures are retried.
             evidence.raise_failure_rate(live.load.words)
-        if not self._begin_failure(upstream, live, cause, now):
+        if not self._begin_failure(upstream, live, cause, started, now):
             return None
         words, errors = live.load.words, self._rule.errors
         may_probe = now >= live.next_probe_at
@@ -132,13 +132,15 @@ class OutlierDetector:
         is_due = evidence.count(words, evidence.UNEXPLAINED) >= errors
         return Suspicion(live, timeout_s, is_outlier=False) if is_due and may_probe else None
 
-    def _begin_failure(self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, now: float) -> bool:
+    def _begin_failure(
+        self, upstream: EjectingUpstream, live: LiveEndpoint, cause: str, started: float, now: float
+    ) -> bool:
         """Report a failed trial. Return whether the failure is evidence against an endpoint in service."""
         if not self._rule.errors or live.key in self._exempt:
             return False
         self.watching_until = now + WATCH_S
         ejection = live.ejection
-        if ejection is not None and now >= ejection.until:
+        if ejection is not None and ejection.is_decided_by(started, now):
             self._report(upstream, live, cause, now)
         return ejection is None
 
@@ -220,6 +222,31 @@ class OutlierDetector:
             self._report(upstream, live, cause, now)
         elif suspicion.is_outlier and words[evidence.FAILURES] and not words[evidence.SCORE]:
             words[evidence.SCORE] = evidence.SCORE_START
+
+    def probe_ejected(
+        self, upstream: EjectingUpstream, trials: Sequence[LiveEndpoint], failed: RequestHead, send: SendProbe
+    ) -> None:
+        """
+        Restore the endpoints in `trials` that pass a probe, because sessions are failing on another one.
+
+        Sessions make no trials. Without new clients, a recovered endpoint would therefore stay ejected,
+        and prevent the ejection of the broken one.
+        """
+        now = monotonic()
+        for live in trials:
+            if now >= live.next_probe_at and live not in self._probed and len(self._probed) < PROBES_MAX:
+                self._probed.add(live)
+                on_result = partial(self._end_probe_of_ejected, upstream, live, now)
+                send(probe_request(failed.fields.host), live, on_result)
+
+    def _end_probe_of_ejected(
+        self, upstream: EjectingUpstream, live: LiveEndpoint, started: float, result: str
+    ) -> None:
+        now = monotonic()
+        self._probed.discard(live)
+        live.next_probe_at = now + PROBE_PAUSE_S
+        if result == PASSED:  # Without a witness, a failure proves nothing.
+            self.record_success(upstream, live, started, now)
 
     def _peers(self, live: LiveEndpoint, *, backup: bool) -> list[LiveEndpoint]:
         return [each for each in self._sample_of_tier(live.version, backup=backup) if each is not live]

@@ -364,7 +364,7 @@ class Relay(SocketOwner):
         kind = ERROR_KINDS[failure]
         if fault is not Fault.NEUTRAL:
             self._worker.view[endpoint.errors[kind]] += 1
-            upstream.outliers.record_connect_failure(upstream, endpoint, kind, now)
+            upstream.outliers.record_connect_failure(upstream, endpoint, kind, self._attempt_started, now)
         self._end_attempt(failure.value, now, reset=True, failed=fault is not Fault.NEUTRAL)
         self._retry_or_give_up(endpoint, failure, now)
 

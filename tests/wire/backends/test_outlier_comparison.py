@@ -258,6 +258,47 @@ def test_trial_passes_over_a_client_that_asks_for_a_broken_page() -> None:
         assert not recovered.requests
 
 
+def eject_until_now(proxy: Proxy, index: int) -> None:
+    upstream, now = proxy.server.config.upstreams["app"], monotonic()
+    proxy.call(lambda: upstream.set_ejections({proxy.backends[index].id: Ejection(now, now, 1, "status", 0)}))
+    proxy.call(lambda: upstream.on_tick(monotonic()))
+
+
+@pytest.mark.parametrize("working", [1, 2])
+def test_failing_sessions_move_although_a_recovered_backend_was_still_ejected(working: int) -> None:
+    with pool(backend(502), *(backend(200) for _ in range(working))) as proxy:
+        eject_until_now(proxy, 1)
+
+        until(lambda: b" 200 " in proxy.talk(request(pinned=True)), "the session's move")
+        assert ejected(proxy) == ["a"]
+
+
+def test_event_stream_passes_its_trial_while_it_is_open() -> None:
+    def stream(connection: Connection, number: int) -> None:
+        while connection.request() is not None:
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+
+    with pool(Origin(stream), backend(200)) as proxy, proxy.connect() as client:
+        eject_until_now(proxy, 0)
+        client.sendall(request())
+
+        assert until(lambda: not ejected(proxy), "the recovery")
+
+
+@pytest.mark.parametrize("status", [200, 504])
+def test_request_from_before_the_ejection_is_no_trial(status: int) -> None:
+    def eject_and_respond(request: bytes) -> int:
+        eject_until_now(proxy, 0)
+        return status
+
+    with pool(backend_with(eject_and_respond), backend(200)) as proxy:
+        assert b" %d " % status in proxy.talk(request(pinned=True))
+
+        ejection = proxy.call(lambda: proxy.backends[0].ejection)
+        assert ejection is not None
+        assert ejection.count == 1
+
+
 NEVER_EJECTS = replace(POLICY, outlier=Outlier(errors=1000))
 GET_WITH_BODY = request().replace(b"\r\n\r\n", b"\r\nContent-Length: 1\r\n\r\nx")
 
