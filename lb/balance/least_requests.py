@@ -13,6 +13,7 @@ from collections.abc import Container, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING, ClassVar, Final, Generic
 
+from lb.balance.auto import STREAM_KEY
 from lb.balance.balancer import COMPARED_MAX, Balancer, C, candidate_id
 from lb.balance.load import load_of
 
@@ -70,7 +71,7 @@ class LeastRequests(Balancer[C]):
             return None
         if due.candidate in tried:
             return self._pick_untried(tried, key, now)
-        return self._pick_due_or_less_loaded(due, tried, now)
+        return self._pick_due_or_less_loaded(due, tried, key, now)
 
     def on_request_start(self, candidate: C) -> None:
         """Advance the candidate's turn."""
@@ -109,12 +110,14 @@ class LeastRequests(Balancer[C]):
         if due is None:
             found = None if self._backup_balancer is None else self._backup_balancer.pick(tried, key, now)
         else:
-            found = self._pick_due_or_less_loaded(due, tried, now)
+            found = self._pick_due_or_less_loaded(due, tried, key, now)
         for entry in popped:
             heappush(self._by_turn, entry)
         return found
 
-    def _pick_due_or_less_loaded(self, due: _CandidateState[C], tried: Container[C], now: float) -> C:
+    def _pick_due_or_less_loaded(
+        self, due: _CandidateState[C], tried: Container[C], key: bytes, now: float
+    ) -> C:
         best, lowest = due, due.candidate.in_flight * due.turn_step
         if not lowest:
             return due.candidate
@@ -124,6 +127,8 @@ class LeastRequests(Balancer[C]):
             load = (state.candidate.in_flight + 1) * state.turn_step
             wins_tie = load == lowest and (best is due or state.turn < best.turn)
             is_better = (load < lowest or wins_tie) and state.candidate not in tried
-            if is_better and not load_of(state.candidate).drops_streams(now):
+            if is_better and not load_of(state.candidate).only_looks_idle(
+                load_of(due.candidate), now, is_stream=key == STREAM_KEY
+            ):
                 best, lowest = state, load
         return best.candidate

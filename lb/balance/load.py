@@ -50,7 +50,9 @@ PROBE_S_MAX: Final = 5.0
 # How long the turns are random after lost turns, and after bad requests that may have caused the losses.
 RANDOM_MIN_S: Final = 0.25
 RANDOM_S: Final = 10.0
-BRIEF_STREAM_S: Final = 15.0  # A stream that ends sooner may have been dropped.
+# A stream that ends sooner may have been dropped. This covers the usual timeouts of a backend's own
+# dependencies, including the 127 seconds for which Linux tries to connect.
+BRIEF_STREAM_S: Final = 150.0
 DROPS_FACTOR: Final = 1.25  # An endpoint drops streams if it has this many times the others' brief ones.
 DROPS_S: Final = 60.0  # How long that is remembered. It outlasts the pause of a client that reconnects.
 
@@ -441,6 +443,14 @@ class EndpointLoad(RecordLease):
         """Whether the endpoint may have few open streams only because it does not keep them."""
         until: float = self.words[figures.DROPS_UNTIL]
         return now < until
+
+    def only_looks_idle(self, due: EndpointLoad, now: float, *, is_stream: bool) -> bool:
+        """
+        Whether this endpoint must not take the turn of `due`, although it has fewer attempts open.
+
+        Healthy endpoints have brief streams too, so ordinary requests still avoid a slow or busy `due`.
+        """
+        return self.drops_streams(now) and (is_stream or self.cost(now) + 1.0 > due.cost(now))
 
     def is_broken(self, now: float) -> bool:
         """Whether the endpoint is failing or has stopped responding."""

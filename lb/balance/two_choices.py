@@ -16,6 +16,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
+from lb.balance.auto import STREAM_KEY
 from lb.balance.balancer import Balancer, C, cumulative_weight_fractions
 from lb.balance.load import load_of
 
@@ -58,7 +59,9 @@ class TwoChoices(Balancer[C]):
             if first in tried:
                 return self._first_untried_or_backup(candidates, other, tried, key, now)
         elif (
-            self._is_better(second, first) and second not in tried and not load_of(second).drops_streams(now)
+            self._is_better(second, first)
+            and second not in tried
+            and not load_of(second).only_looks_idle(load_of(first), now, is_stream=key == STREAM_KEY)
         ):
             return second
         return first

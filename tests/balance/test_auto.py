@@ -247,6 +247,28 @@ def test_a_backend_that_drops_streams_gets_only_its_own_turns(
     assert dropped / 60 < dropping / count + 0.15
 
 
+@pytest.mark.parametrize("policy", ["auto", "least_requests"])
+@pytest.mark.parametrize("timeout_s", [30, 127])
+def test_clients_leave_a_backend_that_drops_streams_after_a_timeout(policy: str, timeout_s: int) -> None:
+    instance = Instance([1] * 3, policy, workers=2)
+    dropped = [each for each in [open_stream(instance) for _ in range(45)] if each.index == 0]
+    instance.clock.advance(timeout_s)
+    for stream in dropped:
+        stream.close_stream()
+
+    assert [open_stream(instance).index for _ in dropped].count(0) <= len(dropped) / 2
+
+
+@pytest.mark.parametrize("policy", ["least_requests", "two_choices", "peak_ewma"])
+def test_pages_avoid_a_hung_backend_although_the_others_had_brief_streams(policy: str) -> None:
+    instance = Instance([1] * 3, policy)
+    for stream in [open_stream(instance) for _ in range(9)]:
+        if stream.index:
+            stream.close_stream()
+
+    assert instance.share_of_first(first_is(HUNG), 20, 10) < 0.3
+
+
 def test_least_requests_avoids_a_slow_backend_although_all_connections_are_brief() -> None:
     instance, served = Instance([1] * 3, "least_requests"), []
     for _ in range(600):

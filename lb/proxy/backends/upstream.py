@@ -94,7 +94,7 @@ class LiveUpstream(EndpointSelector):
         self.dispatcher = Dispatcher(name, name, worker)
         self._limit = 0  # concurrent requests per endpoint in all workers together; 0 means no limit
         self.load = UpstreamLoad(worker.loads, name, monotonic())
-        self.stream_key = b""  # The key that tells `auto` about a stream or a TCP connection.
+        self.stream_key = b""  # The key that tells the balancer about a stream or a TCP connection.
         self.serves_non_grpc = False  # The upstream has served a response that was not gRPC.
         self.policy = Upstream(name)
         self._pool_class = _pool_class_for(self.policy.protocol)
@@ -156,7 +156,8 @@ class LiveUpstream(EndpointSelector):
         self._pool_class = _pool_class_for(policy.protocol)
         self.host_header, self.retry_statuses = policy.host_header, policy.retries.statuses
         self.default_headers = policy.via and not policy.underscores_in_headers
-        self.stream_key = STREAM_KEY if policy.balance == "auto" else b""
+        compares_load = policy.balance in POLICIES and policy.balance not in LOAD_BLIND_POLICIES
+        self.stream_key = STREAM_KEY if compares_load else b""
         self.budget.ratio = policy.retries.budget
         self._limit = policy.limits.requests_per_backend
         now = monotonic()
