@@ -67,10 +67,11 @@ def record_success(endpoint: Words, started: float) -> None:
         endpoint[FAILURE_RATE] = rate * (1 - RATE_FALL) if rate > RATE_MIN else 0.0
 
 
-def reset_evidence(endpoint: Words) -> None:
+def reset_evidence(endpoint: Words, now: float) -> None:
     """Forget the past of an endpoint that has recovered."""
     for word in range(FAILURES, FAILURE_RATE + 1):
         endpoint[word] = 0.0
+    endpoint[SUCCEEDED_AT] = now  # A probe that has hung since before the ejection must not renew it.
 
 
 def count(endpoint: Words, word: int) -> int:

@@ -665,7 +665,7 @@ class LiveUpstream(EndpointSelector):
         previous, live.ejection = live.ejection, ejection
         live.in_trial = False
         if ejection is None:
-            reset_evidence(live.load.words)
+            reset_evidence(live.load.words, monotonic())
             return
         if previous is not None and previous.since == ejection.since:
             return

@@ -299,6 +299,23 @@ def test_request_from_before_the_ejection_is_no_trial(status: int) -> None:
         assert ejection.count == 1
 
 
+def test_probe_from_before_a_recovery_does_not_eject_again() -> None:
+    def recover_during_probe(request: bytes) -> int:
+        if PROBE in request:
+            eject_until_now(proxy, 0)
+            proxy.call(lambda: proxy.server.config.upstreams["app"].set_ejections({}))
+        return 504
+
+    suspect = backend_with(recover_during_probe)
+    with pool(suspect, backend(200)) as proxy:
+        for _ in range(POLICY.outlier.errors):
+            proxy.talk(request(pinned=True))
+        wait_for_probes(proxy)
+
+        assert any(PROBE in each for each in suspect.requests)
+        assert not ejected(proxy)
+
+
 NEVER_EJECTS = replace(POLICY, outlier=Outlier(errors=1000))
 GET_WITH_BODY = request().replace(b"\r\n\r\n", b"\r\nContent-Length: 1\r\n\r\nx")
 
