@@ -7,9 +7,10 @@ import random
 import pytest
 
 from balance.simulation import Attempt, Instance
-from lb.balance.attempts import Affinity, classify_affinity
+from lb.balance.attempts import Affinity, classify_affinity, record_outcome
+from lb.balance.failure_attribution import Fault
 from lb.balance.load import UNPUBLISHED_MAX
-from lb.balance.load_figures import ACTIVE, LASTING
+from lb.balance.load_figures import ACTIVE, LASTING, RUN
 from lb.proxy.sockets.deadlines import TICK_S
 
 
@@ -30,6 +31,24 @@ def test_strongest_affinity_applies(
         classify_affinity(has_preferred=preferred, has_pinned_connection=connection, is_keyed=keyed)
         is expected
     )
+
+
+@pytest.mark.parametrize(
+    ("fault", "status", "has_succeeded", "errors"),
+    [
+        (Fault.SUCCESS, 399, True, 0),
+        (Fault.SUCCESS, 400, False, 1),
+        (Fault.REQUEST, 429, False, 1),
+        (Fault.BACKEND, 0, False, 1),
+        (Fault.NEUTRAL, 408, False, 0),
+    ],
+)
+def test_outcome_reaches_the_load_record(fault: Fault, status: int, has_succeeded: bool, errors: int) -> None:
+    instance = Instance([1, 1])
+    load, now = instance.workers[0].load.peers[0], instance.clock.now
+
+    assert record_outcome(load, fault, status, now - 0.1, 0.1, now) is has_succeeded
+    assert load.words[RUN] == errors
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -147,7 +147,7 @@ def test_ejection_cap_holds_and_one_backend_remains(
 
 
 @pytest.mark.parametrize(
-    ("cause", "pauses"), [("status", [1, 2, 3]), ("timeout", [1, 11, 21]), ("abandoned", [1, 11, 21])]
+    ("cause", "pauses"), [("status", [1, 2, 3]), ("timeout", [1, 5, 9]), ("abandoned", [1, 5, 9])]
 )
 def test_default_ejection_starts_brief_and_does_so_again_after_a_recovery(
     cause: str, pauses: list[int]

@@ -414,7 +414,6 @@ def _check_retries(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffecti
     for key, is_on in (
         ("retries.statuses", bool(retries.statuses)),
         ("retries.timed_out", retries.timed_out),
-        ("retries.failing_backend", retries.failing_backend),
     ):
         if retries.attempts == 1 and is_on and own(key):
             yield no_effect_finding(
@@ -422,10 +421,6 @@ def _check_retries(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffecti
                 "with attempts = 1, which counts the first attempt and so disables retries",
                 "set retries.attempts to 2 or more",
             )
-    if not upstream.outlier.errors and retries.failing_backend and own("retries.failing_backend"):
-        yield no_effect_finding(
-            "retries.failing_backend", "while outlier detection is disabled", "set outlier.errors = 5"
-        )
 
 
 def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:

@@ -22,7 +22,7 @@ from lb.balance.canary_analysis import GROUPS
 from lb.balance.load import FILLING_RUN
 from lb.balance.load_figures import ACTIVE, DEBT, FLOOR_S, LASTING, RUN, TYPICAL
 from lb.ipc.deploy_plans import DeployPlan
-from lb.model import TCP, Endpoint, Upstream, UpstreamLimits
+from lb.model import TCP, Endpoint, Outlier, Upstream, UpstreamLimits
 
 SOCKET = b"GET /socket HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n"
 EVENTS = b"GET /events HTTP/1.1\r\nHost: a\r\nAccept: text/event-stream\r\n\r\n"
@@ -185,6 +185,35 @@ def test_tcp_is_balanced_by_open_connections(stack: ExitStack) -> None:
             until(lambda: figures(proxy, LASTING) == [6, 6], "an even spread")
 
         until(lambda: figures(proxy, LASTING) == figures(proxy, ACTIVE) == [0, 0], "no count")
+
+
+@pytest.mark.parametrize("policy", ["auto", "least_requests"])
+@pytest.mark.parametrize("kind", ["websocket", "events", "tcp"])
+def test_a_backend_that_drops_streams_does_not_get_all_of_them(
+    stack: ExitStack, kind: str, policy: str
+) -> None:
+    stream = SOCKET if kind == "websocket" else EVENTS
+
+    def drop(connection: Connection, _: int) -> None:
+        if connection.request() is not None:
+            connection.send(RESPONSES[stream.split()[1]].replace(b"\r\n", b"\r\nX-Dropped: 1\r\n", 1))
+
+    healthy, dropping = backend(stack, "a"), Endpoint("b", stack.enter_context(Origin(drop)).address)
+    listener = replace(LISTENER, protocol=TCP) if kind == "tcp" else LISTENER
+    upstream = Upstream("app", balance=policy, outlier=Outlier(errors=0))
+    proxy = stack.enter_context(Proxy([healthy], upstream=upstream, listener=listener))
+    for _ in range(3):
+        send(stack, proxy, stream).recv(4096)
+    proxy.install(endpoints=[healthy, dropping])
+    until(lambda: proxy.server.config.upstreams["app"].load.has_lasting, "a tick")
+
+    for _ in range(12):
+        sock = send(stack, proxy, stream)
+        if b"X-Dropped" in sock.recv(4096):
+            sock.close()
+            until(lambda: not proxy.backends[1].active_requests, "the end of the stream")
+
+    assert proxy.backends[0].active_requests >= 3 + 5
 
 
 def test_pinned_requests_are_neither_load_nor_evidence(stack: ExitStack) -> None:
