@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from time import monotonic
 
 import pytest
 
@@ -19,6 +20,7 @@ from harness.webhook import SECRET_PATH, Receiver
 from lb.admin.alarms import active, monitor, notifier, outbox, webhook
 from lb.admin.alarms.messages import KINDS, build_message
 from lb.admin.alarms.notifier import CollectAlarms
+from lb.admin.alarms.upstream_watch import Symptoms
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.config.load import load
 from lb.model import Health
@@ -131,6 +133,21 @@ def test_member_without_a_quorum_reports_that_itself(admin_api: AdminHarness, re
     reply = admin_api.run(admin_api.admin.notifier.answer_peer(CollectAlarms("b", True, [], [])))
 
     assert [each.alarm.name for each in reply.notices] == ["no-quorum"], "the leader will report its end"
+
+
+def test_members_tell_each_other_which_upstreams_work_again(admin_api: AdminHarness) -> None:
+    details = {"app": "is down", "blog": "is down", "wiki": "is at risk"}
+    reported = [outbox.ReportedAlarm("upstream-down", *each, 0) for each in details.items()]
+    notices = [outbox.Notice(each, "started", wall_time(), ("b",)) for each in reported]
+    call = CollectAlarms("b", True, [], notices, working=("blog",))
+    watch = admin_api.admin.alarms.upstreams
+
+    async def ask() -> tuple[str, ...]:
+        watch.symptoms = {"app": Symptoms(worked_at=monotonic())}
+        return (await admin_api.admin.notifier.answer_peer(call)).working
+
+    until(lambda: admin_api.run(ask()) == ("app",))  # A refresh may replace the symptoms.
+    assert watch.cluster_outages == {"app": False, "blog": True}
 
 
 def test_next_controller_reports_the_end(tmp_path: Path, receiver: Receiver) -> None:

@@ -148,6 +148,30 @@ def test_announced_outage_outlasts_a_restart_of_accord() -> None:
     assert changes(simulate(visits(0, 300, 1, ERROR) + visits(300, 400, 1), watch=watch)) == [2, 312]
 
 
+@pytest.mark.parametrize(("works_elsewhere", "expected"), [(False, [2, 312]), (True, [])])
+def test_outage_follows_the_clients_to_another_member(works_elsewhere: bool, expected: list[int]) -> None:
+    watch = UpstreamWatch()
+    watch.cluster_outages = {"shop": works_elsewhere}
+
+    timeline = simulate(visits(0, 300, 1, ERROR) + visits(300, 400, 1), watch=watch)
+
+    assert changes(timeline) == expected
+    assert (timeline[300].is_working(300), timeline[400].is_working(400)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("works_elsewhere", "now", "is_down"), [(True, 230, False), (True, 200, True), (False, 900, True)]
+)
+def test_member_without_clients_learns_of_the_repair(works_elsewhere: bool, now: int, is_down: bool) -> None:
+    watch = UpstreamWatch()
+    simulate(visits(0, 30, 1) + visits(30, 100, 1, ERROR), watch=watch)
+    watch.cluster_outages = {"shop": works_elsewhere}
+
+    watch.update([], {"shop"}, now)
+
+    assert watch.symptoms["shop"].is_down is is_down
+
+
 def test_invented_urls_take_a_fixed_amount_of_memory() -> None:
     watch = UpstreamWatch()
     invented = steady(
@@ -206,6 +230,11 @@ def unhealthy(reason: str) -> BackendStatus:
             [USABLE],
             Symptoms(is_down=True, cause="timeout", silent_s=100),
             "down: no backend has responded for 100 s",
+        ),
+        (
+            [USABLE, unhealthy("connection refused")],
+            Symptoms(is_down=True, cause="error"),
+            "down: 1 of its 2 backends returns 5xx for requests that used to work, and no other is usable",
         ),
         ([], Symptoms(), "down: it has no backends"),
     ],

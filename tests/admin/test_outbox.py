@@ -71,6 +71,30 @@ def test_member_withdraws_only_what_no_other_has_seen(witnesses: str, states: li
     assert sender.states == states
 
 
+def test_warning_of_a_risk_does_not_hide_the_outage() -> None:
+    risk = ReportedAlarm("upstream-down", "app", "is at risk: it can use only 1 of its 4 backends", 0.0)
+    suspected = replace(risk, detail="is down")
+    down = replace(suspected, is_confirmed=True)
+    sender = Sender()
+
+    for alarm in (risk, suspected, down, risk, down):
+        sender.run(20, a=[alarm], b=[risk])
+
+    assert [each.alarm for [each] in sender.messages] == [risk, down]
+
+
+def test_restart_of_the_member_with_the_clients_does_not_end_an_outage() -> None:
+    down = ReportedAlarm("upstream-down", "app", "is down", 0.0, is_confirmed=True)
+    sender = Sender()
+    sender.run(20, a=[down], b=[down])
+    sender.run(70, ["b"], a=[])
+    assert sender.states == ["started"]
+
+    sender.run(30, ["b"], a=[])
+
+    assert sender.states == ["started", "ended"]
+
+
 def test_brief_alarm_sends_nothing() -> None:
     sender = Sender()
     sender.run(20, a=[replace(DOWN, is_due=False)])

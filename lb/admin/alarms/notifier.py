@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from time import monotonic
 from typing import Final
@@ -25,7 +26,7 @@ from lb.admin.alarms.member_view import MemberView
 from lb.admin.alarms.messages import TEST, build_message, rollback_notices
 from lb.admin.alarms.monitor import AlarmMonitor
 from lb.admin.alarms.outbox import NO_QUORUM, Notice, Outbox, ReportedAlarm
-from lb.admin.alarms.upstream_watch import DOWN
+from lb.admin.alarms.upstream_watch import DOWN, Symptoms
 from lb.admin.alarms.webhook import post_message
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
@@ -53,21 +54,35 @@ SETTLE_S: Final = 15.0  # A new controller needs this long to find the problems 
 
 @dataclass(frozen=True, slots=True)
 class MemberAlarms:
-    """A member's alarms, and its notices that the caller lacks. See `SETTLE_S` for `is_settled`."""
+    """
+    A member's alarms, and its notices that the caller lacks.
+
+    Attributes:
+        is_settled: See `SETTLE_S`.
+        working: The upstreams that were announced as down, but work on this member.
+    """
 
     alarms: list[ReportedAlarm]
     notices: list[Notice]
     is_settled: bool
+    working: tuple[str, ...] = ()
 
 
 class CollectAlarms(Call[MemberAlarms], method="collect_alarms"):
-    """Get a member's alarms with these `names`, and exchange notices with it. See `Outbox.is_stuck`."""
+    """
+    Get a member's alarms with these `names`, and exchange notices with it.
+
+    Attributes:
+        is_stuck: See `Outbox.is_stuck`.
+        working: `MemberAlarms.working` of all replies to the previous call.
+    """
 
     sender: str
     is_leader: bool
     names: list[str]
     notices: list[Notice]
     is_stuck: bool = False
+    working: tuple[str, ...] = ()
 
 
 class Notifier:
@@ -82,6 +97,7 @@ class Notifier:
         self._message: list[Notice] = []  # The notices that are being delivered.
         self._failed: list[Notice] = []  # Those of the last attempt, if it failed.
         self._deploys: Mapping[str, Deploy] = {}
+        self._working: tuple[str, ...] = ()
         self._polled = Waiters()
         self.tasks = self._poll, self._deliver, self._save
         instance.store.subscribe(self._note_rollbacks)  # The next deploy may replace one before a poll.
@@ -113,7 +129,20 @@ class Notifier:
         checked_at = self._monitor.refreshed_at
         alarms = self._own_alarms(call)
         news = [each for key, each in self._outbox.notices.items() if each.supersedes(theirs.get(key))]
-        return MemberAlarms(alarms, news, checked_at - self._started >= SETTLE_S)
+        down = [each.alarm.subject for each in self._announced_outages()]
+        self._monitor.upstreams.cluster_outages = {name: name in call.working for name in down}
+        working = tuple(name for name in down if self._symptoms(name).is_working(checked_at))
+        return MemberAlarms(alarms, news, checked_at - self._started >= SETTLE_S, working)
+
+    def _announced_outages(self) -> list[Notice]:
+        return [
+            each
+            for each in self._outbox.notices.values()
+            if each.alarm.name == DOWN and each.state == "started" and not each.alarm.is_only_risk
+        ]
+
+    def _symptoms(self, upstream: str) -> Symptoms:
+        return self._monitor.upstreams.symptoms.get(upstream, Symptoms())
 
     def _own_alarms(self, call: CollectAlarms) -> list[ReportedAlarm]:
         cluster = self._instance.cluster.status()
@@ -121,11 +150,14 @@ class Notifier:
         self._update_view()
         has_quorum = cluster.quorum and cluster.state == "ok"  # This is newer than the last refresh.
         alarms = []
-        for (name, _), each in self._monitor.latest.items():
+        for (name, subject), each in self._monitor.latest.items():
             if name in call.names and not (name == NO_QUORUM and has_quorum):
-                alarms.append(self._view.report(each, checked_at))
+                alarm = self._view.report(each, checked_at)
+                if name == DOWN:
+                    alarm = replace(alarm, is_confirmed=self._symptoms(subject).is_down)
+                alarms.append(alarm)
                 if self._view.doubts(each, checked_at):  # A backend can fail before the cut is noticed.
-                    self._outbox.withdraw(alarms[-1], self._instance.name)
+                    self._outbox.withdraw(alarm, self._instance.name)
         return alarms
 
     def _update_view(self) -> None:
@@ -152,10 +184,11 @@ class Notifier:
         outbox = self._outbox
         names = sorted(settings.alarm_names())
         notices = list(outbox.notices.values())
-        call = CollectAlarms(instance.name, self._is_leader(), names, notices, outbox.is_stuck)
+        call = CollectAlarms(instance.name, self._is_leader(), names, notices, outbox.is_stuck, self._working)
         replies = await instance.cluster.member.ask_all(call, self.answer_peer(call))
         for each in replies.received.values():
             outbox.merge(each.notices)
+        self._working = tuple({name for each in replies.received.values() for name in each.working})
         self._note_rollbacks(instance.store.registry)
         reports = {name: each.alarms for name, each in replies.received.items()}
         unsettled = {name for name, each in replies.received.items() if not each.is_settled}
@@ -199,9 +232,7 @@ class Notifier:
                 "cannot load %s, so some notifications may be repeated: %s", path, error_reason(error)
             )
         self._monitor.upstreams.announced += [
-            each.alarm.subject
-            for each in self._outbox.notices.values()
-            if each.alarm.name == DOWN and each.state == "started" and self._instance.name in each.instances
+            each.alarm.subject for each in self._announced_outages() if self._instance.name in each.instances
         ]
         saved: list[Notice] = []
         while True:

@@ -26,6 +26,7 @@ EVIDENCE_S: Final = 600.0  # An older failure is forgotten.
 SUSPICION_S: Final = 60.0  # How long a failure, or a restart during an outage, leaves the state open.
 RECOVERY_S: Final = 10.0  # An outage ends if no new evidence follows a success for this long.
 SILENCE_S: Final = 3_600.0  # An outage also ends after this time without failures.
+STALE_S: Final = 120.0  # This shorter time suffices if pages have since worked on another member.
 EVIDENCE_MAX: Final = 64
 CLIENT_EVIDENCE_MAX: Final = 32
 WORKING_PAGES_MAX: Final = 2 * EVIDENCE_MAX
@@ -75,11 +76,17 @@ class OutageDetector:
         self._ends_at = inf
 
     def resume_outage(self, now: float) -> None:
-        """Continue an outage that a previous controller has announced, although its history is lost."""
+        """Continue an outage that another controller has announced, although this one has no history."""
         if self.down_since is None and self.worked_at == -inf:
             self.down_since = now
             self.failed_at = now
             self._ends_at = now + SUSPICION_S
+
+    def end_if_stale(self, now: float) -> None:
+        """End the outage, unless this member has recent evidence of its own."""
+        if now - self.failed_at >= STALE_S or (self.worked_at == -inf and not self._evidence):
+            self.down_since = None
+            self._evidence = {}
 
     def is_suspected(self, now: float) -> bool:
         """Return whether the latest requests look like the start of an outage."""

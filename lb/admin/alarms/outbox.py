@@ -22,11 +22,14 @@ from lb.support.fast_dataclass import dataclass
 from lb.telemetry.alarm_kinds import ALARMS, CRITICAL
 
 NO_QUORUM: Final = "no-quorum"
+AT_RISK: Final = "is at risk"  # Starts the detail of `upstream-down` while requests can still succeed.
 NOTICES_MAX: Final = 8_000
 NOTICES_BYTES_MAX: Final = 2 << 20  # They must fit into one message between members.
 RETAIN_S: Final = 3_600.0  # How long a notice is retried, and how long a problem's end is remembered.
 RELAPSE_S: Final = 900.0  # An alarm that returns within this time is flapping.
 END_DELAYS_S: Final = (5.0, 60.0, 900.0)  # How long an alarm must stay away, by its number of relapses.
+# If a member that reported an outage is away, its clients' requests need this long to time out on another.
+MOVED_OUTAGE_S: Final = 90.0
 # A message waits until no notice has been added for `GROUP_S`, but at most for `GROUP_MAX_S`.
 GROUP_S: Final = 3.0
 GROUP_MAX_S: Final = 15.0
@@ -46,6 +49,7 @@ class ReportedAlarm:
     Attributes:
         is_due: It has lasted long enough to be notified.
         lead: A sentence that precedes the summary, such as the effect on a virtual address.
+        is_confirmed: Failed requests, and not only health checks, show that the upstream is down.
     """
 
     name: str
@@ -54,6 +58,12 @@ class ReportedAlarm:
     since: float
     is_due: bool = True
     lead: str = ""
+    is_confirmed: bool = False
+
+    @property
+    def is_only_risk(self) -> bool:
+        """Whether this warns of an outage that has not begun."""
+        return self.detail.startswith(AT_RISK)
 
     @property
     def key(self) -> tuple[str, str]:
@@ -155,7 +165,7 @@ class Outbox:
             notice = self.notices[key]
             # A member that has returned should not first announce that it is cut off.
             is_outdated = notice.alarm.name == NO_QUORUM and not notice.is_done
-            if is_outdated or now - since >= END_DELAYS_S[min(notice.relapses, len(END_DELAYS_S) - 1)]:
+            if is_outdated or now - since >= _end_delay(notice, uncertain):
                 at = _time_after(notice, wall)
                 lasted_s = max(0.0, wall - (now - since) - notice.alarm.since)
                 changes.append(replace(notice, state="ended", at=at, is_done=False, lasted_s=lasted_s))
@@ -218,6 +228,9 @@ class Outbox:
         known = self.notices.get(key)
         if known is not None and known.state == "started":
             instances = tuple(sorted({*known.instances, *alarms}))
+            for each in alarms.values():
+                if known.alarm.is_only_risk and each.is_confirmed and each.is_due and not each.is_only_risk:
+                    return Notice(each, "started", _time_after(known, wall), instances, known.relapses)
             return None if instances == known.instances else replace(known, instances=instances)
         due = [each for each in alarms.values() if each.is_due]
         if not due:
@@ -227,6 +240,12 @@ class Outbox:
         if known is not None and known.alarm.name == first.name and wall - known.at < RELAPSE_S:
             relapses = known.relapses + 1
         return Notice(first, "started", _time_after(known, wall), tuple(sorted(alarms)), relapses)
+
+
+def _end_delay(notice: Notice, uncertain: Container[str]) -> float:
+    delay_s = END_DELAYS_S[min(notice.relapses, len(END_DELAYS_S) - 1)]
+    may_have_moved = notice.alarm.is_confirmed and any(each in uncertain for each in notice.instances)
+    return max(delay_s, MOVED_OUTAGE_S) if may_have_moved else delay_s
 
 
 def _news_of(notice: Notice) -> tuple[str, str, str]:

@@ -8,7 +8,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from lb.admin.alarms.active import Finding
-from lb.admin.alarms.outage import DOWN_AFTER_S, SUSPICION_S, OutageDetector
+from lb.admin.alarms.outage import DOWN_AFTER_S, STALE_S, SUSPICION_S, OutageDetector
+from lb.admin.alarms.outbox import AT_RISK
 from lb.admin.alarms.overload import OverloadDetector
 from lb.admin.alarms.page_history import PageHistory
 from lb.admin.stats.backend_status import BackendStatus
@@ -71,6 +72,10 @@ class Symptoms(NamedTuple):
     worked_at: float = -inf
     failed_at: float = -inf
 
+    def is_working(self, now: float) -> bool:
+        """Return whether pages have worked lately, with no sign of an outage."""
+        return now - self.worked_at < STALE_S and not self.is_down and not self.is_suspected
+
 
 class _Detectors:
     def __init__(self) -> None:
@@ -103,11 +108,14 @@ class UpstreamWatch:
     Attributes:
         symptoms: By upstream. `update` may run in a thread, and replaces it.
         announced: The upstreams whose outage a previous controller has announced, for the next `update`.
+        cluster_outages: The upstreams whose outage any member has announced, and whether each now works on
+            some member. Clients can move between members, so neither a start nor an end is seen by all.
     """
 
     def __init__(self) -> None:
         self.symptoms: Mapping[str, Symptoms] = {}
         self.announced: list[str] = []
+        self.cluster_outages: Mapping[str, bool] = {}
         self._detectors: defaultdict[str, _Detectors] = defaultdict(_Detectors)
         self._in_outage_at: dict[str, float] = {}  # By backend with an alarm.
 
@@ -118,6 +126,11 @@ class UpstreamWatch:
         by_upstream: dict[str, list[UpstreamSamples]] = {name: [] for name in self._detectors}
         for row in rows:
             by_upstream.setdefault(row["upstream"], []).append(row)
+        for name, is_working in self.cluster_outages.items():
+            if is_working:
+                self._detectors[name].outage.end_if_stale(now)
+            elif any(row["failures"] for row in by_upstream.get(name, ())):
+                self._detectors[name].outage.resume_outage(now)
         symptoms = {}
         for name, samples in by_upstream.items():
             if name in upstreams:
@@ -208,26 +221,29 @@ def _describe_outage(
     overload_fails_checks = symptoms.is_backlogged and not usable and "timeout" in causes
     if (symptoms.is_down and usable) or overload_fails_checks:
         in_service = sum(each.usable or each.ejected or bool(_check_cause(each)) for each in backends)
-        return f"is down: {_describe_failures(in_service, symptoms)}"
+        return f"is down: {_describe_failures(in_service, usable, symptoms)}"
     if usable:
-        return f"is at risk: it can use only {usable} of its {len(backends)} backends" if is_panic else ""
+        return f"{AT_RISK}: it can use only {usable} of its {len(backends)} backends" if is_panic else ""
     if not causes:
         return f"is down: {_all_backends(len(backends), 'unusable')}"
     cause = causes[0] if len(set(causes)) == 1 else "check"
     has_worked_since = all(symptoms.worked_at + wall_offset > (each.since or 0.0) for each in backends)
     if is_panic and has_worked_since and not symptoms.is_down and not symptoms.is_suspected:
-        return f"is at risk: {_all_backends(len(causes), cause)}, although requests still succeed"
+        return f"{AT_RISK}: {_all_backends(len(causes), cause)}, although requests still succeed"
     return f"is down: {_all_backends(len(causes), cause)}"
 
 
-def _describe_failures(backend_count: int, symptoms: Symptoms) -> str:
+def _describe_failures(in_service: int, usable: int, symptoms: Symptoms) -> str:
     if symptoms.cause == "timeout":
         if symptoms.silent_s >= DOWN_AFTER_S:
             return f"no backend has responded for {symptoms.silent_s:.0f} s"
         return "requests that used to work get no response from its backends"
     if not symptoms.cause:
         return "no request has succeeded since Accord restarted"
-    text = _all_backends(backend_count, symptoms.cause)
+    text = _all_backends(in_service, symptoms.cause)
+    if symptoms.cause in ("error", "broken") and usable < in_service:  # The others may fail in another way.
+        text = f"{usable:,} of its {in_service:,} backends {PREDICATES[symptoms.cause][usable != 1]}"
+        text += ", and no other is usable"
     return f"{text}; {LIMIT_ADVICE}" if symptoms.is_backlogged else text
 
 
