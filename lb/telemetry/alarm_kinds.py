@@ -69,7 +69,7 @@ ALARMS: Final = {
         "cluster",
         summary="Several members hold the virtual address {subject}",
         effect="Each of them serves the clients that reach it, but connections may be reset",
-        command="lb cluster status",
+        command="lb status",
         delay_s=TRANSITION_S,
         is_common=True,
     ),

@@ -100,6 +100,23 @@ def test_command_names_the_key_that_it_needs(tmp_path: Path, more: str, key: str
     assert not result.stdout
 
 
+def test_unicast_over_a_private_network_follows_both_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = {"private": "10.0.0.1", "public": "192.0.2.1"}
+    links = [{"ifname": name, "addr_info": [{"local": ip, "prefixlen": 24}]} for name, ip in own.items()]
+    monkeypatch.setattr("lb.cli.instance.keepalived._read_links", lambda: links)
+    monkeypatch.setattr("shutil.which", lambda name, **_: f"/usr/bin/{name}")
+    addresses = 'virtual_addresses = ["192.0.2.100", "10.0.0.100", "198.51.100.9"]\n'
+    peers = 'unicast_peers = { a = "10.0.0.1", b = "10.0.0.2" }\n[instance]\nname = "a"'
+    (tmp_path / "lb.toml").write_text(FILE + addresses + peers)
+
+    text = CliRunner().invoke(keepalived, ["-c", str(tmp_path / "lb.toml")]).stdout
+
+    assert text.count("interface private") == text.count("net.ipv4.ip_nonlocal_bind") == 3
+    assert [line.strip() for line in text.splitlines() if " dev " in line] == ["192.0.2.100 dev public"]
+
+
 def test_interface_is_the_only_one_in_the_network() -> None:
     own = {"eth0": "10.0.0.1", "eth1": "fd00::1", "eth2": "10.0.2.1", "eth3": "10.0.2.2"}
     links = [{"ifname": name, "addr_info": [{"local": ip, "prefixlen": 24}]} for name, ip in own.items()]
@@ -134,7 +151,7 @@ def test_round_ipv6_addresses_of_separate_clusters_get_different_router_ids() ->
 )
 def test_unicast_uses_the_family_and_network_of_each_address(address: str, prefix: str) -> None:
     members = {name: [f"fe80::{n}", f"10.0.7.{n}", f"10.0.0.{n}"] for n, name in enumerate("abc", 1)}
-    assert choose_unicast(address, members, "b") == (f"{prefix}2", [f"{prefix}1", f"{prefix}3"])
+    assert choose_unicast(address, members, "b")[:2] == (f"{prefix}2", [f"{prefix}1", f"{prefix}3"])
 
 
 @pytest.mark.parametrize(

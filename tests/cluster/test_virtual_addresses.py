@@ -19,6 +19,7 @@ YES, NO = {ADDRESS: True}, {ADDRESS: False}
         ({"a": NO, "b": NO}, [("address-no-holder", "")]),
         ({"a": NO, "b": {}}, [("address-no-holder", "no answer from b")]),
         ({"a": YES, "b": NO, "c": YES}, [("address-several-holders", "held by a and c")]),
+        ({"a": YES, "b": YES, "c": YES}, [("address-several-holders", "held by a, b and c")]),
     ],
 )
 def test_anything_but_one_holder_is_an_alarm(
@@ -27,6 +28,7 @@ def test_anything_but_one_holder_is_an_alarm(
     found = (find_holders(ADDRESS, answers),)
     status = ClusterStatus("id", "leader", "a", 1, 1, 1, 1, quorum=True, state="ok", virtual_addresses=found)
     assert [(each.name, each.detail) for each in cluster_findings(status, "a")] == alarms
+    assert ("unicast_peers" in str([*cluster_findings(status, "a")])) is (len(found[0].holders) > 1)
 
 
 def test_address_that_cannot_be_tested_is_unknown() -> None:

@@ -95,9 +95,10 @@ def _virtual_address_findings(cluster: ClusterStatus) -> Iterator[Finding]:
             )
             yield Finding("address-no-holder", each.address, text, detail)
         elif len(each.holders) > 1:
-            detail = f"held by {' and '.join(each.holders)}"
+            detail = f"held by {', '.join(each.holders[:-1])} and {each.holders[-1]}"
             text = (
                 f"the virtual address {each.address} is {detail}, so connections may be reset; allow VRRP"
-                " (IP protocol 112) between the members, and give them the same virtual_router_id"
+                " (IP protocol 112) between the members, and give them the same virtual_router_id;"
+                " without multicast, set cluster.unicast_peers, and regenerate keepalived.conf"
             )
             yield Finding("address-several-holders", each.address, text, detail)

@@ -72,6 +72,10 @@ def keepalived(path: str | None, interface: str | None) -> None:
         or (find_owner(unicast[each].source, links) if unicast else find_interface(each, links))
         for each in cluster.virtual_addresses
     }
+    for address, own in unicast.items():
+        # The members may talk over a private network, although the virtual address is in a public one.
+        if (names := _interfaces_in_network(address, links)) and interfaces[address] not in names:
+            unicast[address] = own._replace(device=find_interface(address, links))
     print_warnings(loaded)
     if sum(len(each.peers) for each in unicast.values()) > UNANSWERED_STREAMS_MAX:
         _warn_about_send_buffer(interfaces)
@@ -89,12 +93,7 @@ def find_interface(address: str, links: Sequence[Mapping[str, Any]]) -> str:
     Raises:
         OperatorError: No interface matches, or several do.
     """
-    names: set[str] = {
-        link["ifname"]
-        for link in links
-        for own in link.get("addr_info", ())
-        if ip_address(address) in ip_network((own["local"], own["prefixlen"]), strict=False)
-    }
+    names = _interfaces_in_network(address, links)
     if len(names) != 1:
         found = f"the interfaces {' and '.join(sorted(names))} are" if names else "no interface is"
         raise OperatorError(f"{found} in the network of the virtual address {address}", INTERFACE_HINT)
@@ -113,6 +112,15 @@ def find_owner(address: str, links: Sequence[Mapping[str, Any]]) -> str:
             "check cluster.unicast_peers, or name the interface with --interface",
         )
     return names[0]
+
+
+def _interfaces_in_network(address: str, links: Sequence[Mapping[str, Any]]) -> set[str]:
+    return {
+        link["ifname"]
+        for link in links
+        for own in link.get("addr_info", ())
+        if ip_address(address) in ip_network((own["local"], own["prefixlen"]), strict=False)
+    }
 
 
 def _unicast_by_address(cluster: Cluster, own_name: str) -> dict[str, Unicast]:

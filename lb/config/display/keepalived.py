@@ -71,7 +71,7 @@ vrrp_instance accord_$name {
     virtual_ipaddress {
         # Add no prefix length: an IPv6 address would become the source of connections
         # to backends, which hang when the address moves.
-        $address
+        $address$device
     }
     track_script {
         accord_ready
@@ -82,10 +82,16 @@ vrrp_instance accord_$name {
 
 
 class Unicast(NamedTuple):
-    """The addresses from and to which a member sends the advertisements for one virtual address."""
+    """
+    The addresses from and to which a member sends the advertisements for one virtual address.
+
+    Attributes:
+        device: The interface for the virtual address, if the advertisements use another network.
+    """
 
     source: str
     peers: list[str]
+    device: str = ""
 
 
 def choose_unicast(address: str, members: Mapping[str, Sequence[str]], own_name: str) -> Unicast:
@@ -129,6 +135,7 @@ def render_keepalived_conf(
             interface=interfaces[address],
             router_id=router_id,
             address=address,
+            device=f" dev {unicast[address].device}" if unicast and unicast[address].device else "",
             unicast=_unicast_lines(unicast[address]) if unicast else "",
         )
         for address, router_id in assign_router_ids(interfaces).items()
@@ -138,14 +145,14 @@ def render_keepalived_conf(
 
 def _unicast_lines(unicast: Unicast) -> str:
     # keepalived listens only on its source, by default the first IPv4 address or the link-local one.
+    version = ip_address(unicast.source).version
     lines = [
+        f"# Set the sysctl net.ipv{version}.ip_nonlocal_bind=1, in case this address appears late.",
         f"unicast_src_ip {unicast.source}",
         "unicast_peer {",
         *(f"    {each}" for each in unicast.peers),
         "}",
     ]
-    if ":" in unicast.source:
-        lines.insert(0, "# Set the sysctl net.ipv6.ip_nonlocal_bind=1, in case this address appears late.")
     return "".join(f"\n    {line}" for line in lines)
 
 

@@ -24,7 +24,7 @@ class WebhookUrl(UnhashedSecret):
         if text and not is_http_url(reveal(text)):
             raise value_error(
                 "the webhook is not an http:// or https:// URL",
-                "copy the whole URL from the receiver's settings",
+                "copy the whole URL from the receiver's settings, and write any space as %20",
             )
         return text
 
