@@ -1174,7 +1174,11 @@ class Exchange(FilterExchange):
 
     def _sample_if_unanswered(self, now: float) -> None:
         if self._counted_active and self.awaiting_response and self.request_complete:
-            self.worker.results.add_abandoned(self, self.head, now - self.started)
+            waited_s = now - self.started
+            if self._endpoint is not None and (self.bytes_in or self.head.fields.chunked):
+                # The time of the upload is the client's choice.
+                waited_s = self._backend_wait_s(now) or self._wait_within_deadline_s(now)
+            self.worker.results.add_abandoned(self, self.head, waited_s)
 
     def _wait_within_deadline_s(self, now: float) -> float:
         """Return how long a call with a deadline has waited. Unlike a long poll, it expects a response."""

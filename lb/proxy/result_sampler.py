@@ -17,6 +17,7 @@ from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.client_timeout import client_timeout
 from lb.ipc.worker_reports import RequestResult, RequestSample, UpstreamSamples
+from lb.net.ip import subscriber_network
 from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.request_record import Record
 from lb.telemetry.slow_paths import PATH_BYTES_MAX, path_pattern
@@ -51,6 +52,10 @@ _AUXILIARY_PATH: Final = re.compile(
 )
 _ASSET_TYPE: Final = re.compile(rb"(?:image|font|audio|video)/|text/css|\w+/javascript", re.IGNORECASE)
 _PARAMETER_NAME: Final = re.compile(rb"&([^&=]*)=")
+# Identifiers that `path_pattern` keeps: a random token such as `aB3xK9`, and the number in `order-17`.
+_SHORT_IDENTIFIER: Final = re.compile(
+    r"(?<=/)(?=[\w-]*(?:[a-z][A-Z]|\d[a-zA-Z]))[\w-]{5,}(?=/|\Z)|(?<!/v)\d+"
+)
 
 
 class _Period:
@@ -121,9 +126,12 @@ class ResultSampler:
     def _add_failure(self, record: Record, head: RequestHead, result: RequestResult, seconds: float) -> None:
         period = self._periods.get(record.upstream_name) or self._start_period(record.upstream_name)
         period.failure_count += 1
-        earlier = period.failures_by_client.get(record.client_address, 0)
-        if len(period.failures) < self._size and earlier < CLIENT_FAILURES_MAX:
-            period.failures_by_client[record.client_address] = earlier + 1
+        if len(period.failures) >= self._size:
+            return
+        client = subscriber_network(record.client_address)
+        earlier = period.failures_by_client.get(client, 0)
+        if earlier < CLIENT_FAILURES_MAX:
+            period.failures_by_client[client] = earlier + 1
             period.failures.append(_sample(record, head, result, seconds))
 
 
@@ -153,20 +161,24 @@ def _classify_response(head: RequestHead, response: ResponseHead | None, status:
     return "auxiliary" if types and _ASSET_TYPE.match(types[0]) else "ok"
 
 
+def _group(path: bytes) -> str:
+    """Return a name that similar paths share, such as `/orders/*` or `/blog/`."""
+    pattern = _SHORT_IDENTIFIER.sub("*", path_pattern(path))
+    directory, _, name = pattern.rstrip("/").rpartition("/")
+    # Scanners invent top-level paths, and a working `/api/version` says nothing about `/api/17`.
+    return pattern if not directory or name == "*" else f"{directory}/"
+
+
 def _sample(record: Record, head: RequestHead, result: RequestResult, seconds: float) -> RequestSample:
     path, _, query = head.target.partition(b"?")
     origin = crc32(head.method + b" " + record.host)
     names = b"&".join(_PARAMETER_NAME.findall(b"&" + query[:PATH_BYTES_MAX]))
-    pattern = path_pattern(path)
-    # Scanners invent top-level paths, so those do not form a group.
-    directory = pattern.rstrip("/").rpartition("/")[0]
-    group = f"{directory}/*" if directory else pattern
     has_auxiliary_path = _AUXILIARY_PATH.search(path[-PATH_BYTES_MAX:]) is not None
     return RequestSample(
         url=crc32(b" url " + head.target, origin),
         page=crc32(b" page " + path + b"?" + names, origin),
-        group=crc32((b" assets " if has_auxiliary_path else b" pages ") + group.encode(), origin),
-        client=crc32(record.client_address.encode()),
+        group=crc32((b" assets " if has_auxiliary_path else b" pages ") + _group(path).encode(), origin),
+        client=crc32(subscriber_network(record.client_address).encode()),
         is_auxiliary=result == "auxiliary" or has_auxiliary_path,
         result=result,
         seconds=seconds,

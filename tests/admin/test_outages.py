@@ -40,6 +40,8 @@ AUDIENCES: dict[str, Callable[[int], tuple[str, str]]] = {
     "one service": lambda n: ("service", "/rpc"),
     "one service with identifiers": lambda n: ("service", f"/orders/{n}/items"),
     "one service with queries": lambda n: ("service", f"/lookup?key={n}"),
+    "one service with prefixed numbers": lambda n: ("service", f"/orders/ORD-{n}/items"),
+    "users of short links": lambda n: (f"visitor {n}", f"/aB{n}x{chr(97 + n % 26)}"),
     "two services": lambda n: (f"service {n % 2}", "/rpc"),
 }
 
@@ -114,6 +116,38 @@ def test_failures_of_one_client_are_no_outage(others_rate: float, fault: Result)
     assert changes(simulate(visits(0, 900, others_rate) + unlucky)) == []
 
 
+@pytest.mark.parametrize("target", ["/?name{}=1", "/calendar/{}"])
+@pytest.mark.parametrize(
+    ("addresses", "others_rate"),
+    [
+        (["192.0.2.1"], 2),
+        (["192.0.2.1"], 1 / 90),
+        (["192.0.2.1", "192.0.2.2"], 2),
+        ([f"2001:db8::{each}" for each in range(9)], 2),
+    ],
+)
+def test_pages_of_one_client_do_not_outnumber_the_visitors(
+    target: str, addresses: list[str], others_rate: float
+) -> None:
+    def make(n: int) -> tuple[str, str, Result]:
+        return addresses[n % len(addresses)], target.format(n % 20), OK if n < 1020 else ERROR
+
+    assert changes(simulate(visits(0, 300, others_rate) + steady(200, 300, 5, make))) == []
+
+
+def test_invented_working_pages_of_one_client_do_not_hide_an_outage() -> None:
+    invented = steady(0, 100, 4, lambda n: ("other", f"/login?name{n}=1", OK))
+
+    assert len(changes(simulate(visits(0, 20, 5) + visits(20, 100, 5, ERROR) + invented))) == 1
+
+
+def test_monitor_does_not_hide_the_outage_of_a_service() -> None:
+    service = steady(0, 100, 5, lambda n: ("service", f"/api/{n}", OK if n < 100 else ERROR))
+    monitor = steady(0, 100, 0.2, lambda n: ("monitor", "/api/version", OK))
+
+    assert len(changes(simulate(service + monitor))) == 1
+
+
 def test_one_page_that_breaks_is_no_outage() -> None:
     checkout = steady(0, 300, 5, lambda n: (str(n), "/checkout", OK if n < 100 else ERROR))
 
@@ -141,11 +175,13 @@ def test_site_that_has_never_worked(fault: Result, is_reported: bool) -> None:
     assert bool(changes(simulate(visits(0, 100, 1, fault)))) is is_reported
 
 
-def test_announced_outage_outlasts_a_restart_of_accord() -> None:
+@pytest.mark.parametrize("login_rate", [0, 0.2])
+def test_announced_outage_outlasts_a_restart_of_accord(login_rate: float) -> None:
     watch = UpstreamWatch()
     watch.announced.append("shop")
+    login = steady(0, 400, login_rate, lambda n: (str(n), "/login", OK))
 
-    assert changes(simulate(visits(0, 300, 1, ERROR) + visits(300, 400, 1), watch=watch)) == [2, 312]
+    assert changes(simulate(visits(0, 300, 1, ERROR) + visits(300, 400, 1) + login, watch=watch)) == [2, 312]
 
 
 @pytest.mark.parametrize(("works_elsewhere", "expected"), [(False, [2, 312]), (True, [])])

@@ -14,14 +14,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final
 
-from lb.admin.alarms.page_history import PageHistory, Successes
+from lb.admin.alarms.page_history import PageHistory, ServedClients, Successes
 from lb.ipc.worker_reports import RequestResult, RequestSample, UpstreamSamples
 from lb.support.fast_dataclass import dataclass
 
 DOWN_AFTER_S: Final = 30.0  # Longer than the restart of an application.
 FAILURES_MIN: Final = 5
 OTHERS_FAILURES_MIN: Final = 2  # Of these, the failures that are not those of the most affected client.
-ONLY_CLIENT_S: Final = 300.0  # One client's failures suffice if no other has used its pages for this long.
+ONLY_CLIENT_S: Final = 300.0  # One client's failures suffice if no other has used the site for this long.
+MANY_CLIENTS: Final = 3  # Against the failures of this many, each served client counts as one working page.
 EVIDENCE_S: Final = 600.0  # An older failure is forgotten.
 SUSPICION_S: Final = 60.0  # How long a failure, or a restart during an outage, leaves the state open.
 RECOVERY_S: Final = 10.0  # An outage ends if no new evidence follows a success for this long.
@@ -73,11 +74,14 @@ class OutageDetector:
         self._evidence: dict[tuple[int, ...], _Evidence] = {}
         self._working_pages: OrderedDict[int, float] = OrderedDict()  # With the time of the last success.
         self._working_assets: OrderedDict[int, float] = OrderedDict()
+        self._served = ServedClients()
         self._ends_at = inf
+        self._lacks_history = False  # The current outage began before any page was seen to work.
 
     def resume_outage(self, now: float) -> None:
         """Continue an outage that another controller has announced, although this one has no history."""
         if self.down_since is None and self.worked_at == -inf:
+            self._lacks_history = True
             self.down_since = now
             self.failed_at = now
             self._ends_at = now + SUSPICION_S
@@ -85,8 +89,7 @@ class OutageDetector:
     def end_if_stale(self, now: float) -> None:
         """End the outage, unless this member has recent evidence of its own."""
         if now - self.failed_at >= STALE_S or (self.worked_at == -inf and not self._evidence):
-            self.down_since = None
-            self._evidence = {}
+            self._end()
 
     def is_suspected(self, now: float) -> bool:
         """Return whether the latest requests look like the start of an outage."""
@@ -111,19 +114,25 @@ class OutageDetector:
         has_recovered = self._drop_refuted(now)
         self._drop_outnumbered(rows)
         latest = [each.sample for each in self._evidence.values() if each.last_at == now]
-        if self.down_since is not None and self.worked_at == -inf and not has_recovered:
-            latest = failures  # Without a history, any failure continues an outage.
+        if self._lacks_history and len(self._working_pages) <= 1 and not has_recovered:
+            # Any failure continues the outage. One page, such as the login form, may have worked throughout.
+            latest = latest or [each for each in failures if each["page"] not in self._working_pages]
         if latest:
             [(self.cause, _)] = Counter(each["result"] for each in latest).most_common(1)
             self.failed_at = now
             self._ends_at = now + SILENCE_S
             if self.down_since is None and self._is_conclusive(now):
                 self.down_since = min(each.first_at for each in self._evidence.values())
+                self._lacks_history = not self._working_pages
         elif has_recovered or (self.worked_at == now and not self._evidence):
             self._ends_at = min(self._ends_at, now + RECOVERY_S)
         if self.down_since is not None and now >= self._ends_at:
-            self.down_since = None
-            self._evidence = {}
+            self._end()
+
+    def _end(self) -> None:
+        self.down_since = None
+        self._lacks_history = False
+        self._evidence = {}
 
     def _add_failure(self, sample: RequestSample, now: float) -> None:
         if sample["result"] == "error":
@@ -178,6 +187,7 @@ class OutageDetector:
             working.popitem(last=False)
         if not sample["is_auxiliary"]:
             self.worked_at = now
+            self._served.add(sample["client"], sample["page"], now)
 
     def _drop_refuted(self, now: float) -> bool:
         """Drop the evidence that is old, or that a success has followed. Return whether one has."""
@@ -199,6 +209,8 @@ class OutageDetector:
             self._evidence = {}
         page_times = list(self._working_pages.values())
         asset_times = list(self._working_assets.values())
+        client_times = self._served.times()
+        failing_clients: set[int] = set()
         failing_pages: set[int] = set()
         failing_assets: set[int] = set()
         start = inf
@@ -206,6 +218,13 @@ class OutageDetector:
             (failing_assets if each.sample["is_auxiliary"] else failing_pages).add(each.sample["page"])
             pages = len(page_times) - bisect_left(page_times, each.first_at)
             assets = len(asset_times) - bisect_left(asset_times, each.first_at)
+            clients = len(client_times) - bisect_left(client_times, each.first_at)
+            failing_clients.add(each.sample["client"])
+            # A client can invent any number of failing or working pages, so the clients count too.
+            if len(failing_clients) < min(pages, clients):
+                continue
+            if len(failing_clients) >= MANY_CLIENTS and len(failing_pages) > 1:
+                pages = min(pages, clients)
             # Assets matter only to an upstream that serves nothing else.
             if len(failing_pages) >= pages and (failing_pages or len(failing_assets) >= assets):
                 start = each.first_at
@@ -221,11 +240,14 @@ class OutageDetector:
             for each in self._evidence.values()
             if is_widespread
             or each.successes is None
-            or now - each.successes.only_client_since(each.sample["client"]) >= ONLY_CLIENT_S
+            or self._is_only_client(each.sample["client"], each.successes, now - ONLY_CLIENT_S)
         ]
         # One stray failure must not make a later restart look long.
         is_lasting = sum(each.count for each in credible if now - each.first_at >= DOWN_AFTER_S) > 1
         return is_lasting and sum(each.count for each in credible) >= FAILURES_MIN
+
+    def _is_only_client(self, client: int, successes: Successes, since: float) -> bool:
+        return successes.only_client_since(client) <= since and not self._served.has_others(client, since)
 
 
 def weighted_samples(rows: Iterable[UpstreamSamples]) -> Iterator[tuple[RequestSample, float]]:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from lb.ipc.worker_reports import RequestSample
 
 # Each request has three keys. Assets have their own table, so that they cannot evict the pages.
 PAGE_KEYS_MAX: Final = 512
 AUXILIARY_KEYS_MAX: Final = 128
+CLIENTS_MAX: Final = 128
 # The usual response time starts as the mean of the first responses, and then adapts over `ADAPTATION_S`.
 FIRST_RESPONSES: Final = 10
 ADAPTATION_S: Final = 900.0
@@ -72,3 +73,34 @@ class PageHistory:
                 table.move_to_end(key)
                 return table[key]
         return None
+
+
+class _Visit(NamedTuple):
+    """A client's latest working page, its time, and when a different page last worked for that client."""
+
+    page: int
+    at: float
+    other_page_at: float
+
+
+class ServedClients:
+    """The latest clients for which a page has worked. Each has one entry, so it cannot evict the others."""
+
+    def __init__(self) -> None:
+        self._visits: OrderedDict[int, _Visit] = OrderedDict()
+
+    def add(self, client: int, page: int, now: float) -> None:
+        """Record a success at the monotonic time `now`."""
+        last = self._visits.pop(client, _Visit(page, -inf, -inf))
+        self._visits[client] = _Visit(page, now, last.other_page_at if page == last.page else last.at)
+        if len(self._visits) > CLIENTS_MAX:
+            self._visits.popitem(last=False)
+
+    def times(self) -> list[float]:
+        """Return the time of each client's last success, in ascending order."""
+        return [each.at for each in self._visits.values()]
+
+    def has_others(self, client: int, since: float) -> bool:
+        """Return whether others than `client` were served, apart from one monitor that polls one page."""
+        others = [each for key, each in self._visits.items() if key != client and each.at > since]
+        return len(others) > 1 or any(each.other_page_at > since for each in others)

@@ -98,6 +98,25 @@ def test_request_whose_client_gives_up_has_failed(accept: bytes, failed: int) ->
         assert proxy.reading.refresh().total("lb_failures_total", code="499") == failed
 
 
+@pytest.mark.parametrize(("early", "late", "failed"), [(b"ab", b"", 1), (b"a", b"b", 0)])
+def test_slow_upload_is_not_a_wait_for_the_backend(early: bytes, late: bytes, failed: int) -> None:
+    def script(connection: Connection, number: int) -> None:
+        while connection.sock.recv(4096):
+            pass
+
+    with Origin(script) as origin, Proxy([origin]) as proxy:
+        with proxy.connect() as sock:
+            sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n" + early)
+            until(lambda: proxy.running, "the request")
+            sock.settimeout(1.5)
+            with pytest.raises(TimeoutError):
+                sock.recv(1)
+            sock.sendall(late)
+        until(lambda: proxy.running == 0, "its end")
+
+        assert sum(row["failure_count"] for row in proxy.call(proxy.server.worker.results.take)) == failed
+
+
 def test_half_closed_client_gets_a_retryable_response_as_is() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
