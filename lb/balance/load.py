@@ -50,6 +50,8 @@ PROBE_S_MAX: Final = 5.0
 # How long the turns are random after lost turns, and after bad requests that may have caused the losses.
 RANDOM_MIN_S: Final = 0.25
 RANDOM_S: Final = 10.0
+IDLE_RANDOM_S: Final = 90.0  # On an idle upstream, this reaches the next request of a client that polls.
+IDLE_SAMPLES_MIN: Final = 20.0  # Earlier responses are often slow because the application is warming up.
 # A stream that ends sooner may have been dropped. This covers the usual timeouts of a backend's own
 # dependencies, including the 127 seconds for which Linux tries to connect.
 BRIEF_STREAM_S: Final = 150.0
@@ -353,6 +355,8 @@ class EndpointLoad(RecordLease):
         slowness = figures.slowness(words, now)
         slowness += GAIN * (_clamp(log_duration - typical) - slowness)
         words[figures.LATENCY] = latency + 2 * GAIN * _clamp(log_duration - latency)
+        if now - words[figures.SAMPLED_AT] > AGE_MIN_S and self._is_slow_while_idle(log_duration):
+            self.upstream.words[figures.RANDOM_UNTIL] = now + IDLE_RANDOM_S
         words[figures.SLOWNESS], words[figures.SAMPLED_AT] = slowness, now
         mean_s: float = words[figures.MEAN_S] or exp(typical)
         words[figures.MEAN_S] = mean_s + GAIN / 2 * (exp(log_duration) - mean_s)
@@ -363,6 +367,24 @@ class EndpointLoad(RecordLease):
             self.upstream.randomise_turns(now)
         if log_duration - typical > log(OVERDUE_FACTOR):
             self.upstream.note_bad_request(now)
+
+    def _is_slow_while_idle(self, log_duration: float) -> bool:
+        """
+        Whether a slow response may come from a page that keeps falling on this endpoint's turn.
+
+        `SLOWNESS` fades between the requests of a quiet site, so it would leave the turns in order.
+        """
+        upstream = self.upstream
+        if upstream.words[figures.SAMPLES] < IDLE_SAMPLES_MIN:
+            return False
+        if log_duration - upstream.words[figures.TYPICAL] < figures.TOLERANCE:
+            return False
+        others = upstream.figures_of_peers(self, figures.LATENCY)
+        if not others or any(upstream.figures_of_peers(self, figures.ACTIVE)):
+            return False
+        usual = others[len(others) // 2]
+        is_repeated: bool = self.words[figures.LATENCY] - usual > log(OVERDUE_FACTOR)
+        return is_repeated or log_duration > max(log(AGE_MIN_S), usual + log(OVERDUE_FACTOR))
 
     def _update_instant_rate(self, seconds: float, now: float) -> None:
         is_instant = self.upstream.is_instant(seconds)

@@ -83,6 +83,22 @@ def test_sequential_requests_alternate_again_soon_after_a_busy_period() -> None:
     assert served == served[:3] * 10
 
 
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("pause_s", [4, 60])
+@pytest.mark.parametrize(("slow_s", "visits"), [(1.5, 9), (0.4, 19)])
+def test_slow_page_of_an_idle_site_does_not_stay_on_one_backend(
+    count: int, pause_s: int, slow_s: float, visits: int
+) -> None:
+    instance = warmed_up(count)
+    served = []
+    for _ in range(visits):
+        instance.clock.advance(pause_s)
+        in_sequence(instance, count - 1)
+        served += in_sequence(instance, 1, Outcome(slow_s))
+
+    assert len(set(served)) > 1
+
+
 def test_one_error_costs_no_turn() -> None:
     instance = warmed_up(3)
     instance.clock.advance(10)
