@@ -32,14 +32,14 @@ SKIPPED: Final = 14  # The turns that it has lost since then.
 LOSSES: Final = 15  # A fading count of the turns that it lost while they were in order.
 TURN: Final = 16  # The turn of the balancer whose first candidate this is.
 REMOTE: Final = 17  # The load from other instances. Only the controller writes it.
-EVIDENCE: Final = 18  # The first of the ten words of `outlier_evidence`.
-MEAN_S: Final = 28  # The arithmetic mean of the duration, in which a few pages show among many assets.
-RUN: Final = 29  # The errors since the last success.
-RATE_BEFORE_RUN: Final = 30  # ERROR_RATE at the last success.
-BRIEF_STREAMS: Final = 31  # A fading count of the streams that ended soon after they opened, at BRIEF_AT.
-BRIEF_AT: Final = 32
-DROPS_UNTIL: Final = 33  # Until this time, having few open streams earns the endpoint no further ones.
-INSTANT_RATE: Final = 34  # The moving average of the fraction of successes that took unusually little time.
+EVIDENCE: Final = 18  # The first of the eleven words of `outlier_evidence`.
+MEAN_S: Final = 29  # The arithmetic mean of the duration, in which a few pages show among many assets.
+RUN: Final = 30  # The errors since the last success.
+RATE_BEFORE_RUN: Final = 31  # ERROR_RATE at the last success.
+BRIEF_STREAMS: Final = 32  # A fading count of the streams that ended soon after they opened, at BRIEF_AT.
+BRIEF_AT: Final = 33
+DROPS_UNTIL: Final = 34  # Until this time, having few open streams earns the endpoint no further ones.
+INSTANT_RATE: Final = 35  # The moving average of the fraction of successes that took unusually little time.
 
 # The words of an upstream's record.
 TYPICAL: Final = 0  # The moving average of the log duration of all endpoints.

@@ -37,8 +37,9 @@ CHECKED_AT: Final = EVIDENCE + 4  # When the latest spot check started.
 FAILED_CHECK_AT: Final = EVIDENCE + 5  # When the latest failed one started.
 FAILED_CHECKS: Final = EVIDENCE + 6
 SCORE: Final = EVIDENCE + 7  # That of the `RandomChecks`, or 0 before they start.
-SUCCEEDED_AT: Final = EVIDENCE + 8  # When the latest successful request started.
-FAILURE_RATE: Final = EVIDENCE + 9  # An estimate that rises faster than it falls, to cover sudden bursts.
+ALL_FAILURES: Final = EVIDENCE + 8  # The consecutive failures of any kind, including pinned requests.
+SUCCEEDED_AT: Final = EVIDENCE + 9  # When the latest successful request started.
+FAILURE_RATE: Final = EVIDENCE + 10  # An estimate that rises faster than it falls, to cover sudden bursts.
 
 RATE_RISE: Final = 1 / 4
 RATE_FALL: Final = 1 / 16
@@ -75,7 +76,7 @@ def reset_evidence(endpoint: Words, now: float) -> None:
 
 
 def count(endpoint: Words, word: int) -> int:
-    """Add one to `CONNECT_FAILURES` or `UNEXPLAINED`, and return the result."""
+    """Add one to `ALL_FAILURES`, `CONNECT_FAILURES` or `UNEXPLAINED`, and return the result."""
     endpoint[word] += 1.0
     endpoint[FAILURE_RATE] = max(RATE_MIN, endpoint[FAILURE_RATE])  # `record_success` looks only at this.
     return int(endpoint[word])

@@ -296,6 +296,19 @@ def test_least_requests_avoids_a_slow_backend_although_all_connections_are_brief
     assert served.count(0) < 60
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_only_working_backend_keeps_its_turns_although_it_closes_its_connections(count: int) -> None:
+    # One slow backend among fast ones has the same timings, so a rule that avoids it would lock clients out.
+    instance, served = Instance([1] * count, "least_requests"), []
+    for _ in range(400):
+        stream = open_stream(instance)
+        served.append(stream.index)
+        instance.clock.call_later(0.001 if stream.index else 4.0, stream.close_stream)
+        instance.clock.advance(0.05)
+
+    assert served.count(0) > 0.75 * 400 / count
+
+
 @pytest.mark.parametrize("odd", [FAILING, HUNG], ids=str)
 def test_a_broken_backend_attracts_no_streams(odd: Outcome) -> None:
     instance, lost = Instance([1] * 3), 0

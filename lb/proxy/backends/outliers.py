@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Final
 
 from lb.balance import outlier_evidence as evidence
+from lb.balance.load import UpstreamLoad
 from lb.balance.outlier import ABANDONED, CONNECT_CAUSES, TIMEOUT
 from lb.http.message import RequestHead
 from lb.model import Outlier
@@ -71,7 +72,9 @@ class OutlierDetector:
         if ejection is None:
             evidence.record_success(live.load.words, started)
             live.next_success_at = now + SAMPLE_S
-        elif ejection.is_decided_by(started, now) and now >= live.next_report_at:
+            return
+        is_early_trial = started >= ejection.since and self.are_all_failing(live.load.upstream)
+        if (is_early_trial or ejection.is_decided_by(started, now)) and now >= live.next_report_at:
             live.next_report_at = now + REPORT_EVERY_S
             self._reporter.report_recovery(upstream, live.id)
 
@@ -140,9 +143,18 @@ class OutlierDetector:
             return False
         self.watching_until = now + WATCH_S
         ejection = live.ejection
-        if ejection is not None and ejection.is_decided_by(started, now):
+        if ejection is None:
+            evidence.count(live.load.words, evidence.ALL_FAILURES)
+        elif ejection.is_decided_by(started, now):
             self._report(upstream, live, cause, now)
         return ejection is None
+
+    def are_all_failing(self, load: UpstreamLoad) -> bool:
+        """Whether every endpoint that gets traffic keeps failing, so that a trial has nothing to lose."""
+        errors = self._rule.errors
+        return bool(load.peers) and all(
+            0 < errors <= each.words[evidence.ALL_FAILURES] for each in load.peers
+        )
 
     def fails_more_than_peers(self, live: LiveEndpoint) -> bool:
         """Whether a request that has failed on `live` is likely to succeed on another endpoint."""

@@ -308,13 +308,14 @@ class LiveUpstream(EndpointSelector):
         Return an ejected endpoint for a trial request, which decides whether it is restored.
 
         `trials` must not be empty. `safe` means that the request can be retried, and is likely to work.
-        Other requests get None until `Ejection.any_trial_at`.
+        Other requests get None until `Ejection.any_trial_at`, unless all endpoints in service are failing.
         A client tries only its own version.
         """
         live = self.versions.first_assigned(self._trials_for(key), key)
         if live is None or live.ejection is None:
             return None
-        if not safe and now < live.ejection.any_trial_at:
+        due_at = live.ejection.until if safe else live.ejection.any_trial_at
+        if now < due_at and not self.outliers.are_all_failing(self.load):
             return None
         if not self.dispatcher.places.claim(live):
             return None
@@ -677,12 +678,15 @@ class LiveUpstream(EndpointSelector):
     def _update_due_trials(self, now: float) -> None:
         """List the ejected endpoints that are due a trial request."""
         self.trials = []
+        is_urgent, slot = self.outliers.are_all_failing(self.load), self._reporter.slot
         for live in self._ejected:
             if live.in_trial and not live.active_requests:
                 live.in_trial = False  # The trial was inconclusive, for example if the client left.
             ejection, available = live.ejection, live.can_serve and not live.in_trial
-            if available and ejection is not None and ejection.is_trial_due(self._reporter.slot, now):
+            if available and ejection is not None and (is_urgent or ejection.is_trial_due(slot, now)):
                 self.trials.append(live)
+        if is_urgent:  # With little traffic, the first one would get every trial.
+            self._worker.rng.shuffle(self.trials)
 
     def _tls_context(self, policy: UpstreamTls, pem_data: Mapping[str, bytes]) -> ssl.SSLContext:
         """Return the TLS client context. It is replaced only if the settings have changed."""

@@ -273,6 +273,51 @@ def test_failing_sessions_move_although_a_recovered_backend_was_still_ejected(wo
         assert ejected(proxy) == ["a"]
 
 
+def eject_for_long(proxy: Proxy, index: int) -> Ejection:
+    upstream, now = proxy.server.config.upstreams["app"], monotonic()
+    ejection = Ejection(now, now + 600, 1, "status", 0)
+    proxy.call(lambda: upstream.set_ejections({proxy.backends[index].id: ejection}))
+    return ejection
+
+
+def talk_after_tick(proxy: Proxy, data: bytes) -> bytes:
+    proxy.call(lambda: proxy.server.config.upstreams["app"].on_tick(monotonic()))
+    return proxy.talk(data)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("balance", ["auto", "round_robin", "hash"])
+def test_recovered_backend_returns_early_if_all_others_fail(balance: str, method: str) -> None:
+    policy = replace(POLICY, balance=balance, hash_by="path")
+    with pool(backend(500), backend(500), backend(200), policy=policy) as proxy:
+        eject_for_long(proxy, 2)
+
+        assert any(b" 200 " in talk_after_tick(proxy, request(method=method)) for _ in range(100))
+        assert "c" not in ejected(proxy)
+
+
+def test_failing_sessions_do_not_wait_for_the_end_of_a_long_ejection() -> None:
+    with pool(backend(500), backend(200)) as proxy:
+        eject_for_long(proxy, 1)
+
+        until(lambda: b" 200 " in talk_after_tick(proxy, request(pinned=True)), "the session's move")
+        assert ejected(proxy) == ["a"]
+
+
+def test_early_trials_do_not_lengthen_the_ejection_and_stop_at_the_first_success() -> None:
+    broken = backend(500)
+    with pool(backend(200), broken) as proxy:
+        ejection = eject_for_long(proxy, 1)
+        until(lambda: talk_after_tick(proxy, request("/broken")) and broken.requests, "an early trial")
+        talk_after_tick(proxy, request(pinned=True))
+        trials = len(broken.requests)
+        proxy.talk(request())
+        talk_after_tick(proxy, request())
+
+        assert len(broken.requests) == trials
+        assert proxy.call(lambda: proxy.backends[1].ejection) == ejection
+
+
 def test_event_stream_passes_its_trial_while_it_is_open() -> None:
     def stream(connection: Connection, number: int) -> None:
         while connection.request() is not None:
