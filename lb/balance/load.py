@@ -32,6 +32,7 @@ DEBT_S_MAX: Final = 20.0  # The time constant of errors that only this endpoint 
 PARTIAL_DEBT_MAX: Final = 2.0  # The most lasting load from errors for some URLs, which must cost no capacity.
 UNSERVED_MARGIN: Final = 0.07  # A difference between two error rates is clear if it exceeds one error.
 FILLING_RUN: Final = 12  # To leave a free place unused can fail good requests, so it takes this many errors.
+FILLING_STEP_S: Final = 0.25  # Each further error keeps the place unused for this much longer.
 RUN_CHANCE: Final = 0.01  # A run of errors is significant if it is less likely than this.
 RUN_RATE_MIN: Final = 0.2  # Assuming this error rate makes the shortest significant run three errors.
 MARK_S: Final = 20.0  # Any slowness has faded to `TOLERANCE` after this time.
@@ -486,7 +487,8 @@ class EndpointLoad(RecordLease):
         """
         if now == self._probed_at or not self.is_failing(now) or not self._fails_everything():
             return False
-        if self.words[figures.RUN] < FILLING_RUN:
+        further: float = self.words[figures.RUN] - FILLING_RUN
+        if further < 0 or now > self.words[figures.FAILED_AT] + FILLING_STEP_S * (further + 1):
             return False
         # A waiting request asks again and again, so the number of lost turns says little.
         return figures.error_load(self.words, now) >= limit and self._skip_or_probe(now, inf)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from balancing.scenarios import breaks
 
-from balance.harm import Comparison, compare
+from balance.harm import FAILED_POINTS_MAX, Comparison, compare
 from balance.simulated_proxy import DEFAULTS, simulate
 from balance.situations import Situation, generate
 
@@ -61,3 +61,21 @@ def test_harm_is_recognised(change: dict[str, float], harm: str) -> None:
     plain = {"failed": 10.0, "all_failed": 10.0, "p99": 100.0}
 
     assert Comparison(plain | change, plain).harm == harm
+
+
+def test_brief_errors_for_assets_leave_no_place_unused_until_pages_fail() -> None:
+    situation = Situation(
+        (1, 1),
+        load=0.8,
+        mean=0.032,
+        limit=1,
+        workers=1,
+        pattern="bursts",
+        assets=1,
+        symptom="asset500",
+        timing="staggered",
+    )
+
+    figures = simulate(situation.row, situation.requests(1), DEFAULTS, 1, situation.seconds, 1)
+
+    assert figures["failed"] < FAILED_POINTS_MAX

@@ -134,7 +134,7 @@ def test_the_queue_does_not_drain_into_a_failing_backend(stack: ExitStack) -> No
     until(lambda: served(proxy, 5) and figures(proxy, DEBT)[0] > 3, "several errors")
     send(stack, proxy, HANG)
     until(lambda: proxy.running == 1, "a full backend")
-    until(lambda: proxy.talk(GET_CLOSE) and figures(proxy, RUN)[0] >= FILLING_RUN, "a long run of errors")
+    until(lambda: proxy.talk(GET_CLOSE) and figures(proxy, RUN)[0] > FILLING_RUN + 2, "a long run of errors")
 
     responses = [read_all(sock) for sock in [send(stack, proxy, GET_CLOSE) for _ in range(10)]]
 
