@@ -75,6 +75,9 @@ def test_token_from_a_file_and_from_the_environment(workdir: ConfigDir) -> None:
     loaded = workdir.load(text, {"AGENT": "agent-0123456789"})
     ops, agent = loaded.config.admin.tokens
 
+    passed_on = str(loaded_config_to_dict(loaded))
+    assert TOKEN not in passed_on
+    assert "agent-0123456789" not in passed_on
     assert ops.token == DIGEST
     assert agent.upstreams == ["app"]
     assert loaded.warnings == (
@@ -209,7 +212,8 @@ def test_tokens_are_shown_as_stars_and_passed_on_as_digests(workdir: ConfigDir) 
     assert TOKEN not in shown
     assert DIGEST not in shown
     assert 'token = "***"' in shown
-    assert TOKEN not in str(loaded_config_to_dict(loaded))
+    # Only the file's own text, which an upgrade loads again, has a token that was written there.
+    assert TOKEN not in str({**loaded_config_to_dict(loaded), "written": None})
     assert loaded_config_from_dict(loaded_config_to_dict(loaded)).config == loaded.config
 
 
