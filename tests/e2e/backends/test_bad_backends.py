@@ -135,7 +135,8 @@ def test_requests_fail_fast_while_all_backends_refuse_connections(daemon: Make, 
 def test_flapping_backend_is_damped(backends: list[Backend], shared: Shared) -> None:
     """Fault 11: each removal lasts longer, even if the backend looks healthy in between."""
     bad = backends[0]
-    one = shared(config_of(backends, 'outlier = { errors = 2, eject = "200ms" }'))
+    # With a shorter `eject`, the count of ejections could reset before the next one is confirmed.
+    one = shared(config_of(backends, "outlier.errors = 2"))
     out: list[str] = []
     for _ in range(4):
         bad.status = "503 Service Unavailable"

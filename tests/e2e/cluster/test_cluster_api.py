@@ -82,9 +82,10 @@ def all_are_up(three: Cluster, instance: Instance) -> None:
         return len({each["config_hash"] for each in shown}) == 1 and shown[0]["version"] != ""
 
     until(known, lambda: f"one config: {instance.cluster_view()}")
-    for each in three:
-        plain = each.admin("/v1/cluster/ok-to-stop").json()
-        assert plain["ok"], plain
+    until(
+        lambda: all(each.admin("/v1/cluster/ok-to-stop").json()["ok"] for each in three),
+        "each member has heard from the others, and may stop",
+    )
     refused = instance.admin("/v1/upstreams/spare", "DELETE")
     assert refused.json()["code"] == "upstream-in-use"
     for name in three.instances:
