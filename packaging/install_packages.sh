@@ -279,11 +279,6 @@ case ${1-} in
     need_php_applications
     install_missing
     ;;
-  recipes)
-    need_recipe_programs
-    install_missing
-    install_recipe_applications
-    ;;
   servers)
     need nginx nginx-light
     need_application_servers
@@ -356,7 +351,7 @@ case ${1-} in
     ;;
   *)
     echo "Usage: $0 GROUP" >&2
-    echo "The groups are venv, compiler, test, integration, frameworks, php, recipes, servers, balancing, bench, day, etcd, instructions, deb, release, apt, skopeo and gh." >&2
+    echo "The groups are venv, compiler, test, integration, frameworks, php, servers, balancing, bench, day, etcd, instructions, deb, release, apt, skopeo and gh." >&2
     exit 2
     ;;
 esac

@@ -13,7 +13,7 @@ DJANGO := out/django
 LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
   --no-annotate --custom-compile-command "make -f tools/Makefile lock"
 
-.PHONY: lock newest oldest audit lock-oldest compat-list transcripts pictures recording simulate mutants mutation-tests soak-deep paths recipes day
+.PHONY: lock newest oldest audit lock-oldest compat-list transcripts pictures recording simulate mutants mutation-tests soak-deep paths day
 
 lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) pyproject.toml --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
@@ -83,9 +83,6 @@ soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the
 
 paths: $(VENV)/.installed-dev frameworks-packages ## Check path rules against real servers (needs root; options: SPELLINGS=600, SEED=7)
 	PATH_SPELLINGS=$(or $(SPELLINGS),600) PATH_SEED=$(or $(SEED),7) $(PYTEST) --timeout $(TIMEOUT) -m long -rP tests/e2e/paths
-
-recipes: $(VENV)/.installed-dev recipes-packages ## Check the application recipes against the real applications (needs root)
-	$(PYTEST) --timeout $(TIMEOUT) -m long tests/e2e/recipes
 
 # NEW and OLD are each a bundle's archive or an installed `lb`. By default, NEW is the bundle of the last
 # `make release`, and OLD is the previous version in tests/versions.

@@ -56,7 +56,7 @@ class Machine:
     def __init__(self, name: str, directory: Path, daemon: Make, stack: ExitStack) -> None:
         self.package = ROOT / f"out/{name}-{VERSIONS[name]}"
         if not self.package.exists():
-            pytest.skip(f"{name} is not installed: `packaging/install_packages.sh recipes` installs it")
+            pytest.skip(f"{name} is not installed: `make test-integration` installs it")
         self.home = directory / "app"
         self.home.mkdir()
         self.ca = directory / "ca.pem"
