@@ -411,6 +411,11 @@ def test_the_suggested_pattern_denies_what_was_meant(workdir: ConfigDir, pattern
     ("pattern", "meant"),
     [
         ("/users/:id.json", "/users/7.json"),
+        ("/users/$id", "/users/7"),
+        ("/users/$1/admin/", "/users/7/admin/a"),
+        ("/shops/$country/admin/", "/shops/de/admin/"),
+        ("/admin;", "/admin"),
+        ("/admin/,", "/admin/a"),
         ("/users/{id}/admin", "/users/7/admin/a"),
         ("/users/:id/admin/", "/users/7/admin"),
         ("=/users/<int:id>", "/users/7"),
@@ -437,6 +442,18 @@ def test_a_rule_does_not_silently_take_a_pattern_as_text(
         400,
         403,
     )
+
+
+@pytest.mark.parametrize("pattern", [r"~^/a\?x=1", r"~\?.*debug=", "~[?&](author|feed)="])
+def test_deny_rejects_an_expression_for_a_query(workdir: ConfigDir, pattern: str) -> None:
+    [error] = workdir.errors(f"{SHOP}deny = '{pattern}'")
+
+    assert "deny sees only the path" in error.message
+
+
+@pytest.mark.parametrize(("pattern", "path"), [(r"~^/a(/|\?|$)", "/a"), ("~;", "/a;b"), ("~/ab?c=", "/ac=")])
+def test_deny_accepts_punctuation_in_an_expression(workdir: ConfigDir, pattern: str, path: str) -> None:
+    assert outcome(router_of(workdir, f"{SHOP}deny = '{pattern}'"), "shop.test", path) == 403
 
 
 @pytest.mark.parametrize(

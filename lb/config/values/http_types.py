@@ -50,9 +50,16 @@ _DOTFILES_HINT = '"~/[.]" for names that start with a dot'
 _BARE_EXTENSION = re.compile(r"\.\w[\w.-]*", re.ASCII)
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
 _ANCHORED_WITHOUT_SLASH = re.compile(r"~\^\w(?![?*{])[^|]*")
-# A framework's placeholder: `{id}`, `<int:id>`, or `:id` or `[id]` as a segment or before an extension.
-_PATH_PLACEHOLDER = re.compile(r"\{[A-Za-z_][^/{},]*\}|<[^/<>]+>|(?<=/)(?::[A-Za-z_]\w*|\[\w+\])(?=[/.]|$)")
+# A placeholder: `{id}`, `<int:id>`, or `:id`, `$id` or `[id]` as a segment or before an extension.
+_PATH_PLACEHOLDER = re.compile(
+    r"\{[A-Za-z_][^/{},]*\}|<[^/<>]+>"
+    r"|(?<=/)(?!\$(?:metadata|batch|count|ref|value)\b)"  # These are real segments in OData.
+    r"(?::[A-Za-z_]\w*|\$\w+|\[\w+\])(?=[/.]|$)"
+)
+# A query parameter in a regular expression, such as `\?a=`, `\?.*a=` or `[?&](a|b)=`.
+_QUERY_IN_REGEX = re.compile(r"(?:\\\?|\[&?\?&?\])(?:\.\*)?(?:[\w-]+|\([\w|-]+\))=")
 _REGEX_SYNTAX = re.compile(r"[\\|^*{\[]|\$$|\.\+|(?<=/)\(")
+_FINAL_SEPARATOR = re.compile(r"[;,]$")  # Left over from an nginx directive or a list.
 # Syntax that a regular expression has, but a glob does not.
 _NOT_A_GLOB = re.compile(r"[\\|]|\$$|\]\*|\.\*[/.)]")
 _HOST_AND_PORT = re.compile(r"(?:\[([^\]%:]*:[^\]%]*)\]|([^:]+))(?::[0-9]{1,5})?")
@@ -167,10 +174,15 @@ class DeniedPath(PathPattern):
     """An entry of `deny`. Nobody would notice that it matches nothing, so a doubtful one is an error."""
 
     def parse(self, value: object) -> str:
-        """Parse a pattern, rejecting lists, placeholders and regular expressions without `~`."""
+        """Parse a pattern, rejecting lists, queries, placeholders and regular expressions without `~`."""
         text = PathPattern.parse(self, value)
         if ",/" in text and not text.startswith("~"):
             raise value_error(f"{quote_value(text)} is not a single path", _suggest_list(text.split(",")))
+        if text.startswith("~") and _QUERY_IN_REGEX.search(text):
+            raise value_error(
+                f"{quote_value(text)} cannot match a query string, because deny sees only the path",
+                "use a route with query and respond.status = 403",
+            )
         if mistake := find_literal_syntax(text):
             raise value_error(*mistake)
         return text
@@ -179,11 +191,13 @@ class DeniedPath(PathPattern):
 def find_literal_syntax(pattern: str) -> tuple[str, str] | None:
     """Return a message and a hint if a prefix or an exact path has the syntax of another kind of pattern."""
     path = pattern.removeprefix("=")
-    found = _PATH_PLACEHOLDER.search(path) or _REGEX_SYNTAX.search(path)
+    found = _PATH_PLACEHOLDER.search(path) or _REGEX_SYNTAX.search(path) or _FINAL_SEPARATOR.search(path)
     if found is None or pattern.startswith("~"):
         return None
     if "*" in path:
         hint = _suggest_prefix_or_regex(path)
+    elif found.re is _FINAL_SEPARATOR:
+        hint = suggestion_hint(pattern[:-1])
     elif found.re is _PATH_PLACEHOLDER:
         expression = "[^/]+".join(map(re.escape, _PATH_PLACEHOLDER.split(path.rstrip("/"))))
         hint = suggestion_hint(f"~^{expression}{'$' if pattern.startswith('=') else '(/|$)'}")
