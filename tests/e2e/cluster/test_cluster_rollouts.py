@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 import trustme
 
-from e2e.conftest import config_of
+from e2e.conftest import MakeGroup, config_of
 from harness.daemons.cluster import Cluster, Instance, running
 from harness.daemons.daemon import TOKEN, Backend, HttpResponse, ask, free_ports, until
+from harness.daemons.programs import lb
 
 pytestmark = pytest.mark.core
 
@@ -133,6 +134,35 @@ def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(three: Cluste
     for instance in three:
         assert instance.routes(3) == {"old"}
         assert not (instance.data_dir / "rollout.toml").exists()
+
+
+def upgrade(cluster: Cluster, instance: Instance) -> None:
+    result = lb(instance, "upgrade", config=False)
+    assert result.status == 0, result.err
+    instance.wait_upgraded()
+    cluster.wait_formed()
+
+
+def test_upgrade_keeps_a_rollout_and_completes_a_failed_rollback(
+    group: MakeGroup, backends: list[Backend]
+) -> None:
+    cluster = group(config_of(backends[:1]), names="a").start()
+    instance = cluster["a"]
+    id_ = offer(instance, config_of(backends[1:]).replace("{port}", str(instance.port))).json()["id"]
+    valid = instance.path.read_text()
+    instance.path.write_text("an unfinished edit")
+
+    upgrade(cluster, instance)
+    assert rollouts(instance)["members"]["a"] == {"rollout": id_, "problem": ""}
+
+    act(instance, id_, "rollback")
+    until(lambda: "invalid TOML" in rollouts(instance)["members"]["a"]["problem"], "the failed rollback")
+    assert uses_config(instance, f"rollout {id_}")
+    instance.path.write_text(valid)
+
+    upgrade(cluster, instance)
+    until(lambda: uses_config(instance, "lb.toml"), "the local file")
+    assert instance.routes(3) == {"old"}
 
 
 def test_a_certificate_that_one_instance_lacks(three: Cluster, config: str) -> None:
