@@ -115,3 +115,29 @@ def test_unfinished_edit_does_not_hide_why_the_config_was_rejected(main: Path, i
 
     with pytest.raises(OperatorError, match=r'running config .*"added_later".* on disk .*invalid TOML'):
         inherit(data)
+
+
+@pytest.mark.parametrize(
+    ("setting", "definition"),
+    [
+        ('balance = "own"', '@balancer("own")\nclass Own(Balancer): ...'),
+        ('health.type = "own"', '@health_check("own")\nasync def own(address, seconds): ...'),
+    ],
+    ids=["balancer", "health check"],
+)
+def test_extension_that_cannot_be_imported_is_rejected(
+    main: Path, inherit: Inherit, setting: str, definition: str
+) -> None:
+    plugin = main.parent / "extra/own.py"
+    plugin.parent.mkdir(0o700)
+    plugin.touch(0o600)
+    plugin.write_text(f"from lb.plugin import Balancer, balancer, health_check\n{definition}\n")
+    main.write_text(
+        f'plugins.dirs = "extra"\n{LISTENER}[upstream.app]\nbackends = ["10.0.0.1:80"]\n{setting}'
+    )
+    data = saved(load(str(main), {}))
+    plugin.write_text(plugin.read_text() + "import removed_library")
+    data["loaded"]["written"]["plugins"][str(plugin)] = plugin.read_text()
+
+    with pytest.raises(OperatorError, match=r"own\.py:4.*No module named 'removed_library'"):
+        inherit(data)

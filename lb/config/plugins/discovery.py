@@ -41,7 +41,7 @@ from lb.config.validation.table_cache import fingerprint
 from lb.config.values.section import Section
 from lb.config.values.value_types import NAME, NAME_MAX, quote_value
 from lb.plugin import Plugin
-from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, load_plugin_class, source_digest
+from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, load_module, load_plugin_class, source_digest
 from lb.support.error_text import did_you_mean
 from lb.support.fast_dataclass import dataclass
 from lb.support.safe_open import (
@@ -196,22 +196,15 @@ def validate_plugins(
     if not involves_plugins(config):
         return PluginValidationResult(config)
     uses = list(iter_plugin_entries(config.plugins, config.listener, config.route))
-    others = _custom_balancers_and_health_checks(config)
     protected = protect(config.instance.protected)
     known = discover_plugins(config.plugins.dirs, config.plugins.enable, protected, sources)
     rollout = None if substituted is None or protected is None else RolloutLimits(protected, substituted)
     previous = set_plugin_file_rules(PluginFileRules(tuple(config.instance.protected)))
     try:
         result = _validate_entries(config, known, uses, directory, rollout)
+        _validate_balancers_and_health_checks(config, known, result)
     finally:
         set_plugin_file_rules(previous)
-    for key_path, kind, name in others:
-        entry = known.get_load_spec(kind, name)
-        if entry is None:
-            noun = kind.replace("_", " ")
-            result.findings.append(_unknown_name_finding(key_path, name, known.names(kind), noun))
-        else:
-            result.code[f"{kind}:{name}"] = entry
     if not result.findings and not result.problems:
         result.findings += find_plugin_order_errors(config, result.logins)
         result.findings += find_auth_service_errors(config, result.entries)
@@ -330,6 +323,24 @@ def _validate_entries(
             result.public_files += (name for _, name in check.file_settings(checked.values, "served_file"))
     result.logins = {name for name, cls in classes.items() if cls.authenticates}
     return result
+
+
+def _validate_balancers_and_health_checks(
+    config: Config, known: PluginCatalogue, result: PluginValidationResult
+) -> None:
+    """Import each custom balancer and health check, and add its code or its error to `result`."""
+    for key_path, kind, name in _custom_balancers_and_health_checks(config):
+        code = known.get_load_spec(kind, name)
+        if code is None:
+            noun = kind.replace("_", " ")
+            result.findings.append(_unknown_name_finding(key_path, name, known.names(kind), noun))
+        elif f"{kind}:{name}" not in result.code:
+            result.code[f"{kind}:{name}"] = code
+            try:
+                load_module(code)
+            except PluginError as error:
+                if (problem := plugin_error_to_diagnostic(error)) not in result.problems:
+                    result.problems.append(problem)
 
 
 def _unknown_name_finding(key_path: KeyPath, name: str, names: list[str], noun: str) -> ConfigErrorAtKey:
