@@ -141,10 +141,10 @@ class RecordTable:
             found = self._records[place * RECORD_WORDS + _TAG]
             if found == tag:
                 return place
+            if not found:  # Another worker may be leasing it right now, but the table is not full.
+                return place if free < 0 else free
             if free < 0 and now >= self._records[place * RECORD_WORDS + _LEASED_UNTIL]:
                 free = place
-            if not found:
-                break
         return free
 
 

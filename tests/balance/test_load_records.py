@@ -135,6 +135,14 @@ def test_a_worker_balances_by_its_own_requests_if_the_table_is_full() -> None:
     assert [instance.start().index for _ in range(4)] == [1] * 4
 
 
+def test_a_place_that_is_leased_during_a_search_does_not_make_the_table_full() -> None:
+    table = table_of(4)
+    first = RecordLease(table, "app", 1.0)
+    first.words[-2] = 0  # The second worker reads the tag before it is written, and the lease afterwards.
+
+    assert RecordLease(table, "app", 1.0).is_shared
+
+
 def test_the_loser_of_a_race_for_a_place_moves() -> None:
     table = table_of(4)
     loser = RecordLease(table, "loser", 1.0)
