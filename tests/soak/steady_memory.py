@@ -1,11 +1,14 @@
 """
 Checks that a cluster's memory is level after an hour in which everything keeps being replaced.
 
-    PYTHONPATH=tests python -m soak.steady_memory [--seconds 7200]
+    PYTHONPATH=tests python -m soak.steady_memory [--accelerated] [--rounds N]
 
 The numbers of backends, host names and routes are constant, but their names, the URLs and the certificate
 are always new. No process restarts, and no timer is shortened. The first half of the run fills the cache and
 the other tables that have a limit. The exit status is 1 if a process grows in the second half.
+
+uvloop caches 2,048 socket addresses, which the normal pace would take six hours to supply. The accelerated
+run has no pauses and replaces more backends, so that this cache is full before the second half.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import tempfile
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from harness.daemons.cluster import Cluster, Instance
@@ -27,12 +31,8 @@ from harness.many_certificates import issue
 from soak.churn import call
 from soak.memory import anonymous_kib
 
-SECONDS = 7200
-ROUND_S = 10.0
 ROUNDS_PER_RELOAD = 6  # Each reload replaces all routes and the certificate.
 BACKENDS, HOSTS, ROUTES = 4, 200, 20
-HOSTS_PER_ROUND = 50  # Each round also replaces one backend.
-REQUESTS_PER_ROUND = 50  # For each instance.
 # These limit the difference between the medians of the last two quarters of the run.
 RESIDENT_GROWTH_KIB_MAX = 1024  # Python takes memory from the system in arenas of this size.
 ALLOCATED_GROWTH_KIB_MAX = 256
@@ -65,10 +65,26 @@ route.memory = {{ path = "=/allocated", plugins.use = "allocated_memory" }}
 """
 
 
+@dataclass(frozen=True)
+class Pace:
+    """The length of a run, and the work in each of its rounds."""
+
+    rounds: int
+    round_s: float
+    new_backends: int
+    new_hosts: int
+    requests: int  # For each instance.
+
+
+NORMAL = Pace(rounds=720, round_s=10.0, new_backends=1, new_hosts=50, requests=50)
+ACCELERATED = Pace(rounds=1400, round_s=0.0, new_backends=BACKENDS, new_hosts=5, requests=12)
+
+
 class SteadyChurn:
     """A cluster whose backends, host names and routes keep being replaced."""
 
-    def __init__(self, stack: contextlib.ExitStack, directory: Path) -> None:
+    def __init__(self, stack: contextlib.ExitStack, directory: Path, pace: Pace) -> None:
+        self._pace = pace
         self._directory = directory
         self._numbers = itertools.count(1)
         self._backends: deque[Backend] = deque()
@@ -93,8 +109,9 @@ class SteadyChurn:
 
     def run_round(self) -> None:
         """Replace some objects, and then use the new ones through every instance."""
-        self._replace_backend()
-        for _ in range(HOSTS_PER_ROUND):
+        for _ in range(self._pace.new_backends):
+            self._replace_backend()
+        for _ in range(self._pace.new_hosts):
             self._replace_host()
         self._rounds += 1
         if self._rounds % ROUNDS_PER_RELOAD == 0:
@@ -144,7 +161,7 @@ class SteadyChurn:
         newest = {"Host": self._hosts[-1]}
         until(lambda: member.ask(fields=newest).status == 200, "the newest host name is served")
         targets = zip(reversed(self._hosts), itertools.cycle(self._routes))
-        for host, route in itertools.islice(targets, REQUESTS_PER_ROUND):
+        for host, route in itertools.islice(targets, self._pace.requests):
             response = ask(member.port, f"/r{route}/{next(self._numbers)}", fields={"Host": host})
             assert response.status == 200, response.text
         for path in "/metrics", "/v1/status", "/v1/overview":
@@ -169,19 +186,21 @@ def report(name: str, samples: Sequence[float]) -> bool:
 def main() -> int:
     """Run the soak test and print the result. Return 1 if a process keeps growing."""
     parser = argparse.ArgumentParser(prog="python -m soak.steady_memory", description="Check for growth.")
-    parser.add_argument("--seconds", type=float, default=SECONDS)
-    seconds = parser.parse_args().seconds
+    parser.add_argument("--accelerated", action="store_true")
+    parser.add_argument("--rounds", type=int)
+    arguments = parser.parse_args()
+    pace = ACCELERATED if arguments.accelerated else NORMAL
     series: defaultdict[str, list[float]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
-        churn, start = SteadyChurn(stack, directory), time.monotonic()
-        deadline = start + seconds
-        while (now := time.monotonic()) < deadline:
+        churn, start = SteadyChurn(stack, directory, pace), time.monotonic()
+        for _ in range(arguments.rounds or pace.rounds):
+            now = time.monotonic()
             churn.run_round()
             for name, kib in churn.measure():
                 series[name].append(kib)
             print(f"{now - start:.0f} s:", *(f"{each[-1]:.0f}" for each in series.values()), flush=True)
-            time.sleep(max(0.0, now + ROUND_S - time.monotonic()))  # This sets the pace.
+            time.sleep(max(0.0, now + pace.round_s - time.monotonic()))  # This sets the pace.
     passed = [report(name, samples) for name, samples in series.items()]
     return 0 if all(passed) else 1
 
