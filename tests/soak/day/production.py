@@ -226,7 +226,7 @@ class Production:
             "--resolve",
             f"{SITE}:443:{host.place.address}",
         )
-        return int(run(program("curl"), *options, f"https://{SITE}/allocated").stdout) / 2**20
+        return int(run(program("curl"), *options, f"https://{SITE}/allocated?reset").stdout) / 2**20
 
     def certificates(self, name: str) -> set[str]:
         """Return the serial numbers that the instances present for a name. All certificates must be valid."""

@@ -1,14 +1,18 @@
 """Report the memory that a worker has allocated, without the free memory that its allocators keep."""
 
+import asyncio
 import ctypes
+import gc
 import os
 import re
+import socket
 import sys
 import tempfile
 
 from lb.plugin import Plugin, Reply, Request, reply
 
 STDERR = 2
+UVLOOP_ADDRESSES_MAX = 2048  # The size of uvloop's cache of socket addresses.
 MALLINFO_FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
 
 
@@ -35,11 +39,22 @@ def small_object_bytes() -> int:
     return int(size.replace(b",", b""))
 
 
+async def reset_runtime_caches() -> None:
+    """Give the caches of Python and uvloop a fixed size. They fill for hours, which looks like a leak."""
+    loop = asyncio.get_running_loop()
+    for port in range(UVLOOP_ADDRESSES_MAX):  # This cache cannot be emptied, so it is filled instead.
+        await loop.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
+    sys._clear_type_cache()
+    gc.collect()  # Only a full collection empties the free lists.
+
+
 class AllocatedMemory(Plugin[None]):
-    """Responds to every request with a number of bytes."""
+    """Responds with a number of bytes. With the query `reset`, it first calls `reset_runtime_caches`."""
 
     name = "allocated_memory"
 
-    def on_request(self, req: Request) -> Reply:
+    async def on_request(self, req: Request) -> Reply:
+        if req.query == "reset":
+            await reset_runtime_caches()
         heap = LIBC.mallinfo2()
         return reply(200, body=str(heap.uordblks + heap.hblkhd + small_object_bytes()))
