@@ -67,6 +67,10 @@ def test_http_statuses_are_classified(blame: Fault) -> None:
     assert blame is WELL or min(STATUSES[blame]) >= LOWEST_STATUS
 
 
+def test_server_error_outside_the_outlier_statuses_is_the_fault_of_the_request() -> None:
+    assert classify_outcome(500, statuses=(503,)) is REQUEST
+
+
 @pytest.mark.parametrize("name", CALLS)
 def test_grpc_statuses_are_classified(name: str) -> None:
     status, blame = CALLS[name]
@@ -96,6 +100,7 @@ def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
         (0, "", Failure.STREAM),
         (1, "", Failure.STREAM),
         (2, "", Failure.STREAM),  # INTERNAL_ERROR: a handler that crashed.
+        (2, "timed", Failure.STREAM),
         (7, "", Failure.UNPROCESSED),  # REFUSED_STREAM
         (7, "answered", Failure.STREAM),
         (8, "", Failure.STREAM),  # CANCEL

@@ -31,6 +31,7 @@ NO_JITTER.uniform = lambda a, b: a  # type: ignore[method-assign]
     [
         ("a b", "", 0.5, ""),
         ("a b c d", "b", 0.5, ""),
+        ("a b c d", "a b", 0.5, ""),  # A backend does not count against itself.
         ("a b c d", "b c", 0.5, "outlier.ejected_max is reached: 2 of 4 backends are already ejected"),
         ("a b c", "b", 0.5, "outlier.ejected_max is reached: 1 of 3 backends are already ejected"),
         ("a b c d e f g h i j", "", 0.01, ""),  # One ejection is always allowed.
@@ -79,6 +80,8 @@ def test_ejection_count_is_kept_until_it_expires() -> None:
     assert eject(ejections, 20.0).count == 2
     ejections.uneject("a", 40.0)
     assert eject(ejections, 40.0 + EJECTION_RESET_S).count == 1
+    ejections.uneject("a", 1000.0)
+    assert eject(ejections, 1001.0).count == 2
     assert ejections.uneject("b", 50.0) is None
 
 
@@ -164,3 +167,21 @@ def test_default_ejection_starts_brief_and_does_so_again_after_a_recovery(
             now = ejection.until
         ejections.uneject("a", now)
         now += 31
+
+
+@pytest.mark.parametrize(
+    ("started", "now", "is_trial"), [(5.0, 15.0, True), (4.9, 15.0, False), (5.0, 14.9, False)]
+)
+def test_trial_starts_during_the_ejection_and_ends_after_it(
+    started: float, now: float, is_trial: bool
+) -> None:
+    assert eject(Ejections(), 5.0).is_decided_by(started, now) is is_trial
+
+
+def test_removed_backend_loses_its_count_of_ejections() -> None:
+    ejections = Ejections()
+    eject(ejections, 0.0)
+    ejections.uneject("a", 10.0)
+
+    assert not ejections.forget_endpoints_except({"b"})
+    assert eject(ejections, 11.0).count == 1

@@ -11,7 +11,9 @@ from lb.balance.retry import (
     RetryBudget,
     RetryDecision,
     decide_retry,
+    ends_affinity,
     is_safe_to_retry,
+    without_connect_failures,
 )
 
 UNSENT = (Failure.REFUSED, Failure.CONNECT_TIMEOUT, Failure.TLS, Failure.LIMITED, Failure.UNPROCESSED)
@@ -80,6 +82,8 @@ def test_all_in_flight_requests_may_be_retried_once_per_period() -> None:
         (["backend_stale", "backend_stale"], 2, RetryDecision.YES),
         (["backend_stale", "backend_refused"], 2, RetryDecision.YES),
         (["backend_stale", "backend_reset", "backend_reset"], 2, RetryDecision.NO),
+        (["backend_unprocessed"] * 15, 1, RetryDecision.FREE),
+        (["backend_unprocessed"] * 16, 1, RetryDecision.NO),
         (["backend_timeout"], 9, RetryDecision.NO),
     ],
 )
@@ -93,3 +97,27 @@ def test_attempts_are_counted_but_one_stale_connection_is_free(
     )
 
     assert got is decision
+
+
+def test_affinity_ends_unless_only_a_connection_has_failed() -> None:
+    routine = {Failure.STALE, Failure.UNPROCESSED, Failure.LIMITED}
+    unreachable = {Failure.REFUSED, Failure.CONNECT_TIMEOUT, Failure.TLS}
+    configured = {Failure.STATUS, Failure.TIMEOUT}
+
+    assert {each for each in Failure if ends_affinity(each, wrote=False)} == set(Failure) - routine
+    assert {each for each in Failure if ends_affinity(each, wrote=True)} == unreachable | configured
+
+
+def test_failed_connections_are_no_attempts_for_a_waiting_request() -> None:
+    outcomes = ["backend_refused", "backend_reset", "backend_connect_timeout"]
+
+    assert without_connect_failures(outcomes) == ["backend_reset"]
+
+
+def test_new_budget_allows_the_minimum_without_a_burst() -> None:
+    budget = RetryBudget(0.2)
+    for _ in range(RETRIES_MIN):
+        assert budget.is_below_ratio(1)
+        budget.acquire()
+
+    assert not budget.is_below_ratio(1)
