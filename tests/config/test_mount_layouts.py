@@ -29,6 +29,7 @@ from harness.php_layouts import (
     site_toml,
     third_route_toml,
     with_deny,
+    with_each_url_denied,
     write_scripts,
 )
 from lb.config.load import ConfigErrors
@@ -83,12 +84,8 @@ def refused_count(workdir: ConfigDir, text: str, urls: list[str]) -> int:
 
 def refused_aliases(workdir: ConfigDir, text: str, urls: list[str]) -> int:
     """Deny each URL of one site in turn, and return the sum of `refused_count` for the page's other URLs."""
-    pages = served_pages(workdir, text, urls)
-    refused = 0
-    for denied, page in pages.items():
-        aliases = [url for url, other in pages.items() if other == page and url != denied]
-        refused += refused_count(workdir, with_deny(text, denied), aliases)
-    return refused
+    cases = with_each_url_denied(text, served_pages(workdir, text, urls))
+    return sum(refused_count(workdir, protected, aliases) for protected, aliases in cases)
 
 
 @pytest.mark.parametrize("top", MOUNTS, ids=" ".join)

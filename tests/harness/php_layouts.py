@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
@@ -60,6 +61,13 @@ def site_toml(name: str, top: PhpMount, second: PhpMount | None = None) -> str:
 def with_deny(site: str, path: str) -> str:
     """Add a `deny` rule to the result of `site_toml`."""
     return site.replace("\n", f'\ndeny = "{path}"\n', 1)
+
+
+def with_each_url_denied(site: str, pages: Mapping[str, object]) -> Iterator[tuple[str, list[str]]]:
+    """For each URL in `pages` that has aliases, yield `site` with that URL denied, and the aliases."""
+    for denied, page in pages.items():
+        if aliases := [url for url, other in pages.items() if other == page and url != denied]:
+            yield with_deny(site, denied), aliases
 
 
 def third_route_toml(path: str, fallback: str) -> str:

@@ -26,7 +26,7 @@ from harness.php_layouts import (
     PhpMount,
     site_toml,
     third_route_toml,
-    with_deny,
+    with_each_url_denied,
     write_scripts,
 )
 
@@ -69,11 +69,7 @@ class Shop:
         """Deny each URL in turn, assert that its page's other URLs get 403, and return their number."""
         pages = {url: each.text for url, each in self.responses(site, urls).items() if each.status == 200}
         refused = 0
-        for denied, page in pages.items():
-            aliases = [url for url, other in pages.items() if other == page and url != denied]
-            if not aliases:
-                continue
-            protected = with_deny(site, denied)
+        for protected, aliases in with_each_url_denied(site, pages):
             for url, response in self.responses(protected, aliases).items():
                 assert response.status == 403, f"{url} is not refused by this site:\n{protected}"
                 refused += 1
