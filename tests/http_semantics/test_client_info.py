@@ -265,6 +265,18 @@ def test_proxy_protocol_without_a_fixed_scheme_keeps_that_of_the_connection() ->
     assert client_of(b"\r\n", "203.0.113.5", proxy_protocol=True).proto == b"http"
 
 
+@pytest.mark.parametrize(("line", "verified"), [(b"", "10.0.0.1"), (b"X-Forwarded-For: 203.0.113.5\r\n", "")])
+def test_no_header_is_trusted_after_a_proxy_header_without_an_address(line: bytes, verified: str) -> None:
+    peer = direct_client("10.0.0.1")
+    peer.is_unreported = True
+    trust = ProxyTrust(Listener("web", (), trusted_proxies=PROXIES, trusted_headers=HOST_AND_ID))
+
+    info = trust.client_of(b"\r\nX-Forwarded-Proto: https\r\n" + line, peer)
+
+    assert (info.verified_address, info.proto, info.is_unreported) == (verified, b"http", True)
+    assert not info.trusted_headers
+
+
 def test_address_is_unknown_if_the_entry_behind_the_trusted_proxies_is_invalid() -> None:
     info = client_of(b"\r\nX-Forwarded-For: nonsense, 10.2.2.2\r\n")
 
@@ -311,6 +323,15 @@ def test_rewriting_the_host_keeps_what_a_trusted_proxy_has_reported() -> None:
 
     assert (copy.host, copy.request_id, copy.trusted) == (b"a.example", b"abc", True)
     assert copy.trusted_headers == {b"x-forwarded-host", b"x-request-id"}
+
+
+def test_treating_a_request_as_https_changes_only_a_copy() -> None:
+    info = client_of(b"\r\n").with_original_host(b"a.example")
+
+    copy = info.as_https()
+
+    assert (info.proto, copy.proto) == (b"http", b"https")
+    assert (copy.address, copy.host, copy.unasked_name) == (info.address, b"a.example", None)
 
 
 def test_unix_socket_client_has_no_address_for_backends() -> None:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import pytest
 
-from lb.http.routes.match import NOT_FOUND, UNPROTECTED, Match, MatchKind
+from lb.http.routes.match import CLIENT_AUTH, NOT_FOUND, UNPROTECTED, Match, MatchKind, missing_checks
 from lb.model import DENIED, NO_ROUTE, FastCgi, Files, PluginUse, Respond, Route
 
 LOGIN: Final = PluginUse("basic_auth", "route.a", "closed", "{}")
@@ -36,6 +36,7 @@ def match(**settings: Any) -> Match:
         (match(requires_client_cert=True), UNPROTECTED, True, True),
         (match(requires_client_cert=True), match(), True, True),
         (match(requires_client_cert=True), match(requires_client_cert=True), False, False),
+        (match(requires_client_cert=True, respond=Respond(200)), match(), True, True),
         (match(respond=Respond(400)), match(), False, True),
         (match(respond=Respond(399)), match(), False, False),
         (UNPROTECTED, match(), False, False),
@@ -114,3 +115,11 @@ def test_match_without_a_route_has_no_properties_of_one() -> None:
     assert not UNPROTECTED.route_has_ambiguous_chars
     assert not UNPROTECTED.route_has_encoded_punctuation
     assert match(site="shop").site == "shop"
+
+
+def test_the_copies_of_a_route_for_its_paths_are_equivalent() -> None:
+    assert match(path="/a").is_equivalent(match(path="/b"))
+
+
+def test_a_request_without_a_route_lacks_the_certificate_check() -> None:
+    assert missing_checks(Route("r", requires_client_cert=True), None) == [(CLIENT_AUTH, "")]

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from lb.errors import ClientError
 from lb.http.access.ambiguity import PathReadings
-from lb.http.paths import normalise_path, path_readings
+from lb.http.paths import may_start_with, normalise_path, path_readings, split_at_script
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.routing import Router
 from lb.model import DENIED, FastCgi, Listener, PluginUse, Respond, Route
@@ -343,3 +343,19 @@ def test_default_upstream_gets_harmless_repeated_slashes_as_received() -> None:
     readings = PathReadings(router, "web", "", "GET", lambda _: ())
 
     assert not readings.must_forward_normal_path("/a//b", readings.route("/a/b"), [])
+
+
+def test_a_server_may_remove_a_final_space_but_keep_a_tab() -> None:
+    assert "/a%09" in path_readings("/a%09%20")
+
+
+@pytest.mark.parametrize(("start", "expected"), [("/a/", True), ("/a/b/d", True), ("/a/c/", False)])
+def test_all_readings_keep_the_plain_directories(start: str, expected: bool) -> None:
+    assert may_start_with("/a/b/;c/d", start) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"), [("/a/index.php/b", ("/a/index.php", "/a/b")), ("/a/index.php", ("", ""))]
+)
+def test_only_the_text_after_a_script_names_a_page(path: str, expected: tuple[str, str]) -> None:
+    assert split_at_script(path, "index.php") == expected

@@ -158,6 +158,14 @@ def test_routes_apply_only_to_their_listeners() -> None:
     assert ask(routes, listener="gone") is NOT_FOUND
 
 
+def test_refusing_all_requests_affects_only_that_listener() -> None:
+    routes = router(to("api", path="/api"))
+    routes.refuse_all("http", Respond(503))
+
+    assert ask(routes, "/api").route == Route("", respond=Respond(503))
+    assert name(ask(routes, "/api", listener="inner")) == "api"
+
+
 def test_match_kind_follows_the_route_action() -> None:
     gone = Route("gone", path="/gone", respond=Respond(410, body="gone\n"))
     split = Route("split", path="/split", split=(("api", 0.9), ("canary", 0.1)))
@@ -182,6 +190,7 @@ RANKED = [
         to("exact", path="=/x/1"),
         to("long", path="/x/1"),
         to("short", path="/x/", methods=("GET",)),
+        to("priority-re", path="~x", priority=1),
         to("long-re", path=r"~^/x/\d$", methods=("GET",)),
         to("re", path="~1", methods=("GET",)),
         to("root", path="/", methods=("GET",)),
@@ -212,11 +221,13 @@ def test_explanation_lists_routes_in_order_of_precedence() -> None:
         to("exact host without a path", hosts=("longer.b.com",)),
         to("longer wildcard", hosts=("*.b.com", "*.a")),
         to("wildcard", hosts=("*.com",), path="=/x"),
-        Route("deny", path="~y", respond=Respond(403), refusal=DENIED),
+        Route("long deny", path="~long", respond=Respond(403), refusal=DENIED),
+        Route("deny", path="/y", respond=Respond(403), refusal=DENIED),
         to("exact path", path="=/long"),
         to("short exact path", path="=/"),
         to("long prefix", path="/longer/than/all"),
-        to("prefix", path="/x"),
+        to("prefix, which ignores its priority", path="/x", priority=1),
+        to("expression with a priority", path="~x", priority=1),
         to("expression", path="~longer than the prefix"),
         to("shortest expression", path="~"),
         to("root", path="/"),

@@ -11,7 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.plugin import AccessRule, Identity
-from lb.plugin.identity import claims_for_rules, without_unverified_email
+from lb.plugin.identity import (
+    claims_for_rules,
+    digest_of_rules,
+    display_name_of,
+    lacks_claim_for_rules,
+    without_unverified_email,
+)
 from lb.testing import call
 
 CLAIMS = {
@@ -40,6 +46,7 @@ CLAIMS = {
         ({"resource_access": {"my": {"app": {"roles": ["owner"]}}}}, False),
         ({"https://example.com/groups": ["ops"]}, True),
         ({"scope": ["write"]}, True),
+        ({"scope": "write"}, True),
         ({"name": ["Ann"]}, False),
         *(({name: ["*"]}, False) for name in ("empty", "nothing", "absent", "realm_access", "email.a")),
     ],
@@ -52,6 +59,50 @@ def test_an_unverified_address_meets_no_rule() -> None:
     identity = Identity("ann", without_unverified_email({**CLAIMS, "email_verified": "false"}))
 
     assert "has not verified" in AccessRule({"email": ["*"]}).failure(identity)
+    assert set(CLAIMS) - set(identity.claims) == {"email"}
+
+
+@pytest.mark.parametrize(("client", "is_exempt"), [("10.0.0.1", True), ("192.0.2.1", False), ("", False)])
+def test_only_clients_in_the_exempt_networks_need_no_identity(client: str, is_exempt: bool) -> None:
+    assert AccessRule({"email": "*"}, ["10.0.0.0/8"]).exempts(client) == is_exempt
+
+
+def test_reduced_claims_keep_their_nesting() -> None:
+    rule = AccessRule({"realm_access.roles": ["editor", "owner"]})
+
+    assert claims_for_rules(CLAIMS, [rule]) == {"realm_access": {"roles": ["editor"]}}
+
+
+def test_the_digest_that_sessions_store_is_stable_across_versions() -> None:
+    assert digest_of_rules([AccessRule({"groups": "staff"})]) == "c1269256f092"
+
+
+@pytest.mark.parametrize(
+    ("name", "claims", "key", "reason"),
+    [
+        ("email", {"email_verified": False}, "allow.email", "has not verified the email address"),
+        ("email", {"email_verified": False, "email": "b"}, "allow.email", "none of its values"),
+        ("email", {}, "allow.email", "no such claim"),
+        ("my.role", {"email_verified": False}, 'allow."my.role"', "no such claim"),
+    ],
+)
+def test_a_failure_names_its_key_and_reason(name: str, claims: dict[str, Any], key: str, reason: str) -> None:
+    rule = AccessRule({name: "wanted"})
+
+    for kept in claims, claims_for_rules(claims, [rule]):
+        failure = rule.failure(Identity("ann", kept))
+        assert failure.startswith(f"{key} is not met")
+        assert failure.endswith(reason)
+
+
+@pytest.mark.parametrize(("username", "shown"), [("ann", "ann"), ("", "Ann Other"), (7, "Ann Other")])
+def test_the_display_name_is_the_first_claim_with_text(username: object, shown: str) -> None:
+    assert display_name_of({"preferred_username": username, "name": "Ann Other"}) == shown
+
+
+@pytest.mark.parametrize(("name", "is_lacking"), [("scope", False), ("absent", True)])
+def test_one_missing_claim_is_noticed(name: str, is_lacking: bool) -> None:
+    assert lacks_claim_for_rules(CLAIMS, [AccessRule({"email": "a", name: "a"})]) == is_lacking
 
 
 def test_a_request_without_an_identity_is_denied() -> None:

@@ -7,6 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from lb.http.rewriting import PathRewriteRule, path_rewrite_rules
+from lb.http.routes.route_tables import PathTable
+from lb.http.routes.routing import Router
 from lb.model import DENIED, FastCgi, Files, Listener, PluginUse, Respond, Route
 
 HOST = "shop.test"
@@ -61,3 +63,7 @@ def respond(path: str | None, status: int, *plugins: PluginUse, **changes: Any) 
 
 def deny(path: str) -> Route:
     return respond(path, 403, refusal=DENIED)
+
+
+def path_table(*routes: Route) -> PathTable:
+    return Router(routes, [WEB], ()).tables_for_host(WEB.name, HOST)[0]

@@ -23,13 +23,14 @@ from http_semantics.access.routes import (
     static,
     use,
 )
+from lb.http.access.directory_urls import page_mounts_by_script
 from lb.http.access.exposes import TargetRefusal, Verdict
 from lb.http.access.file_guards import (
     FileGuardFactory,
     RoutingInputs,
     optional_fallback_directory,
 )
-from lb.http.access.file_places import serves_name, url_aliases
+from lb.http.access.file_places import is_page_behind_extension, means_directory, serves_name, url_aliases
 from lb.http.access.script_pages import (
     covers_application,
     front_controllers,
@@ -177,6 +178,17 @@ def verdict(routes: list[Route], url: str, file: str, *, is_query_rewritten: boo
         ([static(), static("=/a/", LOGIN)], "/a.html", "a.html"),
         ([static("~[.](css|js)$"), static(), respond("~^/d/", 403)], "/d/a.js", "d/a.js.html"),
         ([static(), static("/s/", mount="/www/d"), respond("/s/", 403, methods=("GET",))], "/d/a", "d/a"),
+        (
+            [
+                static("/p/"),
+                static(None, LOGIN),
+                static("/q/", mount="/www/d", site="b"),
+                proxy("~^/q/", LOGIN, site="b"),
+            ],
+            "/p/a",
+            "p/a>d/a",
+        ),
+        ([static(), respond("=/a%40b@", 403)], "/c", "c>a@b@"),
         ([static(), static("=/a%40b@", LOGIN)], "/c", "c>a@b@"),
         (
             [static("/p/", exposes=("/q/",)), static(None, LOGIN), static("/q/", OFFICE, mount="/www/d")],
@@ -189,10 +201,20 @@ def test_a_protected_file_is_withheld(routes: list[Route], url: str, file: str) 
     assert is_withheld(routes, url, file)
 
 
-@pytest.mark.parametrize(("rule", "has_users"), [(static("/a/", LOGIN), True), (deny("/a/"), False)])
-def test_the_first_remedy_for_a_page_keeps_its_login(rule: Route, *, has_users: bool) -> None:
-    refusal = TargetRefusal(static(), rule, "/a.html", "/a.html")
-    assert refusal.remedy().startswith("to serve it to permitted users") == has_users
+@pytest.mark.parametrize(
+    ("rule", "target", "url", "keeps_login"),
+    [
+        (static("/a/", LOGIN), "/a.html", "/a.html", True),
+        (static("/a/", LOGIN), "/b.html", "/a.html", False),
+        (static("/a/", LOGIN), "/a/b.pdf", "/a/b.pdf", False),
+        (deny("/a/"), "/a.html", "/a.html", False),
+    ],
+)
+def test_the_first_remedy_for_a_page_keeps_its_login(
+    rule: Route, target: str, url: str, keeps_login: bool
+) -> None:
+    refusal = TargetRefusal(static(), rule, target, url)
+    assert refusal.remedy().startswith("to serve it to permitted users") == keeps_login
 
 
 @pytest.mark.parametrize(
@@ -233,6 +255,7 @@ def test_the_first_remedy_for_a_page_keeps_its_login(rule: Route, *, has_users: 
         ([static("/p/"), static("/s/", LOGIN, mount="/www/d"), static("/q/", exposes=("/",))], "/p/a", "p/a"),
         ([static("/p/", mount="/www"), static(None, prefixes("/v")), proxy("/v/")], "/p/a", "a"),
         ([static("=/a"), proxy("~^/a")], "/a", "a.html"),
+        ([static(), respond("=/A", 403)], "/b", "b>a"),
         ([static(), static("=/a"), static("=/A", LOGIN)], "/b", "b>a"),
         (
             [
@@ -461,6 +484,13 @@ def test_routes_that_share_scripts_or_pages(one: Route, other: Route, scripts: b
     assert has_same_pages(one, other) == has_same_pages(other, one) == pages
 
 
+@pytest.mark.parametrize(("own", "others"), [("/app", ["/public", ""]), ("/public", [""]), ("", ["/public"])])
+def test_the_other_places_of_a_page_exclude_the_serving_prefix(own: str, others: list[str]) -> None:
+    found = page_mounts_by_script([(NESTED, "", "/www/", "public/index.php")], own, ["/www/public/"])
+
+    assert found == {"/www/public/index.php": [(NESTED, each) for each in others]}
+
+
 def test_the_urls_of_scripts_and_pages() -> None:
     assert script_urls("/a.php", "", is_fallback=False) == ["/a.php"]
     assert script_urls("/index.php", "//a", is_fallback=False) == ["/index.php", "/index.php/a", "/"]
@@ -508,6 +538,39 @@ def test_the_shorter_urls_of_a_file(url: str, shorter: list[str]) -> None:
 )
 def test_only_an_exact_route_serves_a_hidden_name(route: Route, expected: bool) -> None:
     assert serves_name(route, ".a") == expected
+
+
+@pytest.mark.parametrize(
+    ("pattern", "url", "expected"),
+    [("/a/", "/a.html", True), ("/a/", "/a/index.html", False), ("/a", "/a.html", False)],
+)
+def test_a_route_for_a_directory_is_not_meant_for_the_page_beside_it(
+    pattern: str, url: str, expected: bool
+) -> None:
+    assert means_directory(static(pattern), "/a", url_aliases(url)) == expected
+
+
+@pytest.mark.parametrize(
+    ("pattern", "url", "expected"),
+    [
+        ("~[.]js$", "/a.js.html", True),
+        ("~[.]js$", "/a.js.gz", False),
+        ("~[.](js|html)$", "/a.js.html", False),
+        ("=/a.js", "/a.js.html", False),
+        (None, "/a.js.html", False),
+    ],
+)
+def test_a_page_that_a_route_for_another_extension_reaches(
+    pattern: str | None, url: str, expected: bool
+) -> None:
+    assert is_page_behind_extension(static(pattern), "/a.js", url) == expected
+
+
+@pytest.mark.parametrize(("path", "limits"), [(None, [LIMIT]), ("/index.php/a/", [])])
+def test_a_page_keeps_its_limit_unless_a_route_names_its_long_url(
+    path: str | None, limits: list[PluginUse]
+) -> None:
+    assert verdict([php(path), php("/a/", LIMIT)], "/index.php/a/b", "index.php").rate_limits == limits
 
 
 def test_a_limit_for_the_top_of_a_mount_is_not_one_for_every_page() -> None:

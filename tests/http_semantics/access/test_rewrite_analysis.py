@@ -192,6 +192,7 @@ def test_a_shape_covers_each_spelling(path: str, text: str, expected: bool) -> N
         ([prefixes("/a", "/b")], "^/x/c", ["^/b/x/c"]),
         ([prefixes("/a")], "^/a", None),
         ([LANGUAGE], "^/[.]", []),
+        ([prefixes("/a", "/b")], "^/[.]", ["^/b/[.]"]),
         ([LANGUAGE], "^/d", None),
         ([rewrite("^/(en|de)/a", "/b")], "^/fr/a", []),
         ([rewrite("^/a", "/b")], "^/c", []),

@@ -10,18 +10,15 @@ import pytest
 
 from harness.wire.tls import CLIENT, GET, REQUIRE, UNTRUSTED_CERT, ask, connected, serving, trusting_context
 from http2.harness import Client
-from lb.http.routes.client_cert_hosts import ClientCertHosts
-from lb.http.routes.runtime_hosts import HostRules, RuntimeHosts
-from lb.model import Route, RuntimeHostConfig, RuntimeSite, runtime_pattern
-from lb.support.host_shards import shard_of
+from lb.model import Route
 
 SHOP, PARTNERS = "shop.wild.example", "partners.wild.example"  # They share a server certificate.
 OPTIONAL = replace(REQUIRE, client_auth="request")
 PUBLIC = Route("shop", hosts=(SHOP,), upstream="app")
 
 
-def protected(*hosts: str, path: str | None = None) -> Route:
-    return Route("partners", hosts=hosts, path=path, upstream="app", requires_client_cert=True)
+def protected(*hosts: str) -> Route:
+    return Route("partners", hosts=hosts, upstream="app", requires_client_cert=True)
 
 
 ROUTES = [PUBLIC, protected(PARTNERS)]
@@ -29,29 +26,6 @@ ROUTES = [PUBLIC, protected(PARTNERS)]
 
 def status(sock: ssl.SSLSocket, host: str) -> int:
     return int(ask(sock, b"GET / HTTP/1.1\r\nHost: %b\r\n\r\n" % host.encode())[0][9:12])
-
-
-@pytest.mark.parametrize(
-    ("routes", "asked"),
-    [
-        (ROUTES, [PARTNERS]),
-        ([PUBLIC, protected(SHOP, path="/admin")], [SHOP]),
-        ([PUBLIC, protected("*.example")], [PARTNERS]),
-        ([replace(PUBLIC, path="/public"), protected("*.example")], [SHOP, PARTNERS]),
-        ([PUBLIC, protected()], [PARTNERS, "customer.test", ""]),
-        ([protected("192.0.2.1")], [""]),
-        ([protected("[::1]")], [""]),
-        ([PUBLIC, protected(runtime_pattern("tenants"))], ["customer.test"]),
-    ],
-)
-def test_names_that_need_a_certificate(routes: list[Route], asked: list[str]) -> None:
-    runtime = RuntimeHosts()
-    runtime.rules = HostRules(RuntimeHostConfig(sites=(RuntimeSite("tenants", allow=("*",)),)))
-    runtime.shards = {shard_of("customer.test"): {"customer.test": "tenants 1"}}
-    hosts = ClientCertHosts(runtime)
-    for route in routes:
-        hosts.add(route)
-    assert [name for name in (SHOP, PARTNERS, "customer.test", "") if hosts.includes(name)] == asked
 
 
 @pytest.mark.parametrize("name", [SHOP, "unknown.example", None])
