@@ -98,6 +98,8 @@ def main() -> int:
     previous = read_results(results) if options.survivors else {}
     settled = {key for key, killed in previous.items() if killed != (key in equivalent)}
     if pending := [each for each in mutants if each.key not in settled]:
+        # An equivalent mutant runs all of its tests and rarely shows anything new, so it comes last.
+        pending.sort(key=lambda each: each.key in equivalent)
         try_mutants(pending, areas[name]["tests"], options.jobs, results)
     return 0 if summarise(mutants, read_results(results), equivalent, listing) else 1
 
