@@ -29,6 +29,7 @@ from harness.daemons.cluster import Cluster, Instance
 from harness.daemons.daemon import Backend, ask, until
 from harness.many_certificates import issue
 from soak.churn import call
+from soak.clients import pass_time
 from soak.memory import anonymous_kib
 
 ROUNDS_PER_RELOAD = 6  # Each reload replaces all routes and the certificate.
@@ -77,7 +78,8 @@ class Pace:
 
 
 NORMAL = Pace(rounds=720, round_s=10.0, new_backends=1, new_hosts=50, requests=50)
-ACCELERATED = Pace(rounds=1400, round_s=0.0, new_backends=BACKENDS, new_hosts=5, requests=12)
+# The first half must also supply the 22,000 writes that fill the cluster log and the idempotency results.
+ACCELERATED = Pace(rounds=1400, round_s=0.0, new_backends=BACKENDS, new_hosts=12, requests=12)
 
 
 class SteadyChurn:
@@ -200,7 +202,7 @@ def main() -> int:
             for name, kib in churn.measure():
                 series[name].append(kib)
             print(f"{now - start:.0f} s:", *(f"{each[-1]:.0f}" for each in series.values()), flush=True)
-            time.sleep(max(0.0, now + pace.round_s - time.monotonic()))  # This sets the pace.
+            pass_time(now + pace.round_s - time.monotonic())
     passed = [report(name, samples) for name, samples in series.items()]
     return 0 if all(passed) else 1
 
