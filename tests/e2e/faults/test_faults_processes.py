@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from soak.memory import anonymous_kib
 
 from e2e.conftest import Make, Shared, config_of
 from harness.daemons.daemon import (
@@ -41,14 +42,6 @@ SOON = 20.0  # Timeout for steps that normally take a second. It is shorter than
 
 def descriptors(pid: int) -> int:
     return len(os.listdir(f"/proc/{pid}/fd"))
-
-
-def memory(pid: int) -> int:
-    """Return a process's private memory in KiB."""
-    for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
-        if line.startswith("Private_Dirty:"):
-            return int(line.split()[1])
-    raise AssertionError("no Private_Dirty")
 
 
 def metric(daemon: Daemon, name: str) -> float:
@@ -229,7 +222,7 @@ def check_many_reloads(daemon: Make, backends: list[Backend], count: int) -> Non
     for _ in range(8):  # Warm up one-time allocations.
         reload()
     processes = [one.supervisor, one.controller(), *one.workers()]
-    before = [(descriptors(pid), memory(pid)) for pid in processes]
+    before = [(descriptors(pid), anonymous_kib(pid)) for pid in processes]
     with under_load(one.port, fresh=True) as load, posting(one.port) as posts:
         for _ in range(math.ceil(count / 4) * 4):  # End with the same file as the warm-up.
             reload()
@@ -243,7 +236,7 @@ def check_many_reloads(daemon: Make, backends: list[Backend], count: int) -> Non
 
     until(settled, lambda: str([*before, *map(descriptors, processes)]))
     for pid, (_, was) in zip(processes, before, strict=True):
-        assert memory(pid) <= was + 16 * KILOBYTE, f"{pid} had {was} KiB"
+        assert anonymous_kib(pid) <= was + 16 * KILOBYTE, f"{pid} had {was} KiB"
 
 
 def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]) -> None:
