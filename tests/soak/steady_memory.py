@@ -8,7 +8,7 @@ are always new. No process restarts, and no timer is shortened. The first half o
 the other tables that have a limit. The exit status is 1 if a process grows in the second half.
 
 uvloop caches 2,048 socket addresses, which the normal pace would take six hours to supply. The accelerated
-run has no pauses and replaces more backends, so that this cache is full before the second half.
+run has short rounds and replaces more backends, so that this cache is full before the second half.
 """
 
 from __future__ import annotations
@@ -78,8 +78,9 @@ class Pace:
 
 
 NORMAL = Pace(rounds=720, round_s=10.0, new_backends=1, new_hosts=50, requests=50)
-# The first half must also supply the 22,000 writes that fill the cluster log and the idempotency results.
-ACCELERATED = Pace(rounds=1400, round_s=0.0, new_backends=BACKENDS, new_hosts=12, requests=12)
+# The first half must also supply the 25,000 writes that fill the cluster log and the change history.
+# The pace is fixed because some entries expire by age, so that a run that speeds up would seem to leak.
+ACCELERATED = Pace(rounds=2000, round_s=1.5, new_backends=BACKENDS, new_hosts=12, requests=12)
 
 
 class SteadyChurn:
