@@ -67,7 +67,9 @@ class SystemdNotifier:
 
     def notify_main_pid(self, pid: int) -> None:
         """Report the new main PID. Call this while we are still the main process."""
-        self._notify(f"MAINPID={pid}")
+        # systemd has ignored the new supervisor's pings so far, and another upgrade can replace it
+        # before its next one. Without this ping, a series of upgrades would let the watchdog expire.
+        self._notify(f"MAINPID={pid}", "WATCHDOG=1")
 
     def notify_status(self, text: str) -> None:
         """Set the status line that `systemctl status` shows."""

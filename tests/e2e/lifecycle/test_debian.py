@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -167,3 +168,10 @@ def test_upgrade_and_downgrade_replace_plugins_and_access_rules(tmp_path: Path) 
         assert debian.run(statuses).split() == ["200", "200", "200"]
         debian.put("/etc/lb/lb.toml", config)
         assert switch("dpkg --configure accord-lb") == ["200", "403", "403"]
+
+        # For longer than the watchdog's timeout, each supervisor is replaced before its periodic ping.
+        assert debian.run("systemctl show -P WatchdogUSec lb").strip() == "30s"
+        deadline = time.monotonic() + 35
+        while time.monotonic() < deadline:
+            assert switch("lb upgrade") == ["200", "403", "403"]
+        assert debian.run("systemctl show -P NRestarts lb").strip() == "0"

@@ -131,7 +131,7 @@ def test_start_reload_and_stop_are_notified(
     assert "WATCHDOG" not in str(manager.hear())
 
 
-def test_upgrade_notifies_the_new_pid(daemon: Make, plain: str, manager: Manager) -> None:
+def test_upgrade_notifies_the_new_pid_and_the_watchdog(daemon: Make, plain: str, manager: Manager) -> None:
     one = service(daemon, plain, manager, WATCHDOG_USEC="400000", WATCHDOG_PID="1")
     one.start()
     manager.wait_for("WATCHDOG")
@@ -139,7 +139,7 @@ def test_upgrade_notifies_the_new_pid(daemon: Make, plain: str, manager: Manager
     now = one.wait_upgraded()
     notifications = manager.hear()
     [moved] = [number for number, each in enumerate(notifications) if "MAINPID" in each]
-    assert notifications[moved]["MAINPID"] == str(now)
+    assert notifications[moved] == {"MAINPID": str(now), "WATCHDOG": "1"}
     manager.wait_for("READY", moved)
     assert one.wait() == 0
     manager.wait_for("WATCHDOG", len(manager.hear()))  # Only the new process sends this.
