@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from harness.daemons.daemon import Daemon, HttpResponse, free_ports, is_alive, until
+from lb.control.controller import FIRST_REGISTRY_S
 
 SECRET = "a-secret-of-the-tests-0123456789"
 FORMING_SECONDS = 60.0  # Allows for a busy machine; the benchmarks measure the real time.
@@ -88,7 +89,8 @@ class Instance(Daemon):
 
     def routes(self, asked: int = 20) -> set[str]:
         """Send requests over new connections, and return the backends that responded."""
-        return {self.ask(timeout=5.0).text for _ in range(asked)}
+        # A new member that cannot join keeps its first request waiting for FIRST_REGISTRY_S.
+        return {self.ask(timeout=FIRST_REGISTRY_S + 5.0).text for _ in range(asked)}
 
     # --- Actions ---
 
