@@ -116,7 +116,9 @@ class RegistryWriter:
         command = authorize_host_labels(self._instance, request[CALLER], command)
         return self.is_retry(request) and request[RECORDED][1].digest == command_digest(command)
 
-    async def write(self, request: web.Request, command: Command) -> JsonResponse[api.WriteResult]:
+    async def write(
+        self, request: web.Request, command: Command, warning: str = ""
+    ) -> JsonResponse[api.WriteResult]:
         """Check and propose a command, and return the response. Raise ApiProblem if it is refused."""
         instance = self._instance
         await self._wait_for_upstream_in_registry(command.upstream)
@@ -136,7 +138,7 @@ class RegistryWriter:
         else:  # This needs no quorum. The digest of a backup takes long to compute.
             replay = partial(replay_idempotent_result, instance.store.registry, command, recorded)
             reply = await run_in_thread(replay) if isinstance(command, Restore) else replay()
-        return await self._respond(request, command, reply)
+        return await self._respond(request, command, reply, warning)
 
     async def restore(
         self, request: web.Request, content: dict[str, Any], hosts: HostTable
@@ -202,7 +204,7 @@ class RegistryWriter:
             raise ApiProblem("registry-full", str(error), hint) from None
 
     async def _respond(
-        self, request: web.Request, command: Command, reply: Reply
+        self, request: web.Request, command: Command, reply: Reply, warning: str = ""
     ) -> JsonResponse[api.WriteResult]:
         instance = self._instance
         raise_if_refused(reply)
@@ -214,6 +216,8 @@ class RegistryWriter:
             await wait_all_members_applied(instance, reply.revision) if waits else confirmation_dict(instance)
         )
         data = {**data, **visible_confirmation(request, members)}
+        if warning:
+            data["warnings"] = [warning]
         if is_register and waits:
             data["routed"] = "confirmed" not in data
         if reply.backend is not None and is_register:

@@ -10,7 +10,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from harness.admin_api import AdminHarness
+from lb.admin.endpoints.cache import uncached_host_warning
 from lb.cli.root import lb
+from lb.config.sections.schema import Config
 from lb.errors import ExitCode
 from lb.ipc.config_snapshot import PURGES
 from lb.registry.purges import TAGS_MAX
@@ -49,6 +51,33 @@ def test_workers_receive_the_purge(admin_api: AdminHarness, words: list[str], ro
 
     assert result.exit_code == 0, result.stderr
     assert published_purges(admin_api) == rows
+
+
+@pytest.mark.parametrize("words", [["https://typo.example/"], ["--host", "typo.example", "--local"]])
+def test_purge_of_an_uncached_host_warns(admin_api: AdminHarness, words: list[str]) -> None:
+    result = purge(admin_api, *words)
+
+    assert result.exit_code == 0
+    assert "warning: this instance has no caching route for typo.example" in result.stderr
+    assert "warning" not in purge(admin_api, "--path", "/").stderr
+
+
+@pytest.mark.parametrize(
+    ("served", "host", "hint"),
+    [
+        ([], "shop.example", ""),
+        (["shop.example"], "shop.example", ""),
+        (["shop.example"], "*.example", ""),
+        (["*.shop.example"], "a.b.shop.example", ""),
+        (["*.shop.example"], "shop.example", "did you mean *.shop.example?"),
+        (["shop.example"], "shpo.example", "did you mean shop.example?"),
+    ],
+)
+def test_only_a_host_without_a_caching_route_gets_a_warning(served: list[str], host: str, hint: str) -> None:
+    cached = {"upstream": "app", "cache": True} | ({"host": served} if served else {})
+    config = Config.model_validate({"route": {"cached": cached, "other": {"upstream": "app"}}})
+
+    assert uncached_host_warning(config, host).rpartition("; ")[2] == hint
 
 
 @pytest.mark.parametrize(

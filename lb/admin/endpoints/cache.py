@@ -21,8 +21,10 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import PURGE, Operation, Permission
 from lb.admin.writes import ROUTED_TIMEOUT_S, WriteHandlers, raise_if_refused
+from lb.config.sections.schema import Config
 from lb.config.values.http_types import HostPattern, PathPattern
-from lb.http.routes.route_patterns import normalise_path_pattern
+from lb.http.routes.host_patterns import patterns_that_cover
+from lb.http.routes.route_patterns import host_matches, normalise_path_pattern
 from lb.registry.commands import Outcome, RefusalError, Reply
 from lb.registry.purges import TAGS_MAX, PurgeCache, check_purge, format_purge
 from lb.support.error_text import closest_match, truncate_for_error
@@ -51,7 +53,7 @@ class CacheHandlers(WriteHandlers):
                     "remove either local or wait",
                 )
             return await self._purge_locally(command)
-        return await self._writes.write(request, command)
+        return await self._writes.write(request, command, self._host_warning(command))
 
     @Operation(PURGE, "/{page}", Permission.WRITE)
     async def purge_url(self, request: web.Request) -> JsonResponse[api.WriteResult]:
@@ -65,7 +67,7 @@ class CacheHandlers(WriteHandlers):
         if not wanted.tags:
             host = "" if wanted.all_hosts else self._host_to_purge(request)
             command = PurgeCache(host=host, path=parse_purge_path(wanted.path), **fields)
-            return await self._writes.write(bare, command)
+            return await self._writes.write(bare, command, self._host_warning(command))
         # One command holds fewer tags than a shop sends. A purge can be repeated, so it needs no key.
         del fields["idempotency_key"]
         starts = range(0, len(wanted.tags), TAGS_MAX)
@@ -98,7 +100,13 @@ class CacheHandlers(WriteHandlers):
             format_purge(command),
             command.by.token or command.by.source,
         )
-        return respond({"revision": revision, "routed": routed})
+        data: api.WriteResult = {"revision": revision, "routed": routed}
+        if warning := self._host_warning(command):
+            data["warnings"] = [warning]
+        return respond(data)
+
+    def _host_warning(self, command: PurgeCache) -> str:
+        return uncached_host_warning(self._instance.config, command.host) if command.host else ""
 
     def _validate_purge(self, command: PurgeCache) -> None:
         try:
@@ -114,6 +122,27 @@ class CacheHandlers(WriteHandlers):
         close = closest_match(name, routes)
         hint = f"did you mean {close}?" if close else f"configured routes: {', '.join(routes) or 'none'}"
         raise ApiProblem("not-found", f"the config has no route {truncate_for_error(name)}", hint)
+
+
+def uncached_host_warning(config: Config, host: str) -> str:
+    """
+    Return a warning if no caching route serves a host name or wildcard, or else "".
+
+    It is not an error, because a purge also matches the host that a backend gets or a trusted proxy reports,
+    and other members may have other routes.
+    """
+    served = {
+        pattern
+        for route in config.route.values()
+        if route.cache is not None
+        for pattern in config.host_patterns(route) or ["*"]
+    }
+    covering = {"*", *patterns_that_cover(host)}
+    if any(each in covering or host_matches(host, each) for each in served):
+        return ""
+    close = closest_match(host, sorted(served))
+    hint = f"did you mean {close}?" if close else "check the name, and that its site or route has `cache`"
+    return f"this instance has no caching route for {host}, so the purge may have removed nothing; {hint}"
 
 
 def parse_tags(value: str | list[str] | None) -> tuple[str, ...]:

@@ -115,7 +115,7 @@ def print_write_result(response: ApiResponse[api.WriteResult], message: str) -> 
         data["routed"] = not _reason_for_no_traffic(data) and (
             data["routed"] or not describe_unconfirmed(data)
         )
-    _report(data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data))
+    _report(data, f"{message} (revision {data['revision']})", lambda: _print_warnings(data))
 
 
 def _report(data: Mapping[str, object], *messages: str | Callable[[], None]) -> None:
@@ -153,7 +153,9 @@ def _reason_for_no_traffic(data: api.WriteResult) -> str:
     return (entry["reason"] or "") if entry and "expires" in entry else ""
 
 
-def _warn_if_not_applied(data: api.WriteResult) -> None:
+def _print_warnings(data: api.WriteResult) -> None:
+    for warning in data.get("warnings", ()):
+        echo_err(f"warning: {warning}")
     if reason := _reason_for_no_traffic(data):
         echo_err(f"the backend receives no traffic: {reason}")
     elif not data["routed"] and not describe_unconfirmed(data):

@@ -84,14 +84,9 @@ def _matching_routes(config: Config, listener: str, patterns: list[str], path: s
         ranked = [
             (route_precedence(as_model(name, route, own_path)), name)
             for name, route in config.route.items()
-            if pattern in _host_patterns(config, route) and listener in (route.listener or config.listener)
+            if pattern in (config.host_patterns(route) or [_ANY_HOST])
+            and listener in (route.listener or config.listener)
             for own_path in route.paths()
             if path_matches(own_path, path)
         ]
         yield from (config.route[name] for _, name in sorted(ranked))
-
-
-def _host_patterns(config: Config, route: Route) -> list[str]:
-    """Return a route's hosts, and the patterns of the names that its site accepts at runtime."""
-    runtime_hosts = config.route.get(route.site, route).runtime_hosts
-    return [*route.host, *(runtime_hosts.allow if runtime_hosts else ())] or [_ANY_HOST]

@@ -302,6 +302,11 @@ class Config(Section):
         {"balance": "least_requests", "health": {"path": "/healthz"}},
     )
 
+    def host_patterns(self, route: Route) -> list[str]:
+        """Return a route's hosts, and the patterns of the names that its site accepts at runtime."""
+        runtime_hosts = self.route.get(route.site, route).runtime_hosts
+        return [*route.host, *(runtime_hosts.allow if runtime_hosts else ())]
+
     def site_names(self) -> list[str]:
         """Return the names of the sites that the routes were generated from."""
         return list(dict.fromkeys(route.site for route in self.route.values() if route.site))
