@@ -15,7 +15,6 @@ import importlib.util
 import json
 import re
 from collections.abc import Callable, Coroutine
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
@@ -23,9 +22,8 @@ from lb.errors import ClientError
 from lb.http.header_policy import DROPPED_FROM_REQUEST
 from lb.http.headers import FRAMING_HEADERS, Headers, is_valid_header
 from lb.http.paths import normalise_path
-from lb.net.ip import client_network, subscriber_network
+from lb.net.client_slots import ClientSlots as ClientSlots  # noqa: PLC0414  # re-exported for plugins
 from lb.net.tls import client_context
-from lb.support.fair_limiter import FairLimiter, Owner, Rank
 from lb.support.file_stamp import file_stamp
 from lb.support.safe_open import read_file_for_plugin
 
@@ -40,7 +38,6 @@ KEEPALIVE_S: Final = 15.0
 RESPONSE_FIELD_BYTES_MAX: Final = 64 * 1024
 RESPONSE_FIELDS_MAX: Final = 256
 CLAIM_CHARS_MAX: Final = 16 * 1024  # For a claim that is forwarded in a header, such as 400 group IDs.
-OWNERS_CACHED_MAX: Final = 1024  # Memoised owners of slots, by client address.
 WATCH_INTERVAL_S: Final = 1.0  # Polling interval of a watched file.
 AUTO_HEADERS: Final = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")
 """The headers that aiohttp adds by default. Pass this as `skip_auto_headers`."""
@@ -135,39 +132,6 @@ class Web:
                 # The coroutine's first step closes the sockets. The remaining steps only wait.
                 closing.send(None)
                 closing.close()
-
-
-class ClientSlots:
-    """
-    Limits a plugin's concurrent work to `total` slots, which no single client can fill.
-
-    A client gets a further slot only while it holds fewer than remain free, so it gets at most half
-    of them. A client is an IPv4 address or an IPv6 /48, whose share is divided likewise among its
-    /64 networks.
-    """
-
-    def __init__(self, total: int) -> None:
-        self._limiter = FairLimiter("slots", total)
-
-    def take(self, client: str) -> bool:
-        """Take a slot for the address `client`. Return False if its share has no room."""
-        owner = _slot_owner(client)
-        if not self._limiter.has_room(owner):
-            return False
-        self._limiter.add(owner)
-        return True
-
-    def release(self, client: str) -> None:
-        """Give back a slot that `take` has granted to `client`."""
-        self._limiter.release(_slot_owner(client))
-
-
-@lru_cache(maxsize=OWNERS_CACHED_MAX)
-def _slot_owner(client: str) -> Owner:
-    subscriber = subscriber_network(client)
-    is_prefix = subscriber.endswith("::")
-    # Without a reserve, all ranks are equal.
-    return Owner(Rank.OPERATOR, subscriber, client_network(client) if is_prefix else "")
 
 
 class Shared(Generic[T]):

@@ -149,7 +149,7 @@ ALARMS: Final = {
     "cache-disk": AlarmKind(
         WARNING,
         "instance",
-        summary="The cache directory on {subject} is full, too slow or not writable",
+        summary="The cache directory on {subject} is full, slow, read-only or failing",
         effect="Large responses are forwarded without being cached",
         command="lb status",
     ),

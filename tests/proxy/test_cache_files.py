@@ -11,7 +11,12 @@ from random import Random
 
 import pytest
 
-from lb.http.caching.fetch_allowance import FETCHED_PER_FORWARDED_BYTE, SAVED_BYTES_MAX, FetchAllowance
+from lb.http.caching.fetch_allowance import (
+    DEBT_BYTES_MAX,
+    DEBTORS_MAX,
+    FETCHED_PER_FORWARDED_BYTE,
+    FetchAllowance,
+)
 from lb.proxy.cache.disk_files import BLOCK_BYTES, CacheDirectory, NewFile, new_file_name
 
 LIMIT = 100 * BLOCK_BYTES
@@ -115,16 +120,30 @@ def test_symlink_in_place_of_the_directory_is_refused(workers: list[CacheDirecto
         write(workers[0], 1)
 
 
-def test_fetched_bytes_are_bounded_by_the_forwarded_ones() -> None:
+@pytest.mark.parametrize("clients", [1, 200])
+def test_fetched_bytes_are_bounded_by_the_forwarded_ones(clients: int) -> None:
     rng, allowance, largest = Random(1), FetchAllowance(), 10**9
     forwarded = fetched = 0
+    debts_max = min(clients, DEBTORS_MAX) * (DEBT_BYTES_MAX + largest)
     for _ in range(5000):
-        part, size = rng.choice([1, 10**7]), rng.randrange(largest)
-        allowance.earn(part)
+        client, part, size = (
+            f"10.0.0.{rng.randrange(clients)}",
+            rng.choice([1, 10**7]),
+            rng.randrange(largest),
+        )
+        allowance.earn(client, part)
         forwarded += part
-        fetched += size * allowance.try_spend(size)
-        assert fetched <= FETCHED_PER_FORWARDED_BYTE * forwarded + SAVED_BYTES_MAX + largest
+        if allowance.allows(client):
+            allowance.spend(client, size)
+            fetched += size
+        assert fetched <= FETCHED_PER_FORWARDED_BYTE * forwarded + debts_max
     assert fetched > forwarded
+
+
+def test_debt_holds_back_only_its_own_network() -> None:
+    allowance = FetchAllowance()
+    allowance.spend("2001:db8:1:1::1", 10**12)
+    assert (allowance.allows("2001:db8:1:2::1"), allowance.allows("2001:db8:2::1")) == (False, True)
 
 
 def test_readers_share_one_lock_until_the_last_has_finished(workers: list[CacheDirectory]) -> None:

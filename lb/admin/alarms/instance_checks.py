@@ -201,8 +201,8 @@ def file_findings(
         yield Finding("disk-full", instance.name, text)
     if reading.total("lb_cache_disk_failing"):
         text = (
-            f"the cache directory {instance.config.instance.cache_path()} is full, too slow or not writable, "
-            "so large responses are not cached; the log has the error"
+            f"the cache directory {instance.config.instance.cache_path()} is full, slow, read-only or "
+            "failing, so large responses are not cached; the log has the error"
         )
         yield Finding("cache-disk", instance.name, text)
     if problems := [each["problem"] for each in instance.address_lists() if each["problem"]]:

@@ -8,33 +8,44 @@ from __future__ import annotations
 
 from typing import Final
 
-SAVED_BYTES_MAX: Final = 64 * 1024**2
+from lb.net.ip import subscriber_network
+
+# The limits apply to each worker.
+DEBT_BYTES_MAX: Final = 64 * 1024**2  # For one client.
+DEBTORS_MAX: Final = 16
 FETCHED_PER_FORWARDED_BYTE: Final = 4
 
 
 class FetchAllowance:
     """
-    A balance of bytes, which grows as large uncached bodies are forwarded to clients.
+    Counts each fetch as a debt of the client that caused it. Forwarding large uncached bodies repays debts.
 
-    A fetch may overdraw a positive balance, so that no body is too large ever to be fetched.
+    A client's last fetch may exceed `DEBT_BYTES_MAX`, so that no body is too large ever to be fetched.
+    The methods take the client's address, and a client is an IPv4 address or an IPv6 /48.
     """
 
-    __slots__ = ("balance",)
+    __slots__ = ("_debts",)
 
     def __init__(self) -> None:
-        self.balance = SAVED_BYTES_MAX
+        self._debts: dict[str, int] = {}
 
-    def earn(self, forwarded: int) -> None:
-        """Count bytes that were forwarded to a client."""
-        self.balance = min(SAVED_BYTES_MAX, self.balance + FETCHED_PER_FORWARDED_BYTE * forwarded)
+    def allows(self, address: str) -> bool:
+        """Whether a client may cause another fetch."""
+        debt = self._debts.get(subscriber_network(address))
+        return len(self._debts) < DEBTORS_MAX if debt is None else debt < DEBT_BYTES_MAX
 
-    def try_spend(self, size: int) -> bool:
-        """Return whether a fetch may start, and if so, count it. A negative `size` means unknown."""
-        if self.balance <= 0:
-            return False
-        self.spend(max(0, size))
-        return True
+    def spend(self, address: str, size: int) -> None:
+        """Count bytes of a fetch that was allowed. A negative `size` means that they are not known yet."""
+        client = subscriber_network(address)
+        self._debts[client] = self._debts.get(client, 0) + max(0, size)
 
-    def spend(self, size: int) -> None:
-        """Count bytes of a fetch whose size was unknown at its start."""
-        self.balance -= size
+    def earn(self, address: str, forwarded: int) -> None:
+        """Count bytes that a client has received. They repay its own debt, and then the smallest ones."""
+        debts, credit = self._debts, FETCHED_PER_FORWARDED_BYTE * forwarded
+        while debts and credit > 0:
+            client = subscriber_network(address)
+            if client not in debts:  # The other debtors may never return.
+                client = min(debts, key=lambda each: debts[each])
+            credit -= debts.pop(client)
+            if credit < 0:
+                debts[client] = -credit

@@ -19,6 +19,7 @@ from lb.http.caching.fetch_allowance import FetchAllowance
 from lb.http.message import ResponseHead
 from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
+from lb.net.client_slots import ClientSlots
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 
 # The limits apply to each worker. Not Final: tests patch them.
@@ -35,20 +36,22 @@ _STOPPED: Final = Reply(503, "shutdown", "the cache was disabled")
 class BackgroundFetches:
     """A worker's background fetches."""
 
-    __slots__ = ("allowance", "enabled", "exchanges")
+    __slots__ = ("allowance", "enabled", "exchanges", "slots")
 
     def __init__(self) -> None:
         self.allowance = FetchAllowance()  # Only bodies for the disk need it.
         self.enabled = False
         self.exchanges: dict[FilterExchange, None] = {}  # an ordered set
+        self.slots = ClientSlots(BACKGROUND_FETCHES_MAX)
 
     def admits(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
         """Whether a request may cause another fetch. `abandoned` means that its client has disconnected."""
         # NTLM and Negotiate authenticate a backend connection, which belongs to its client.
         if exchange.has_connection_auth or exchange.outgoing_head.fields.auth_scheme:
             return False
-        limit = ABANDONED_FETCHES_MAX if abandoned else BACKGROUND_FETCHES_MAX
-        return self.enabled and len(self.exchanges) < limit
+        if abandoned and len(self.exchanges) >= ABANDONED_FETCHES_MAX:
+            return False
+        return self.enabled and self.slots.has_room(exchange.client_info.address)
 
     def stop(self) -> None:
         """Abort all fetches and allow no more. Their waiters go to the backend."""
@@ -60,17 +63,18 @@ class BackgroundFetches:
 class AllowanceMeter(ResponseFilter):
     """Adds the forwarded part of a large body to the allowance for background fetches."""
 
-    __slots__ = ("_allowance",)
+    __slots__ = ("_address", "_allowance")
 
-    def __init__(self, allowance: FetchAllowance) -> None:
+    def __init__(self, allowance: FetchAllowance, address: str) -> None:
+        self._address = address
         self._allowance = allowance
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
-        self._allowance.earn(len(payload))
+        self._allowance.earn(self._address, len(payload))
         self.next_filter.send_head(head, body, payload, now)
 
     def send_data(self, payload: BytesLike) -> None:
-        self._allowance.earn(len(payload))
+        self._allowance.earn(self._address, len(payload))
         self.next_filter.send_data(payload)
 
 
@@ -79,10 +83,10 @@ class BackgroundSink(ResponseFilter):
     The filter that follows the cache in a background fetch. It discards the response.
 
     A request whose client disconnected is logged when its fetch ends, with the status that it had
-    at the disconnect.
+    at the disconnect. Check `BackgroundFetches.admits` first.
     """
 
-    __slots__ = ("_exchange", "_fetches", "_is_recording", "_status", "deadline")
+    __slots__ = ("_address", "_exchange", "_fetches", "_is_recording", "_status", "deadline")
 
     def __init__(
         self, fetches: BackgroundFetches, exchange: FilterExchange, is_recording: Callable[[], bool]
@@ -92,6 +96,8 @@ class BackgroundSink(ResponseFilter):
         self._is_recording: Callable[[], bool] | None = is_recording  # None once the end is scheduled
         self._status = exchange.status
         self.deadline = monotonic() + BACKGROUND_S_MAX
+        self._address = exchange.client_info.address
+        fetches.slots.take(self._address)
         fetches.exchanges[exchange] = None
         exchange.worker.deadlines.watch(self)
 
@@ -124,6 +130,7 @@ class BackgroundSink(ResponseFilter):
         exchange, self._exchange, self._is_recording = self._exchange, None, None
         if exchange is not None:
             del self._fetches.exchanges[exchange]
+            self._fetches.slots.release(self._address)
             exchange.worker.deadlines.unwatch(self)
 
     def _finish(self) -> None:

@@ -42,7 +42,7 @@ from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.bypass import ProxyHeaderRemover, WriteInvalidator
 from lb.proxy.cache.claims import FetchClaims
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
-from lb.proxy.cache.disk import FILE_CHECKED, FILE_UNREADABLE, DiskCache, FileSweeper
+from lb.proxy.cache.disk import FILE_CHECKED, FILE_UNREADABLE, CachedFileOrigin, DiskCache, FileSweeper
 from lb.proxy.cache.disk_files import FILE_BYTES_MAX, CacheDirectory
 from lb.proxy.cache.disk_fill import LONG_FILL
 from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry, CacheKey, CacheSlot
@@ -316,13 +316,30 @@ class RouteCacheView:
         self.session_headers: list[bytes] = []  # response headers that make a response private
         self.uncacheable = UncacheableMemo(())
         self.runtime_hosts: RuntimeHosts | None = None  # None unless the route serves such names.
-        self.too_large_reason = f"the response body exceeds {route_key_path(route, site)}.cache.body_max"
+        self._key_path = route_key_path(route, site)
         self._route = route
 
     @property
     def body_max(self) -> int:
         """The size in bytes of the largest body that the route stores."""
         return self.shared.body_limit(self._body_max)
+
+    @property
+    def too_large_reason(self) -> str:
+        """Why a body above `body_max` is not cached, with that limit's value and source."""
+        limit, key = self.body_max, f"{self._key_path}.cache.body_max"
+        if limit == self._body_max:
+            source = f"the value of {key}"
+        elif limit == FILE_BYTES_MAX:
+            source = "the largest size that the cache supports"
+        elif self._body_max is not None or limit < MEMORY_BODY_BYTES:
+            source = "the most that cache.disk allows"
+        elif limit == MEMORY_BODY_BYTES:
+            source = f"the default of {key}"
+        else:
+            source = f"a quarter of cache.disk, which is the default of {key}"
+        size = f"{limit} bytes" if limit % 1024**2 else f"{limit // 1024**2} MiB"
+        return f"the response body exceeds {size}, {source}"
 
     def try_serve(self, exchange: FilterExchange, now: float) -> bool:
         """Serve a request from the cache, or coalesce it. Return False if it needs a backend."""
@@ -337,8 +354,8 @@ class RouteCacheView:
             # A slow response can be stale on arrival. It still serves the requests that waited.
             usable = entry.ttl(now) > 0 or bool(exchange.cache and entry.stored_at >= exchange.first_miss_at)
             status = "collapsed" if exchange.cache else "hit"
-            if entry.file and self._needs_to_open(exchange, entry, now):
-                return self._wait_for_file(exchange, entry, now)
+            if entry.file and (start := self._offset_to_check(exchange, entry, now)) >= 0:
+                return self._wait_for_file(exchange, entry, start, now)
             is_copied = entry.size > 0  # Otherwise its body is still in shared memory.
             is_large = entry.length > CHUNK_BYTES and not entry.file
             if usable and is_large and not is_copied and self._serve_part(exchange, entry, status, now):
@@ -487,23 +504,24 @@ class RouteCacheView:
         )
         if entry.file and part[1] < part[2] and exchange.outgoing_head.method == b"GET":
             assert disk is not None, "internal error: the disk cache is disabled"
-            file = disk.open_file(entry)
-            assert file is not None, "internal error: the cached body is not open"
-            disk.send_body(exchange, file, part)
+            exchange.serve_locally(CachedFileOrigin(disk, disk.hold_file(exchange, entry), part))
         else:
             exchange.serve_locally(CachedBodyStream(entry, self.shared.store, part))
 
-    def _needs_to_open(self, exchange: FilterExchange, entry: CacheEntry, now: float) -> bool:
-        """Whether a request may need an entry's file, which is not open."""
+    def _offset_to_check(self, exchange: FilterExchange, entry: CacheEntry, now: float) -> int:
+        """Return where an entry's file must be read before a request can rely on it, or -1 if nowhere."""
         disk, head = self.shared.disk, exchange.outgoing_head
-        if head.method != b"GET" or (disk is not None and disk.open_file(entry) is not None):
-            return False
+        if head.method != b"GET":
+            return -1
         _, start, end = entry.select_head_and_range(exchange, head, now)
-        return start < end or entry.ttl(now) <= 0  # A revalidation can change the validators.
+        if start == end and entry.ttl(now) > 0:  # A revalidation can change the validators.
+            return -1
+        start = start if start < end else 0
+        return -1 if disk is not None and disk.is_ready(exchange, entry, start, now) else start
 
-    def _wait_for_file(self, exchange: FilterExchange, entry: CacheEntry, now: float) -> bool:
+    def _wait_for_file(self, exchange: FilterExchange, entry: CacheEntry, start: int, now: float) -> bool:
         disk = self.shared.disk
-        if disk is not None and disk.wait_for_file(exchange, entry, now):
+        if disk is not None and disk.wait_for_file(exchange, entry, start, now):
             return True
         self._pass(exchange)
         return False
@@ -643,9 +661,10 @@ class RouteCacheView:
 
     def refetch(self, exchange: FilterExchange, entry: CacheEntry) -> None:
         """Fetch an entry's body in the background if that is allowed, because its client is too slow."""
-        shared = self.shared
-        if shared.background.allowance.balance > 0 and self.admit_background_fetch(exchange, abandoned=False):
-            shared.background.allowance.try_spend(entry.length)
+        shared, address = self.shared, exchange.client_info.address
+        allowance = shared.background.allowance
+        if allowance.allows(address) and self.admit_background_fetch(exchange, abandoned=False):
+            allowance.spend(address, entry.length)
             slot = shared.store.get_or_create_slot(entry.slot.key)
             fetch = shared.claims.start_fetch(slot, LONG_FILL, monotonic())
             self.fetch_in_background(exchange, slot, fetch, entry.identity, None, is_paid=True)

@@ -19,21 +19,28 @@ from typing import Final
 
 from lb.errors import error_reason
 from lb.http.message import RequestHead
+from lb.net.client_slots import ClientSlots
+from lb.net.ip import subscriber_network
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.disk_files import CacheDirectory, NewFile, key_digest_of, new_file_name
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, ResponseRange
 from lb.proxy.cache.store import CacheStore
-from lb.proxy.static.file_origin import FileOrigin
+from lb.proxy.static.file_origin import PIECE_BYTES, FileOrigin
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
+from lb.support.linux import read_nowait
 from lb.telemetry.metrics import MetricsWriter
 
 log = logging.getLogger(__name__)
 
-# The limits apply to each worker. These three are not Final: tests patch them.
+# The limits apply to each worker. Tests patch those that are not Final.
 DISK_WAIT_S_MAX = 1.0  # After waiting this long for the disk, a request continues without it.
+READ_S_MAX = 30.0  # A response that has started is aborted after waiting this long for one read.
 LASTING_FAILURE_S = 5.0
+# How long the disk is avoided after a read error. The page cache would let it pass a test at once.
+READ_ERROR_PAUSE_S = 30.0
+WRITERS_MAX = 256
 OPEN_FILES_MAX = 1024  # Each has a lock, and the kernel searches all locks of the ledger for every change.
 READ_THREADS_MAX: Final = 4
 WRITE_THREADS_MAX: Final = 3
@@ -45,6 +52,8 @@ CHECK_S: Final = 1.0  # How often the size is reported, and a failed disk is tri
 # Sweeps are at least a second apart, and this much more for each file.
 SWEEP_PAUSE_S: Final = 0.001
 ROUTINE_SWEEP_FACTOR: Final = 10  # Unless a purge or a reload asks for one, the pause is this much longer.
+
+_NO_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)  # The disk is not at fault.
 
 # The cache status of a request that repeats its lookup after a `FileWaiter`.
 FILE_CHECKED: Final = "hit"
@@ -61,8 +70,9 @@ class DiskCache:
     A worker's access to the bodies on disk.
 
     Attributes:
-        writers: The number of bodies that are being written.
+        writers: A slot for each body that is being written.
         unwritten_bytes: The bytes of those bodies that are still in memory.
+        reads: When each response that waits for the disk began to wait. The oldest is first.
     """
 
     def __init__(
@@ -77,13 +87,19 @@ class DiskCache:
         self.sweeper = sweeper
         self.read_threads = DiskThreads(loop, "cache-read", READ_THREADS_MAX)
         self.write_threads = DiskThreads(loop, "cache-write", WRITE_THREADS_MAX)
-        self.writers = self.unwritten_bytes = 0
+        self.writers = ClientSlots(WRITERS_MAX)
+        self.unwritten_bytes = 0
+        self.reads: dict[CachedFileOrigin, float] = {}
         self._store = store
         self._view = meters.view
         self._bytes_gauge = meters.gauge("lb_cache_disk_bytes")
         self._failing_gauge = meters.gauge("lb_cache_disk_failing")
         self._open: dict[str, OpenFile] = {}
-        self._opening: dict[str, tuple[float, dict[FileWaiter, None]]] = {}  # The oldest is first.
+        # The keys are a file's name and an offset. The oldest is first.
+        self._opening: dict[tuple[str, int], tuple[float, dict[FileWaiter, None]]] = {}
+        self._just_read = "", 0  # the key whose waiters are repeating their lookups
+        self._held: dict[str, dict[str, int]] = {}  # For each client, its files and their numbers of users.
+        self._avoided_until = 0.0
         self._failing_since = inf
         self._failure = ""
         self._is_tested = False
@@ -100,6 +116,17 @@ class DiskCache:
         self._failing_since = min(self._failing_since, monotonic())
         self._failure = error.strerror or error_reason(error)
 
+    def record_unreadable(self, entry: CacheEntry, error: OSError | None) -> None:
+        """Drop an entry whose file cannot be read. Without an `error`, the file is missing or truncated."""
+        self._open.pop(entry.file, None)
+        for stored in self._store.entries_with_file(key_digest_of(entry.file), entry.file):
+            self._store.remove(stored)  # A revalidation may have replaced `entry`.
+        self._store.remove(entry)
+        if error is not None:
+            self.record_failure(error)
+            if error.errno not in _NO_RESOURCES:
+                self._avoided_until = monotonic() + READ_ERROR_PAUSE_S
+
     def close(self) -> None:
         """Stop the threads. The files stay for the other workers."""
         self._open.clear()
@@ -110,55 +137,100 @@ class DiskCache:
 
     # Hits.
 
-    def open_file(self, entry: CacheEntry) -> OpenFile | None:
-        """Return an entry's file if it was opened just now. Otherwise, call `wait_for_file`."""
-        return self._open.get(entry.file)
-
-    def wait_for_file(self, exchange: FilterExchange, entry: CacheEntry, now: float) -> bool:
-        """Open an entry's file, and then repeat the request's lookup. Return False if the disk is busy."""
-        if self._opening and next(iter(self._opening.values()))[0] < now - DISK_WAIT_S_MAX:
+    def is_ready(self, exchange: FilterExchange, entry: CacheEntry, start: int, now: float) -> bool:
+        """Whether a request can read an entry's file from offset `start`. If not, call `wait_for_file`."""
+        file = self._open.get(entry.file)
+        if file is None or self._is_avoided(now):
             return False
-        if entry.file not in self._opening:
-            locks = self.files.locks
-            has_room = entry.file in locks or len(locks) + len(self._opening) < OPEN_FILES_MAX
-            if not has_room or self.read_threads.pending >= PENDING_JOBS_MAX:
+        client = subscriber_network(exchange.client_info.address)
+        if entry.file not in self._held.get(client, {}) and not self._has_room(client, entry.file):
+            return False
+        return self._just_read == (entry.file, start) or (
+            read_nowait(file.fd, 1, start) is not None
+            and read_nowait(file.fd, 1, entry.length - 1) is not None
+        )
+
+    def hold_file(self, exchange: FilterExchange, entry: CacheEntry) -> HeldFile:
+        """Return the file of an entry that `is_ready`."""
+        client = subscriber_network(exchange.client_info.address)
+        self.count_user(client, entry.file, 1)
+        return HeldFile(self, client, entry, self._open[entry.file])
+
+    def count_user(self, client: str, name: str, change: int) -> None:
+        """Change the number of a client's requests that use a file."""
+        held = self._held.setdefault(client, {})
+        if users := held.pop(name, 0) + change:
+            held[name] = users
+        elif not held:
+            del self._held[client]
+
+    def _has_room(self, client: str, name: str) -> bool:
+        """Apply the rule of `ClientSlots` to open files. Unlike a slot, a file can serve many clients."""
+        locks = self.files.locks
+        free = max(0, OPEN_FILES_MAX - len(locks) - len(self._opening))
+        return len(self._held.get(client, {})) < free + int(name in locks)
+
+    def _is_avoided(self, now: float) -> bool:
+        return now < self._avoided_until or self._oldest_read_at() < now - DISK_WAIT_S_MAX
+
+    def _oldest_read_at(self) -> float:
+        opening_since = next(iter(self._opening.values()))[0] if self._opening else inf
+        return min(opening_since, next(iter(self.reads.values()))) if self.reads else opening_since
+
+    def wait_for_file(self, exchange: FilterExchange, entry: CacheEntry, start: int, now: float) -> bool:
+        """Read an entry's file at `start`, and then repeat the lookup. Return False if the disk is busy."""
+        client, key = subscriber_network(exchange.client_info.address), (entry.file, start)
+        if self._is_avoided(now) or not self._has_room(client, entry.file):
+            return False
+        if key not in self._opening:
+            if self.read_threads.pending >= PENDING_JOBS_MAX:
                 return False
-            self._opening[entry.file] = now, {}
-            self.read_threads.submit(partial(self._open_blocking, entry), partial(self._on_opened, entry))
-        exchange.serve_locally(FileWaiter(exchange, self._opening[entry.file][1], now))
+            self._opening[key] = now, {}
+            self.count_user(client, f"{entry.file} {start}", 1)
+            self.read_threads.submit(
+                partial(self._open_blocking, entry, start, self._open.get(entry.file)),
+                partial(self._on_opened, entry, start, client),
+            )
+        exchange.serve_locally(FileWaiter(exchange, self._opening[key][1], now))
         return True
 
-    def _open_blocking(self, entry: CacheEntry) -> OpenFile | None:
+    def _open_blocking(self, entry: CacheEntry, start: int, file: OpenFile | None) -> OpenFile | None:
         self.files.close_unused()
-        return self.files.open_body(entry.file, entry.length)
+        if file is None:
+            file = self.files.open_body(entry.file, entry.length)
+        # A failing disk or a truncated file must show itself while the request can still go to the backend.
+        if file is not None and file.read(PIECE_BYTES, start) and file.read(1, entry.length - 1):
+            return file
+        return None
 
-    def _on_opened(self, entry: CacheEntry, result: OpenFile | OSError | None) -> None:
-        waiters = self._opening.pop(entry.file)[1]
+    def _on_opened(
+        self, entry: CacheEntry, start: int, client: str, result: OpenFile | OSError | None
+    ) -> None:
+        waiters = self._opening.pop((entry.file, start))[1]
+        self.count_user(client, f"{entry.file} {start}", -1)
         if isinstance(result, OpenFile):
-            if len(self._open) >= IDLE_FILES_MAX:
-                del self._open[next(iter(self._open))]
             self._open[entry.file] = result
+            if len(self._open) > IDLE_FILES_MAX:
+                del self._open[next(iter(self._open))]
         else:
-            self._store.remove(entry)
-            if result is not None:
-                self.record_failure(result)
+            self.record_unreadable(entry, result)
+        self._just_read = entry.file, start
         for waiter in tuple(waiters):
             waiter.repeat_lookup(is_readable=not isinstance(result, OSError))
-
-    def send_body(self, exchange: FilterExchange, file: OpenFile, part: ResponseRange) -> None:
-        """Serve a request with a non-empty part of a file."""
-        exchange.serve_locally(FileOrigin(file, self.read_threads, part[0], part[1], part[2]))
+        self._just_read = "", 0
 
     # Periodic work.
 
     def on_tick(self, now: float) -> None:
         """Close idle files, test a failed disk, and update the metrics."""
         self._open.clear()
-        opening_since = next(iter(self._opening.values()))[0] if self._opening else inf
-        if min(opening_since, self._check_started_at) < now - DISK_WAIT_S_MAX:
+        for origin in [each for each, since in self.reads.items() if since < now - READ_S_MAX]:
+            origin.abort()
+        if min(self._oldest_read_at(), self._check_started_at) < now - DISK_WAIT_S_MAX:
             self.record_failure(slow_disk_error())
         elif self._check_started_at == inf and (self.files.unclosed or now >= self._next_check_at):
             is_test = self.files.bytes_max > 0 and (self.is_failing or not self._is_tested)
+            is_test = is_test and not self._is_avoided(now)
             self._check_started_at = now
             self._next_check_at = now + CHECK_S
             self.write_threads.submit(
@@ -175,7 +247,9 @@ class DiskCache:
             new = NewFile(new_file_name(bytes(16)))
             try:
                 if files.append(new, [bytes(2 * CHUNK_BYTES)], 0):
-                    files.open_body(new.name, new.written)
+                    new.file = files.open_body(new.name, new.written)
+                    if new.file is not None:
+                        new.file.read(1, 0)
             finally:
                 new.file = None
                 files.close_unused()
@@ -189,7 +263,7 @@ class DiskCache:
             return
         if self.sweeper.is_first_worker:  # The gauge is summed over the workers.
             self._view[self._bytes_gauge] = used
-        if is_test and seconds < DISK_WAIT_S_MAX:
+        if is_test and seconds < DISK_WAIT_S_MAX and not self._is_avoided(monotonic()):
             self._is_tested = True
             self._failing_since = inf
 
@@ -202,6 +276,56 @@ class DiskCache:
                 self._failure,
             )
         self._view[self._failing_gauge] = int(is_lasting)
+
+
+class HeldFile:
+    """An entry's open file, which counts towards a client's share until `release` is called."""
+
+    def __init__(self, disk: DiskCache, client: str, entry: CacheEntry, file: OpenFile) -> None:
+        self.entry = entry
+        self.file = file
+        self._disk: DiskCache | None = disk
+        self._client = client
+
+    def release(self) -> None:
+        """Stop counting the file. Further calls have no effect."""
+        disk, self._disk = self._disk, None
+        if disk is not None:
+            disk.count_user(self._client, self.entry.file, -1)
+
+
+class CachedFileOrigin(FileOrigin):
+    """Sends a non-empty part of a cached body, and reports slow or failed reads to the cache."""
+
+    __slots__ = ("_cache", "_held")
+
+    def __init__(self, cache: DiskCache, held: HeldFile, part: ResponseRange) -> None:
+        super().__init__(held.file, cache.read_threads, part[0], part[1], part[2])
+        self._cache = cache
+        self._held = held
+
+    def abort(self) -> None:
+        """End a response whose read hangs, so that its client can request the rest."""
+        if self._exchange is not None:
+            self._fail_response(self._exchange)
+
+    def close(self) -> None:
+        super().close()
+        self._held.release()
+
+    def _read_in_thread(self, read: Callable[[], bytes], on_done: Callable[[bytes | OSError], None]) -> None:
+        self._cache.reads[self] = monotonic()
+        self._disk.submit(read, partial(self._on_read, on_done))
+
+    def _on_read(self, on_done: Callable[[bytes | OSError], None], result: bytes | OSError) -> None:
+        self._cache.reads.pop(self, None)
+        if isinstance(result, OSError):
+            self._cache.record_unreadable(self._held.entry, result)
+        on_done(result)
+
+    def _fail_response(self, exchange: BackendExchange, error: OSError | None = None) -> None:
+        self._cache.record_unreadable(self._held.entry, error)
+        super()._fail_response(exchange, error)
 
 
 class FileWaiter(LocalOrigin):

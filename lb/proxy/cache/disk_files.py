@@ -60,9 +60,13 @@ def key_digest_of(name: str) -> bytes:
 
 
 class NewFile:
-    """A body that is being written. `file` is None until the first write, and `length` is -1 if unknown."""
+    """
+    A body that is being written. `file` is None until the first write.
 
-    def __init__(self, name: str, length: int = -1) -> None:
+    `length` is the expected length. If it is -1, the body may prove too large, so it evicts nothing.
+    """
+
+    def __init__(self, name: str, length: int = 0) -> None:
         self.name = name
         self.length = length
         self.file: OpenFile | None = None
@@ -108,7 +112,6 @@ class CacheDirectory:
         info = os.fstat(file.fd)
         if info.st_size != length or info.st_uid != os.geteuid():
             return None
-        file.read(1, 0)  # A failing disk must show itself while the request can still go to the backend.
         with suppress(OSError):  # A read-only disk still serves hits.
             os.utime(file.fd)
         return file
@@ -318,6 +321,8 @@ class CacheDirectory:
         if size > room_if_empty:
             raise OSError(errno.ENOSPC, "its disk is full or nearly full")
         excess = size + max(self._used - self.bytes_max, missing)
+        if length < 0:
+            return excess <= 0
         return length <= room_if_empty and self._evict(ledger, excess, partly=False)
 
     def _evict(self, ledger: int, size: int, *, partly: bool) -> bool:

@@ -13,6 +13,7 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
+from lb.http.caching.fetch_allowance import FetchAllowance
 from lb.http.reply import Reply
 from lb.http1.framing import BytesLike, as_bytes
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
@@ -26,7 +27,6 @@ from lb.proxy.cache.entry import CacheEntry
 from lb.proxy.cache.store import CacheStore
 
 # The limits apply to each worker.
-WRITERS_MAX: Final = 256
 UNWRITTEN_BYTES_MAX: Final = 32 * 1024**2
 BACKLOG_BYTES_MAX: Final = 1024**2  # The backend is paused while this much of its body waits for the disk.
 # A file grows in steps, so that a download that is abandoned early evicts little.
@@ -40,12 +40,21 @@ LONG_FILL: Final = (b"\0", b"\0long")
 
 DISK_UNAVAILABLE: Final = "the disk of the cache is full, busy or failing"
 NO_ALLOWANCE: Final = "clients have received too little for another background fetch"
+_UNKNOWN_LENGTH: Final = "the disk of the cache is full, and the length of the body was not known yet"
 _SLOW_CLIENT: Final = "the client was too slow to fill the cache"
 
 
-def can_write(disk: DiskCache) -> bool:
-    """Whether another `BodyWriter` may start."""
-    return not disk.is_failing and disk.writers < WRITERS_MAX and disk.unwritten_bytes < UNWRITTEN_BYTES_MAX
+def can_write(disk: DiskCache, address: str) -> bool:
+    """Whether another `BodyWriter` may start for the client at `address`."""
+    has_room = disk.unwritten_bytes < UNWRITTEN_BYTES_MAX and disk.writers.has_room(address)
+    return has_room and not disk.is_failing
+
+
+def obstacle_to_fetch(disk: DiskCache | None, allowance: FetchAllowance, address: str) -> str:
+    """Return why the client at `address` cannot cause a background fetch of a large body, or ""."""
+    if disk is None or not can_write(disk, address):
+        return DISK_UNAVAILABLE
+    return "" if allowance.allows(address) else NO_ALLOWANCE
 
 
 class BodyWriter:
@@ -65,9 +74,10 @@ class BodyWriter:
         entry: CacheEntry,
         lines: bytes,
         fetch: PendingFetch | None,
+        address: str,
     ) -> None:
         """
-        Start a recording, which takes over the waiters of `fetch`.
+        Start a recording that `can_write` allows for `address`. It takes over the waiters of `fetch`.
 
         `entry.length` is the expected length, or -1. `lines` holds the request's forwarded headers.
         """
@@ -79,19 +89,21 @@ class BodyWriter:
         self._store = store
         self._claims = claims
         self._lines = lines
+        self._address = address
         self._fetches = [] if fetch is None else [fetch]
         # The response's headers may have changed the key under which further requests look for a fetch.
         variant = entry.slot.coalescing_key(entry.identity, lines)
         if variant not in entry.slot.fetches:
             self._fetches.append(claims.start_fetch(entry.slot, variant, monotonic()))
-        self._new = NewFile(new_file_name(store.digest(entry.slot)), entry.length)
+        length = entry.slot.known_length if entry.length < 0 else entry.length
+        self._new = NewFile(new_file_name(store.digest(entry.slot)), length)
         self._pieces: list[bytes] = []
         self._backlog = 0  # the bytes in `_pieces`
         self._is_complete = False
         self._loop = disk.write_threads.loop
         self._write_timer: asyncio.TimerHandle | None = None  # It is set while a thread writes.
         self._waiters_timer = self._loop.call_later(COALESCING_S_MAX, self._release_waiters)
-        disk.writers += 1
+        disk.writers.take(address)
 
     @property
     def is_behind(self) -> bool:
@@ -110,26 +122,37 @@ class BodyWriter:
             self._is_complete = is_last
             self._write()
 
-    def give_up(self, reason: str, pass_s: float = RETRY_S) -> None:
-        """Discard the recording, and disable coalescing for `pass_s` seconds."""
+    def give_up(self, reason: str) -> None:
+        """Discard the recording, and disable coalescing for `RETRY_S` seconds."""
         if self.is_active:
-            slot = self.entry.slot
-            slot.reason = reason
-            slot.pass_until = slot.personal_pass_until = monotonic() + pass_s
+            self._record_reason(reason, RETRY_S)
             self._end()
 
-    def reject(self, reason: str, pass_s: float = RETRY_S) -> None:
+    def _record_reason(self, reason: str, pass_s: float) -> None:
+        slot = self.entry.slot
+        slot.reason = reason
+        slot.pass_until = slot.personal_pass_until = monotonic() + pass_s
+
+    def reject_as_too_large(self, reason: str) -> None:
+        """Reject the body, and remember that it is too large, even if the recording has already ended."""
+        self.entry.slot.known_length = -1
+        self.reject(reason)
+        self._record_reason(reason, TOO_LARGE_S)
+
+    def reject(self, reason: str) -> None:
         """Give up because the body cannot be stored, and remove the version that it would have replaced."""
         if self.is_active:
             entry = self.entry
             self._store.remove_outdated(entry.slot.key, entry.identity, self._lines, entry.fetched_at)
-            self.give_up(reason, pass_s)
+            self.give_up(reason)
 
     def _write(self) -> None:
         if self._write_timer is not None or not (self._backlog or self._is_complete):
             return
         remaining = self.size if self.entry.length < 0 else self.entry.length - self.size
         ahead = 0 if self._is_complete else min(remaining, ALLOCATION_BYTES_MAX)
+        if self._is_complete:
+            self._new.length = self.size
         job = partial(self._disk.files.append, self._new, self._pieces, ahead)
         self._disk.write_threads.submit(job, partial(self._on_written, self._backlog, self._is_complete))
         self._pieces, self._backlog = [], 0
@@ -149,7 +172,7 @@ class BodyWriter:
         if not self.is_active:
             self._release_file()
         elif result is not True:
-            self.reject(DISK_UNAVAILABLE)
+            self.reject(_UNKNOWN_LENGTH if result is False and self._new.length < 0 else DISK_UNAVAILABLE)
         elif is_last:
             self.entry.set_file(self._new.name, self.size)
             self.entry.stored_at = monotonic()
@@ -186,7 +209,7 @@ class BodyWriter:
 
     def _release_file(self) -> None:
         self._new.file = None
-        self._disk.writers -= 1
+        self._disk.writers.release(self._address)
         self._disk.sweeper.suspect(self._new.name)  # Even a complete body may have been purged meanwhile.
 
 
@@ -211,6 +234,7 @@ class DiskFill(ResponseFilter):
         self.is_client_behind = False
         self._exchange = exchange
         self._writer: BodyWriter | None = writer  # None once the body is complete
+        self._size = writer.size  # This keeps counting after the recording was given up.
         self._fetches = fetches
         self._body_max = body_max
         self._too_large_reason = too_large_reason
@@ -227,12 +251,14 @@ class DiskFill(ResponseFilter):
     def send_data(self, payload: BytesLike) -> None:
         writer = self._writer
         if writer is not None:
+            address = self._exchange.client_info.address
             if self._exchange not in self._fetches.exchanges:
-                self._fetches.allowance.earn(len(payload))
+                self._fetches.allowance.earn(address, len(payload))
             elif writer.entry.length < 0:
-                self._fetches.allowance.spend(len(payload))
-            if writer.size + len(payload) > self._body_max:
-                writer.reject(self._too_large_reason, TOO_LARGE_S)
+                self._fetches.allowance.spend(address, len(payload))
+            if self._size <= self._body_max < self._size + len(payload):
+                writer.reject_as_too_large(self._too_large_reason)
+            self._size += len(payload)
             if writer.is_active:
                 writer.add(as_bytes(payload))
             if writer.is_behind:
@@ -243,7 +269,8 @@ class DiskFill(ResponseFilter):
     def send_end(self, now: float) -> None:
         writer, self._writer = self._writer, None
         self._waits_for_disk = False
-        if writer is not None:
+        if writer is not None and self._size <= self._body_max:
+            writer.entry.slot.known_length = self._size
             writer.add(b"", is_last=True)
         self.next_filter.send_end(now)
 
@@ -286,9 +313,10 @@ class DiskFill(ResponseFilter):
         exchange, fetches, writer = self._exchange, self._fetches, self._writer
         if writer is None or exchange in fetches.exchanges or not self.needs_response_without_client():
             return False
-        if not exchange.has_backend or fetches.allowance.balance <= 0 or not self._admit():
+        address = exchange.client_info.address
+        if not exchange.has_backend or not fetches.allowance.allows(address) or not self._admit():
             return False
-        fetches.allowance.try_spend(writer.entry.length - writer.size)
+        fetches.allowance.spend(address, writer.entry.length - writer.size)
         exchange.detach_client()
         exchange.set_filters(self, BackgroundSink(fetches, exchange, self.is_recording))
         if not self.resume():

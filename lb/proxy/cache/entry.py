@@ -57,6 +57,7 @@ class CacheSlot:
         "failed_until",
         "fetches",
         "key",
+        "known_length",
         "pass_until",
         "personal_pass_until",
         "public",
@@ -77,6 +78,7 @@ class CacheSlot:
         self.vary: tuple[bytes, ...] = ()  # the request headers that the last response varied by
         self.varies = False  # whether any entry stored here has depended on request headers
         self.reason = ""  # why the last response was not cached
+        self.known_length = -1  # the likely length of a body without Content-Length, or -1
         self.public = True  # False if the last cached response was limited to one identity
         # Coalescing is disabled until these times, for requests without and with credentials.
         self.pass_until = self.personal_pass_until = 0.0

@@ -37,9 +37,16 @@ from lb.proxy.bodies.buffer import ResponseBufferFilter
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.cache.background_fetch import AllowanceMeter, BackgroundSink
 from lb.proxy.cache.coalescing import PendingFetch
-from lb.proxy.cache.disk_fill import DISK_UNAVAILABLE, NO_ALLOWANCE, BodyWriter, DiskFill, can_write
+from lb.proxy.cache.disk import CachedFileOrigin, HeldFile
+from lb.proxy.cache.disk_fill import (
+    DISK_UNAVAILABLE,
+    NO_ALLOWANCE,
+    BodyWriter,
+    DiskFill,
+    can_write,
+    obstacle_to_fetch,
+)
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, CacheSlot, EntryReader, ResponseRange
-from lb.proxy.static.io_threads import OpenFile
 
 if TYPE_CHECKING:
     from lb.proxy.cache.cache import RouteCacheView
@@ -53,6 +60,7 @@ TOO_MANY_REQUESTS: Final = 429
 BACKGROUND: Final = "background"  # the cache status of a request that the cache itself started
 EVENT_STREAM: Final = "the response is an event stream"
 OTHER_VERSION: Final = "the response is from the other version of a deploy"
+NO_BACKGROUND_FETCH: Final = "the full response could not be fetched in the background"
 CACHE_FULL: Final = "cache.memory is full"
 TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
 THROTTLED_S_MAX: Final = 0.5  # Maximum seconds for which a recording may follow the pace of its client.
@@ -150,7 +158,11 @@ class CacheFill(ResponseFilter):
         self.is_paid = False  # See `RouteCacheView.fetch_in_background`.
         self._writer: BodyWriter | None = None  # has taken over the recording
         disk = cache.shared.disk
-        self._file: OpenFile | None = None if stale is None or disk is None else disk.open_file(stale)
+        self._file: HeldFile | None = None
+        if stale is not None and stale.file and disk is not None:
+            slot.known_length = stale.length
+            if exchange.cache != BACKGROUND:
+                self._file = disk.hold_file(exchange, stale)
         self._file_part: ResponseRange | None = None  # follows the end of the backend's response
 
     # Response events.
@@ -184,7 +196,7 @@ class CacheFill(ResponseFilter):
                     head, signature, now, until_close=body is not None and body.until_close
                 )
                 self._record_cache_status("pass" if self._entry is None else "miss")
-            self._file = None
+            self._release_file()
             if self._entry is None:
                 exchange.remove_filter(self)
             else:
@@ -192,6 +204,11 @@ class CacheFill(ResponseFilter):
             head = self._with_cache_status(head, may_have_proxy_lines=not signature)
             self.next_filter.send_head(head, body, payload, now)
         self._release_stale()
+
+    def _release_file(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            file.release()
 
     def _release_stale(self) -> None:
         """Forget the stale entry. Once dropped, its body would stay in memory without being counted."""
@@ -372,7 +389,7 @@ class CacheFill(ResponseFilter):
     def _abort_fill(self) -> None:
         """Discard the incomplete recording, and send no more data to the client."""
         self._entry, self._state, self._ended = None, _REPLACED, False
-        self._file = None
+        self._release_file()
         self._file_part = None
         self._read_ahead.clear()
         if self._reader is not None:
@@ -410,33 +427,32 @@ class CacheFill(ResponseFilter):
         if stale is not None and head.status == PARTIAL_CONTENT and _has_other_validator(stale, lines):
             self._remove_or_dispute_stale(OK)
             stale = None
-        disk, allowance, total = (
-            cache.shared.disk,
-            cache.shared.background.allowance,
-            content_range_total(lines),
-        )
+        exchange, slot, disk = self._exchange, self._slot, cache.shared.disk
+        allowance, address = cache.shared.background.allowance, exchange.client_info.address
+        total = content_range_total(lines)
         is_for_disk = cache.shared.disk_bytes_max > 0 and MEMORY_BODY_BYTES < total <= cache.body_max
+        obstacle = ""
         if is_for_disk:
-            self._exchange.insert_filter_after(self, AllowanceMeter(allowance))
+            exchange.insert_filter_after(self, AllowanceMeter(allowance, address))
+            slot.known_length = total
+            obstacle = obstacle_to_fetch(disk, allowance, address)
         if self._fetch is None:
+            if head.status == PARTIAL_CONTENT:
+                slot.reason = self._full_response_uncacheable_reason(head, now) or obstacle or slot.reason
             return False
-        if head.status in (PARTIAL_CONTENT, NOT_MODIFIED) and self._exchange.cache != BACKGROUND:
+        if head.status in (PARTIAL_CONTENT, NOT_MODIFIED) and exchange.cache != BACKGROUND:
             if reason := self._full_response_uncacheable_reason(head, now):
                 self._mark_uncacheable(reason, now)
                 return False
             if stale is not None and not cache.shared.validate_or_evict(stale):
                 stale = None  # A 304 must not bring back a response that was purged meanwhile.
-            if is_for_disk and (disk is None or not can_write(disk)):
-                self._slot.reason = DISK_UNAVAILABLE
-            elif is_for_disk and allowance.balance <= 0:
-                self._slot.reason = NO_ALLOWANCE
-            elif cache.admit_background_fetch(self._exchange, abandoned=False):
-                is_paid = is_for_disk and allowance.try_spend(total)
+            if not obstacle and cache.admit_background_fetch(exchange, abandoned=False):
+                if is_for_disk:
+                    allowance.spend(address, total)
                 fetch, self._fetch = self._fetch, None
-                cache.fetch_in_background(
-                    self._exchange, self._slot, fetch, self._identity, stale, is_paid=is_paid
-                )
+                cache.fetch_in_background(exchange, slot, fetch, self._identity, stale, is_paid=is_for_disk)
                 return True
+            slot.reason = obstacle or NO_BACKGROUND_FETCH
         self._suspend_coalescing(now)  # The next fetch may be partial as well.
         self._finish_fetch()
         return False
@@ -479,7 +495,9 @@ class CacheFill(ResponseFilter):
         reason, result = b"miss" if self._stale is None else b"stale", b""
         if self.is_recording():
             result = b"; stored"
-        elif head.status not in PARTIAL_STATUSES:
+        elif head.status not in PARTIAL_STATUSES or (
+            head.status == PARTIAL_CONTENT and self._slot.reason and self._exchange.cache == "pass"
+        ):
             result = b'; detail="%b"' % self._slot.reason.encode()
         lines = head.fields.forwarded
         if may_have_proxy_lines and not self._exchange.client_info.trusted:
@@ -510,9 +528,9 @@ class CacheFill(ResponseFilter):
             if head.status >= 500:
                 self._suspend_coalescing(now)
             return
-        was_too_large = slot.reason == self._cache.too_large_reason and slot.passes(self._identity, now)
+        was_too_large = slot.passes(self._identity, now) and slot.reason == self._cache.too_large_reason
         if was_too_large and head.fields.length < 0 and self._cache.shared.disk_bytes_max:
-            self._finish_fetch()  # Each attempt would evict `body_max` bytes in vain.
+            self._finish_fetch()  # Each attempt would write `body_max` bytes in vain.
             return
         if not head.fields.has_date:
             lines += b"\r\nDate: " + exchange.worker.date
@@ -615,14 +633,12 @@ class CacheFill(ResponseFilter):
     def _continue_on_disk(self, entry: CacheEntry, payload: bytes) -> None:
         """Hand the recording to a `DiskFill`. This filter then only sends what it has read ahead."""
         cache, exchange, fetches = self._cache, self._exchange, self._cache.shared.background
-        if (
-            exchange in fetches.exchanges
-            and not self.is_paid
-            and not fetches.allowance.try_spend(entry.length)
-        ):
-            self._remove_matched_entry()
-            self._mark_uncacheable(NO_ALLOWANCE, monotonic(), FAILURE_PASS_S)
-            return
+        if exchange in fetches.exchanges and not self.is_paid:
+            if not fetches.allowance.allows(exchange.client_info.address):
+                self._remove_matched_entry()
+                self._mark_uncacheable(NO_ALLOWANCE, monotonic(), FAILURE_PASS_S)
+                return
+            fetches.allowance.spend(exchange.client_info.address, entry.length)
         self._start_writer(entry, payload, is_last=False)
         if self._writer is not None:
             refetch = partial(cache.refetch, exchange, entry)
@@ -634,12 +650,14 @@ class CacheFill(ResponseFilter):
             exchange.prepend_filter(fill)
 
     def _start_writer(self, entry: CacheEntry, payload: bytes, *, is_last: bool) -> None:
-        shared = self._cache.shared
-        if shared.disk is None or shared.store.ring is None or not can_write(shared.disk):
+        shared, address = self._cache.shared, self._exchange.client_info.address
+        if shared.disk is None or shared.store.ring is None or not can_write(shared.disk, address):
             self._remove_matched_entry()
             self._mark_uncacheable(DISK_UNAVAILABLE, monotonic(), FAILURE_PASS_S)
             return
-        self._writer = BodyWriter(shared.disk, shared.store, shared.claims, entry, self._lines, self._fetch)
+        self._writer = BodyWriter(
+            shared.disk, shared.store, shared.claims, entry, self._lines, self._fetch, address
+        )
         self._writer.add(b"".join([*self._pieces, payload]), is_last=is_last)
         self._entry = None
         self._fetch = None
@@ -711,11 +729,12 @@ class CacheFill(ResponseFilter):
         exchange, disk, file = self._exchange, self._cache.shared.disk, self._file
         assert disk is not None, "internal error: the disk cache is disabled"
         assert file is not None, "internal error: the cached body is not open"
+        self._file = None
         self._abort_fill()
         # Buffering would only copy the file to another file.
         others = [each for each in exchange.filters if not isinstance(each, ResponseBufferFilter)]
         exchange.set_filters(*[each for each in others if each is not self])
-        disk.send_body(exchange, file, part)
+        exchange.serve_locally(CachedFileOrigin(disk, file, part))
 
     def _finish_fetch(self) -> None:
         fetch, self._fetch = self._fetch, None

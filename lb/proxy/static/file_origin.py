@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
@@ -91,6 +92,9 @@ class FileOrigin(LocalOrigin):
         self._busy = False
         self._send_more()
 
+    def _read_in_thread(self, read: Callable[[], bytes], on_done: Callable[[bytes | OSError], None]) -> None:
+        self._disk.submit(read, on_done)
+
     # Copying.
 
     def _copy_chunk(self, exchange: BackendExchange) -> None:
@@ -106,7 +110,7 @@ class FileOrigin(LocalOrigin):
                 self._on_chunk_read(self._exchange, b"" if isinstance(data, OSError) else data)
 
         self._busy = True
-        self._disk.submit(lambda: os.pread(fd, size, at), on_read)
+        self._read_in_thread(lambda: os.pread(fd, size, at), on_read)
 
     def _on_chunk_read(self, exchange: BackendExchange, data: bytes) -> None:
         if not data:
@@ -148,8 +152,11 @@ class FileOrigin(LocalOrigin):
             if error.errno in _UNSUPPORTED:
                 self._copy_chunk(exchange)
                 return -1
-            self.close()
-            client.abort()  # Its protocol ends the exchange.
+            if error.errno == errno.EIO:
+                self._fail_response(exchange, error)
+            else:
+                self.close()
+                client.abort()  # Its protocol ends the exchange.
             return -1
         if not sent:
             self._fail_response(exchange)
@@ -184,7 +191,7 @@ class FileOrigin(LocalOrigin):
                 self._copy_chunk(self._exchange)  # This reports any disk error.
 
         self._busy = True
-        self._disk.submit(read, on_done)
+        self._read_in_thread(read, on_done)
 
     def _wait_writable(self, exchange: BackendExchange, client: asyncio.Transport) -> None:
         """Send whenever the socket is writable, pausing the protocol as its transport would."""
@@ -227,5 +234,5 @@ class FileOrigin(LocalOrigin):
         if exchange is not None:  # Otherwise the exchange ended during the last write.
             exchange.on_response_end(monotonic(), reusable=True)
 
-    def _fail_response(self, exchange: BackendExchange) -> None:
+    def _fail_response(self, exchange: BackendExchange, error: OSError | None = None) -> None:
         exchange.end_early(Reply(500, "internal_error", "the file is unreadable or was truncated"))

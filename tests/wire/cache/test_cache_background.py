@@ -481,7 +481,8 @@ def test_uncacheable_resource_is_never_fetched_in_full(
         origin,
     ):
         for _ in range(3):
-            assert ask(proxy, "/", "Range: bytes=2-3", *headers)[9:12] in (b"206", b"304")
+            reply = ask(proxy, "/", "Range: bytes=2-3", *headers)
+            assert (reply[9:12], b"; detail=" in reply) in ((b"206", True), (b"304", False))
         await_background(proxy)
         assert [b"Range:" in each for each in origin.requests] == [True] * 3
 

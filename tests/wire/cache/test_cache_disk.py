@@ -5,10 +5,11 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,9 @@ from harness.wire.cache import (
 )
 from harness.wire.proxy import Connection, Proxy, read_all, response, until
 from http2.harness import connect
+from lb.http.caching.fetch_allowance import DEBT_BYTES_MAX
 from lb.model import CacheDisk, RouteCache
+from lb.proxy.cache import background_fetch
 from lb.proxy.cache import disk as disk_module
 from wire.cache.test_cache_shared import two_workers
 from wire.cache.test_cache_slow_readers import stall
@@ -54,10 +57,17 @@ def on_disk(
     route = replace(ROUTE, cache=RouteCache(**cache))
     with two_workers(script, route, disk=disk, narrow=narrow) as (one, other, _):
         yield one, other
+        until(lambda: not disk_of(one)._held and not disk_of(other)._held, "the release of all files")
 
 
 def get(proxy: Proxy, path: str = "/") -> bytes:
     return proxy.talk(f"GET {path} HTTP/1.0\r\nHost: a\r\n\r\n".encode())
+
+
+def get_as_neighbour(proxy: Proxy, path: str, lines: str = "") -> bytes:
+    with socket.create_connection(("127.0.0.1", proxy.port), 30, ("127.0.0.2", 0)) as sock:
+        sock.sendall(f"GET {path} HTTP/1.0\r\nHost: a\r\n{lines}\r\n".encode())
+        return read_all(sock)
 
 
 def is_cached(proxy: Proxy, path: str = "/") -> bool:
@@ -118,6 +128,43 @@ def test_uncacheable_body_leaves_no_file(tmp_path: Path, path: str) -> None:
         until(lambda: not body_files(tmp_path))
 
 
+@pytest.mark.parametrize(
+    ("size", "body_max", "limit"),
+    [
+        (0, None, "1 MiB, the default of route.shop.cache.body_max"),
+        (8 * MIB, None, "2 MiB, a quarter of cache.disk, which is the default of route.shop.cache.body_max"),
+        (8 * MIB, 1000, "1000 bytes, the value of route.shop.cache.body_max"),
+        (2 * MIB, 9 * MIB, "2 MiB, the most that cache.disk allows"),
+    ],
+)
+def test_reason_names_the_size_limit_and_its_source(
+    tmp_path: Path, size: int, body_max: int | None, limit: str
+) -> None:
+    (tmp_path / "ledger").touch()
+    with on_disk(tmp_path, MediaScript(3 * MIB), size, body_max=body_max) as (one, _):
+        for fields in (["Range: bytes=0-0"], ["Range: bytes=0-0"], []):
+            assert f'detail="the response body exceeds {limit}"'.encode() in ask(one, "/", *fields)[:500]
+
+
+def test_chunked_body_evicts_only_once_it_is_known_to_fit(tmp_path: Path) -> None:
+    media = MediaScript(LARGE)
+    with on_disk(tmp_path, media, 6 * MIB, body_max=3 * MIB) as (one, _):
+        for number in range(4):
+            fill(one, f"/{number}")
+        until(lambda: not disk_of(one).files.locks)
+        files, media.content = body_files(tmp_path), bytes(4 * MIB)
+        for number in range(3):
+            assert body(get(one, f"/chunked?{number}")) == media.content
+        assert b"exceeds 3 MiB" in get(one, "/chunked?0")[:500]
+        until(lambda: not disk_of(one).writers.used)
+        assert body_files(tmp_path) == files
+        media.content = bytes(3 * MIB)
+        for _attempt in range(2):
+            get(one, "/chunked")
+            until(lambda: not disk_of(one).writers.used)
+        assert is_cached(one, "/chunked")
+
+
 def test_truncated_response_is_not_stored(tmp_path: Path) -> None:
     def script(connection: Connection, _: int) -> None:
         connection.request()
@@ -125,7 +172,7 @@ def test_truncated_response_is_not_stored(tmp_path: Path) -> None:
 
     with on_disk(tmp_path, script) as (one, _):
         assert len(body(get(one))) < LARGE
-        until(lambda: not disk_of(one).writers and not body_files(tmp_path))
+        until(lambda: not disk_of(one).writers.used and not body_files(tmp_path))
         assert not is_cached(one)
 
 
@@ -199,7 +246,52 @@ def test_lost_file_is_fetched_again(tmp_path: Path, how: str) -> None:
             shutil.rmtree(tmp_path / "a-1")
         else:
             os.truncate(body_files(tmp_path)[0], 100)
+        assert body(get(one)) == media.content  # This worker still has the file open.
         assert body(get(other)) == media.content
+        fill(other)
+
+
+@pytest.mark.parametrize("start", [0, 2 * MIB], ids=["after the headers", "before the headers"])
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+def test_unreadable_block_keeps_requests_off_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, start: int
+) -> None:
+    media, repaired, pread = MediaScript(3 * MIB), threading.Event(), os.pread
+
+    def faulty(fd: int, size: int, offset: int) -> bytes:
+        if offset <= 2 * MIB < offset + size and not repaired.wait(60 * (fault == "hangs")):
+            raise OSError(errno.EIO, "Input/output error")
+        return pread(fd, size, offset)
+
+    with on_disk(tmp_path, media) as (one, other), ExitStack() as stack:
+        fill(one, "/intact")
+        fill(one)
+        stack.callback(repaired.set)
+        monkeypatch.setattr(os, "RWF_NOWAIT", -1, raising=False)  # Nothing is found in the page cache.
+        monkeypatch.setattr(os, "pread", faulty)
+        monkeypatch.setattr(disk_module, "LASTING_FAILURE_S", 0.3)
+        reply = b""
+        with other.connect() as sock, suppress(ConnectionResetError):
+            if fault == "hangs" and start:
+                monkeypatch.setattr(disk_module, "DISK_WAIT_S_MAX", 0.1)
+            sock.sendall(b"GET / HTTP/1.0\r\nHost: a\r\nRange: bytes=%d-\r\n\r\n" % start)
+            reply = sock.recv(9000)
+            if fault == "hangs":
+                monkeypatch.setattr(disk_module, "DISK_WAIT_S_MAX", 0.1)
+                monkeypatch.setattr(disk_module, "READ_S_MAX", 1.0)
+            reply += read_all(sock)
+        assert (b"; hit;" in reply) is (start == 0)
+        assert media.content[start:].startswith(body(reply))
+        assert (body(reply) == media.content[start:]) is (start > 0)
+        assert is_cached(one) is (fault == "hangs" and start > 0)
+        disk = disk_of(other)
+        until(lambda: disk._view[disk._failing_gauge], "the alarm's metric")
+        assert b"; hit;" not in ask(other, "/intact", "Range: bytes=0-9")
+        assert body(get(other)) == media.content
+        monkeypatch.undo()
+        repaired.set()
+        disk._avoided_until = 0.0
+        until(lambda: not disk.is_failing)
         fill(other)
 
 
@@ -221,6 +313,7 @@ def test_faulty_disk_costs_hits_but_no_response(
         fill(one)
         stack.callback(repaired.set)
         monkeypatch.setattr(disk_module, "DISK_WAIT_S_MAX", 0.1)
+        monkeypatch.setattr(disk_module, "READ_ERROR_PAUSE_S", 0.0)
         monkeypatch.setattr(os, call, faulty)
         assert {body(get(other, path)) for path in ("/", "/new", "/new")} == {media.content}
         until(lambda: disk_of(other).is_failing)
@@ -228,17 +321,20 @@ def test_faulty_disk_costs_hits_but_no_response(
         repaired.set()
         until(lambda: not disk_of(other).is_failing)
         fill(other, "/new")
-        until(lambda: (disk_of(other).writers, disk_of(other).unwritten_bytes) == (0, 0))
+        until(lambda: (disk_of(other).writers.used, disk_of(other).unwritten_bytes) == (0, 0))
 
 
 def test_ranges_fill_the_cache_only_in_proportion_to_their_size(tmp_path: Path) -> None:
     media = MediaScript(LARGE)
     with on_disk(tmp_path, media) as (one, _):
-        one.server.config.cache.background.allowance.balance = 1
+        one.server.config.cache.background.allowance.spend("127.0.0.1", DEBT_BYTES_MAX - 1)
         for number in range(20):
             assert body(ask(one, f"/{number}", "Range: bytes=0-0")) == media.content[:1]
         until(lambda: is_cached(one, "/0"))
         assert media.full_fetches == 1
+        assert b'detail="clients have received too little' in ask(one, "/19", "Range: bytes=0-0")
+        get_as_neighbour(one, "/other", "Range: bytes=0-0\r\n")
+        until(lambda: is_cached(one, "/other"))
         ask(one, "/watched", "Range: bytes=0-500000")
         ask(one, "/next", "Range: bytes=0-0")
         until(lambda: is_cached(one, "/next"))
@@ -250,11 +346,11 @@ def test_fill_does_not_depend_on_its_client(tmp_path: Path, client: str, is_allo
     media = MediaScript(3 * MIB)
     with on_disk(tmp_path, media, narrow=True) as (one, _), ExitStack() as stack:
         if not is_allowed:
-            one.server.config.cache.background.allowance.balance = -100 * MIB
+            one.server.config.cache.background.allowance.spend("127.0.0.1", 2 * DEBT_BYTES_MAX)
         sock = stall(one, stack, "/")
         if client == "leaves":
             disconnect(sock)
-        until(lambda: not disk_of(one).writers and is_cached(one) is is_allowed)
+        until(lambda: not disk_of(one).writers.used and is_cached(one) is is_allowed)
         if client == "pauses":
             assert body(read_all(sock)) == media.content
 
@@ -292,8 +388,44 @@ def test_limit_on_open_files_costs_only_the_hits_of_further_files(
         stall(one, stack, "/open")
         until(lambda: len(disk_of(one).files.locks) == 1 and not disk_of(one)._open)
         monkeypatch.setattr(disk_module, "OPEN_FILES_MAX", 1)
-        reply = get(one, path)
+        reply = get_as_neighbour(one, path)
         assert (b"; hit;" in reply, body(reply)) == (is_hit, media.content)
+
+
+def test_one_client_cannot_hold_all_open_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    media, paths = MediaScript(LARGE), [f"/{number}" for number in range(5)]
+    with on_disk(tmp_path, media, narrow=True) as (one, other), ExitStack() as stack:
+        for path in paths:
+            fill(other, path)
+        until(lambda: disk_of(one)._is_tested)
+        monkeypatch.setattr(disk_module, "OPEN_FILES_MAX", 4)
+        readers = [stall(one, stack, path) for path in paths[:4]]
+        assert b"; hit;" in get_as_neighbour(one, paths[4])
+        replies = [read_all(each) for each in readers]
+        assert [b"; hit;" in each for each in replies] == [True, True, False, False]
+        assert set(map(body, replies)) == {media.content}
+
+
+@pytest.mark.parametrize("lines", ["", "Range: bytes=0-0\r\n"], ids=["writers", "background fetches"])
+def test_one_client_cannot_hold_all_fills(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: str
+) -> None:
+    if lines:
+        monkeypatch.setattr(background_fetch, "BACKGROUND_FETCHES_MAX", 2)
+    else:
+        monkeypatch.setattr(disk_module, "WRITERS_MAX", 2)
+
+    class Unfinished(MediaScript):
+        def _respond(self, request: bytes) -> bytes:
+            return super()._respond(request)[: 9000 if b"/held" in request else None]
+
+    with on_disk(tmp_path, Unfinished(LARGE)) as (one, _), ExitStack() as stack:
+        for number in range(2):
+            sock = stack.enter_context(one.connect())
+            sock.sendall(f"GET /held{number} HTTP/1.0\r\nHost: a\r\n{lines}\r\n".encode())
+            assert (b"; detail=" in sock.recv(9000)) is bool(number)
+        get_as_neighbour(one, "/", lines)
+        until(lambda: is_cached(one))
 
 
 @pytest.mark.parametrize("size", [2 * MIB, 4 * MIB], ids=["no room", "above body_max"])
@@ -310,5 +442,5 @@ def test_old_version_goes_if_the_new_one_cannot_be_stored(tmp_path: Path, size: 
         one.call(lambda: age_cache(one))
         get(one, "/chunked")
         await_background(one)
-        until(lambda: not disk_of(one).writers)
+        until(lambda: not disk_of(one).writers.used)
         assert len(body(get(one, "/chunked"))) == size
