@@ -3,6 +3,7 @@ Holds the last valid list of each `trusted_proxies_file`, `deny_file` and `allow
 
 Like the config files, the lists are polled with stat, which detects every way of replacing them. Half of a
 list can be valid, so a changed file is read only once it has stayed the same for a polling interval.
+A file that is replaced more often is held open, to see whether that version stays the same.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -29,7 +31,7 @@ from lb.net.address_lists import ListCopy
 from lb.storage.atomic_file import write_atomically
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.fast_dataclass import dataclass
-from lb.support.file_stamp import FileStamp, file_stamp
+from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.wall_clock import wall_time
 
 log = logging.getLogger(__name__)
@@ -37,6 +39,7 @@ log = logging.getLogger(__name__)
 POLL_S: Final = 1.0  # Polling interval, in seconds.
 RETRY_POLLS: Final = 10  # Intervals after which a list that could not be packed or stored is tried again.
 UNSTABLE_POLLS_MAX: Final = 15  # A file that changes during so many polls in a row is reported.
+HOLD_AFTER_POLLS: Final = 2  # After so many, a version also applies if another has since replaced it.
 FIRST_READS_MAX: Final = 3  # Attempts of a start or a reload to read a new file while it stays the same.
 # A larger list is packed in a helper process, because a thread would delay leases and probes.
 THREAD_BYTES_MAX: Final = 64 * 1024
@@ -75,6 +78,19 @@ class _ListState:
             effect = "none of its proxies is trusted" if file.lists_proxies else "ip_filter may return 503"
         text = f"{file.setting} {file.path}: {self.error}; {effect} until you correct this"
         return text if self.has_copy else f"{text}, and there is no copy for a restart"
+
+
+@dataclass(frozen=True, slots=True)
+class _HeldVersion:
+    """One version of a file. `fd` still refers to it when another has taken its name."""
+
+    fd: int
+    stamp: FileStamp
+    content: bytes
+
+    def is_unchanged(self) -> bool:
+        # Losing its name changes a file's ctime, which is the stamp's last field.
+        return stamp_from_stat(os.fstat(self.fd))[:-1] == self.stamp[:-1]
 
 
 class ListStore:
@@ -164,13 +180,21 @@ class ListStore:
     ) -> dict[ListFile, _ListState]:
         """Return the new state of those `lists` that had to be read again."""
         stamps = await asyncio.to_thread(_stamps_of_changed, config, lists)
-        if any(self._may_be_growing(stamp, lists[file]) for file, stamp in stamps.items()):
-            await asyncio.sleep(self._interval)
-        found = {}
-        for file, stamp in stamps.items():
-            retry_s = RETRY_POLLS * self._interval
-            found[file] = await asyncio.to_thread(_read, config, file, lists[file], stamp, retry_s)
-            _log_change(file, lists[file], found[file])
+        found, retry_s = {}, RETRY_POLLS * self._interval
+        with ExitStack() as opened:
+            held = {
+                file: await asyncio.to_thread(_hold, config, file, opened)
+                for file in stamps
+                if lists[file].unstable_polls >= HOLD_AFTER_POLLS
+            }
+            if held or any(self._may_be_growing(stamp, lists[file]) for file, stamp in stamps.items()):
+                await asyncio.sleep(self._interval)
+            for file, stamp in stamps.items():
+                last = lists[file]
+                found[file] = await asyncio.to_thread(
+                    _read, config, file, last, stamp, held.get(file), retry_s
+                )
+                _log_change(file, last, found[file])
         return found
 
     def _may_be_growing(self, stamp: FileStamp | None, last: _ListState) -> bool:
@@ -232,15 +256,33 @@ def _stamps_of_changed(
     }
 
 
+def _hold(config: Config, file: ListFile, opened: ExitStack) -> _HeldVersion | None:
+    """Return a file's current version, which `opened` closes, or None if it changes while it is read."""
+    try:
+        fd = os.open(file.path, os.O_PATH)
+        opened.callback(os.close, fd)
+        version = _HeldVersion(fd, stamp_from_stat(os.fstat(fd)), file.read(config))
+    except OSError:  # `_read` tries again, and reports the error.
+        return None
+    return version if file_stamp(file.path) == version.stamp else None
+
+
 def _read(
-    config: Config, file: ListFile, last: _ListState, stable: FileStamp | None, retry_s: float
+    config: Config,
+    file: ListFile,
+    last: _ListState,
+    stable: FileStamp | None,
+    held: _HeldVersion | None,
+    retry_s: float,
 ) -> _ListState:
-    """Return the new state of a list. If the file no longer has the stamp `stable`, it is not applied."""
+    """Return the new state of a list. It is applied if `held`, or else the stamp `stable`, is unchanged."""
+    stable = held.stamp if held else stable
     last = _check_copy(config, file, last)
     state = replace(last, stamp=stable, error="", retry_at=inf, unstable_polls=0)
     try:
-        content = file.read(config)
-        if file_stamp(file.path) != stable or stable is None:
+        content = held.content if held else file.read(config)
+        is_unchanged = held.is_unchanged() if held else file_stamp(file.path) == stable
+        if not is_unchanged or stable is None:
             is_reported = last.valid is None or last.unstable_polls >= UNSTABLE_POLLS_MAX
             error = "the file is still being written" if is_reported else last.error
             return replace(last, error=error, retry_at=0.0, unstable_polls=last.unstable_polls + 1)

@@ -100,7 +100,7 @@ def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
     if len(content) > FILE_BYTES_MAX:
         raise ValueError(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
     if not content.removeprefix(BOM_UTF8).strip():  # A failed download leaves this, unlike a comment.
-        raise ValueError("the file is empty")
+        raise ValueError("the file is empty (for an empty list, write only a # comment)")
     ipv4: list[int] = []
     ipv6: list[int] = []
     widens = setting == DENY_FILE

@@ -234,3 +234,36 @@ def test_a_new_file_that_is_replaced_during_a_reload_is_read_again(
     store.activate(second)
 
     assert store.proxies == {str(tmp_path / "b"): ("198.51.100.1/32",)}
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_a_file_that_keeps_being_replaced_applies_unless_it_was_still_growing(
+    file: Path, monkeypatch: pytest.MonkeyPatch, is_complete: bool
+) -> None:
+    numbers = iter(range(2, 10))
+
+    def replace_file() -> None:
+        if not is_complete:
+            file.write_text(file.read_text() + "0.0.0.9\n")
+        number, new = next(numbers), file.with_name("new")
+        new.write_text(f"0.0.0.{number}\n" * number)
+        new.replace(file)
+
+    instance = Instance(file)
+    replace_file()
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", lambda _: asyncio.to_thread(replace_file))
+        denied = [instance.poll()[0] for _ in range(6)]
+
+    assert denied == ([[1], [1], [4], [4], [4], [7]] if is_complete else [[1]] * 6)
+    assert instance.poll() == ([8], "")
+
+
+def test_the_alarm_about_an_emptied_file_says_how_to_empty_the_list(file: Path) -> None:
+    instance = Instance(file)
+    file.write_text("")
+    assert "for an empty list, write only a # comment" in instance.poll()[1]
+
+    file.write_text("#\n")
+
+    assert instance.poll() == ([], "")

@@ -133,16 +133,16 @@ def check_list_files(config: Config) -> tuple[list[ConfigErrorAtKey], list[str]]
             if copy is not None:
                 warnings.append(f"{file.setting} {message}, so its last valid list is used")
             else:
-                findings.append(ConfigErrorAtKey(key, message, _hint(file, error)))
+                findings.append(ConfigErrorAtKey(key, message, _hint(error)))
     return findings, warnings
 
 
-def _hint(file: ListFile, error: Exception) -> str:
+def _hint(error: Exception) -> str:
     if isinstance(error, FileNotFoundError):
         return _MISSING_HINT
     if isinstance(error, OSError):
         return "name a regular file that Accord's user can read"
-    return _HINT if file.lists_proxies else f"{_HINT}; for an empty list, write only a # comment"
+    return _HINT
 
 
 def list_files(config: Config) -> dict[ListFile, Path]:

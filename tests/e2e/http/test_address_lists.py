@@ -76,7 +76,7 @@ def test_the_last_valid_list_survives_every_kind_of_restart(
 
     def check() -> None:
         assert denied(instance) == {FIRST}
-        until(lambda: "is empty; its last valid list" in instance.admin("/v1/overview").text, "the alarm")
+        until(lambda: "# comment); its last valid list" in instance.admin("/v1/overview").text, "the alarm")
         assert denied(instance) == {FIRST}
 
     file.write_text("")
