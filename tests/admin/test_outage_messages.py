@@ -324,19 +324,32 @@ def test_forcing_a_backend_up_is_no_recovery(
     assert line.startswith(start)
 
 
-@pytest.mark.parametrize(("requests", "seconds", "start"), [([OK], 30, RESOLVED), ([], 3600, "[ended]")])
+@pytest.mark.parametrize(
+    ("requests", "start"),
+    [([OK], RESOLVED), ([], "[ended] upstream-down: shop may still be down: its health check was removed")],
+)
 def test_removing_a_failing_check_is_no_recovery(
-    cluster: Cluster, requests: list[Result], seconds: int, start: str
+    cluster: Cluster, requests: list[Result], start: str
 ) -> None:
     cluster.set_checks("failing")
     assert len(cluster.run(20)) == 1
     for each in cluster.members.values():
         each.checks, each.has_checks = "none", False
-    assert cluster.run(60) == []
+    assert cluster.run(50) == []
 
-    [line] = cluster.run(seconds, a=requests)
+    [line] = cluster.run(30, a=requests)
 
     assert line.startswith(start)
+
+
+def test_outage_continues_without_its_check_while_requests_fail(cluster: Cluster) -> None:
+    cluster.set_checks("failing")
+    assert len(cluster.run(20)) == 1
+
+    for each in cluster.members.values():
+        each.checks, each.has_checks = "none", False
+
+    assert cluster.run(300, a=[ERROR]) == []
 
 
 def test_returning_backend_resolves_the_outage_of_an_upstream_without_checks() -> None:

@@ -46,6 +46,7 @@ An outage of pages ends ten seconds after a failed page works again, unless furt
 It also ends if any page works on another member, and none has failed for 30 seconds.
 Other pages end it if they outnumber the failed ones, and three clients get them or a minute has no failure.
 If the failed URLs have only ever returned assets or redirects, those responses end it too.
+If you remove a failing health check, and no page works or fails for a minute, the message says `[ended]`.
 After maintenance mode, messages about the upstream wait for another 15 seconds.
 
 ### What Accord cannot tell apart
@@ -79,6 +80,7 @@ Accord compares each backend with those that serve the same host name and run th
 | `backend-failing` | It is ejected or unreachable, or most requests get 4xx or 5xx while others succeed. |
 | `backend-slow` | Most responses take over 100 ms, and five times as long as those of the others. |
 
+The first covers up to 40 seconds of requests, so it can appear for that long after a recovery.
 The last two end when the backend responds well, is drained or removed, or has no bad response for an hour.
 If clients can choose their backend, as with sticky sessions, both need an ejection or a slow health check.
 On an idle site, a slow or broken page can raise a false alarm if it keeps falling on one backend.

@@ -14,8 +14,9 @@ from lb.admin.alarms.outage import SILENCE_S, SUSPICION_S, Checks
 from lb.support.fast_dataclass import dataclass
 
 NEVER_S: Final = 1e9  # The age of something that has not happened. JSON has no infinity.
-# An alarm ends because its problem was repaired, its upstream was removed, or the evidence has stopped.
-Ending = Literal["resolved", "removed", "silent"]
+# An alarm ends because its problem was repaired, its upstream or health check was removed, or the evidence
+# has stopped.
+Ending = Literal["resolved", "removed", "unchecked", "silent"]
 
 
 @dataclass(frozen=True, slots=True)

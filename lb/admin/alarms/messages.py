@@ -167,6 +167,8 @@ def _describe_end(notice: Notice, summary: str) -> str:
     if notice.ending == "removed":
         upstream = _without_markup(alarm.upstream)
         return f"{upstream} was removed from the config, {duration} after the problem began"
+    if notice.ending == "unchecked":
+        return f"{subject} may still be down: its health check was removed {duration} after it began to fail"
     if notice.ending == "silent":
         return (
             f"{subject} may still be down, {duration} after it began to fail: for an hour, no request has"

@@ -18,7 +18,15 @@ from typing import Final, Literal
 import orjson
 
 from lb.admin.alarms.fair_order import in_fair_order
-from lb.admin.alarms.impact import Ending, Impact, MemberStates, outage_ending, outage_impact, reported_impact
+from lb.admin.alarms.impact import (
+    Ending,
+    Impact,
+    MemberStates,
+    UpstreamState,
+    outage_ending,
+    outage_impact,
+    reported_impact,
+)
 from lb.admin.alarms.outage import SILENCE_S
 from lb.support.fast_dataclass import dataclass
 from lb.telemetry.alarm_kinds import ALARMS, CRITICAL, upstream_of
@@ -36,6 +44,7 @@ RELAPSE_S: Final = 900.0  # An alarm that returns within this time is flapping.
 END_DELAYS_S: Final = (5.0, 60.0, 900.0)  # How long an alarm must stay away, by its number of relapses.
 # If a member that reported an outage is away, its clients' requests need this long to time out on another.
 MOVED_OUTAGE_S: Final = 90.0
+UNCHECKED_S: Final = 60.0  # The wait for a page after a failing check is removed. TCP upstreams have none.
 EASED_S: Final = 30.0  # An outage must spare all clients for this long before it is reported as a warning.
 # A message waits until no notice has been added for `GROUP_S`, but at most for `GROUP_MAX_S`.
 GROUP_S: Final = 3.0
@@ -355,10 +364,18 @@ def _ending(
         has_worked = any(each.worked_s <= absent_s for each in states.values())
         has_passed = any(each.passes_checks for each in witnesses if each.has_checks or not notice.had_checks)
         if not has_worked and not has_passed:
-            return "silent" if absent_s >= SILENCE_S else None
+            return _ending_without_evidence(notice, witnesses, absent_s)
     if states and (notice.needs_page or notice.alarm.is_confirmed):
         return outage_ending(states.values(), absent_s, needs_page=notice.needs_page)
     return "resolved"
+
+
+def _ending_without_evidence(
+    notice: Notice, witnesses: Iterable[UpstreamState], absent_s: float
+) -> Ending | None:
+    if notice.had_checks and not any(each.has_checks for each in witnesses):
+        return "unchecked" if absent_s >= UNCHECKED_S else None
+    return "silent" if absent_s >= SILENCE_S else None
 
 
 def _end_delay(notice: Notice, uncertain: Container[str]) -> float:
