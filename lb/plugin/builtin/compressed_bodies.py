@@ -35,6 +35,7 @@ class CompressedBodies:
 
     def __init__(self) -> None:
         self.kept_bytes = self.recording_bytes = 0
+        self._read_bytes = 0  # The size of the kept bodies that have readers.
         self._bodies: dict[bytes, _KeptBody] = {}
         self._unread: OrderedDict[bytes, _KeptBody] = OrderedDict()  # In the order of their last use.
         self._held: dict[str, int] = {}  # The bytes that cannot be evicted, by client.
@@ -45,8 +46,9 @@ class CompressedBodies:
         if body is None:
             return None
         if not body.readers:
-            if not self._hold(client, len(body.data)):
+            if not self._hold(client, len(body.data), KEPT_BYTES_MAX - self._read_bytes):
                 return None
+            self._read_bytes += len(body.data)
             body.first_reader = client
             del self._unread[key]
         body.readers += 1
@@ -59,11 +61,12 @@ class CompressedBodies:
         if not body.readers:
             body.used_at = now
             self._unread[key] = body
+            self._read_bytes -= len(body.data)
             self._free(body.first_reader, len(body.data))
 
     def reserve_recording(self, client: str, size: int) -> bool:
         """Count `size` more bytes of an incomplete body. Return False if there is no room for them."""
-        if self.recording_bytes + size > RECORDING_BYTES_MAX or not self._hold(client, size):
+        if not self._hold(client, size, RECORDING_BYTES_MAX - self.recording_bytes):
             return False
         self.recording_bytes += size
         return True
@@ -90,9 +93,11 @@ class CompressedBodies:
         while self._unread and now - next(iter(self._unread.values())).used_at > UNUSED_S_MAX:
             self._evict_oldest()
 
-    def _hold(self, client: str, size: int) -> bool:
-        held = self._held.get(client, 0) + size
-        if held > CLIENT_BYTES_MAX:
+    def _hold(self, client: str, size: int, room: int) -> bool:
+        """Grant `size` of `room` bytes. A client that already has some must leave as many as it holds."""
+        before = self._held.get(client, 0)
+        held = before + size
+        if held > CLIENT_BYTES_MAX or room - size < (held if before else 0):
             return False
         self._held[client] = held
         return True

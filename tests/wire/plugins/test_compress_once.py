@@ -138,7 +138,8 @@ def test_only_a_complete_result_within_the_limit_is_kept(
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_a_client_that_stops_reading_leaves_room_for_others(is_kept: bool) -> None:
+@pytest.mark.parametrize("clients", [1, 2, 3])
+def test_a_client_that_stops_reading_leaves_room_for_others(is_kept: bool, clients: int) -> None:
     bodies, body = CompressedBodies(), bytes(1_000_000)
 
     def start(version: bytes, client: str) -> ReusableCompression:
@@ -155,7 +156,7 @@ def test_a_client_that_stops_reading_leaves_room_for_others(is_kept: bool) -> No
     for number in range(40):
         if is_kept:
             finish(start(b"%d" % number, "other"))
-        stalled.append(start(b"%d" % number, "slow"))
+        stalled.append(start(b"%d" % number, f"slow {number * clients // 40}"))
 
     finish(start(b"new", "other"))
     repeated = start(b"new", "other")
@@ -164,6 +165,7 @@ def test_a_client_that_stops_reading_leaves_room_for_others(is_kept: bool) -> No
     for each in (*stalled, repeated):
         finish(each)
     assert (bodies._held, bodies.recording_bytes) == ({}, 0)
+    assert bodies._read_bytes == 0
 
 
 def test_a_body_counts_towards_the_limit_while_it_is_read_and_is_freed_when_unused() -> None:
