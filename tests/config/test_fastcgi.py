@@ -240,3 +240,27 @@ def test_check_warns_if_files_is_the_parent_of_the_web_root(tmp_path: Path) -> N
     assert "the fallback /index.php does not exist" in warning
     assert "set files to its subdirectory public" in warning
     assert not load_text(tmp_path, PHP).warnings
+
+
+@pytest.mark.parametrize(
+    ("mount", "has_warning"),
+    [
+        ('upstream = "blog"\nfiles = "app/web"', True),
+        ('upstream = "blog"\nfiles = "app/web/lib"', True),
+        ('upstream = "blog"\nfiles = "app"', True),
+        ('upstream = "blog"\nfiles = "app/web"\nfastcgi.scripts = "/"', False),
+        ('upstream = "blog"\nfiles = "app/webmail"', False),
+        ('files = "app/web"', False),
+        ('fastcgi.env.A = "1"', False),
+    ],
+)
+def test_check_warns_if_a_second_mount_runs_unlisted_scripts(
+    tmp_path: Path, mount: str, has_warning: bool
+) -> None:
+    for name in ("app/web/lib", "app/webmail"):
+        (tmp_path / name).mkdir(parents=True)
+    site = SITE + 'protocol = "fastcgi"\nfiles = "app/web"\nfastcgi.scripts = "=/index.php"\n'
+
+    warnings = load_text(tmp_path, f'{site}[site.blog.route.old]\npath = "/old/"\n{mount}').warnings
+
+    assert any("route blog.old does not inherit fastcgi.scripts" in each for each in warnings) == has_warning
