@@ -43,11 +43,12 @@ def unusable_response(status: int, reason: str) -> ServiceError:
 
 
 class _ServiceConnection(asyncio.Protocol):
-    """Carries one check at a time."""
+    """Carries one check at a time. It is in `connections` while it is open."""
 
     transport: asyncio.Transport
 
-    def __init__(self) -> None:
+    def __init__(self, connections: set[_ServiceConnection]) -> None:
+        self._connections = connections
         self.idle_until = 0.0
         self._pending: tuple[AnswerReader, asyncio.Future[Answer]] | None = None
 
@@ -60,6 +61,7 @@ class _ServiceConnection(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
+        self._connections.add(self)
 
     def data_received(self, data: bytes) -> None:
         if self._pending is None:  # This data must not become the verdict on another client's request.
@@ -75,6 +77,7 @@ class _ServiceConnection(asyncio.Protocol):
                 self._finish(answer)
 
     def connection_lost(self, error: Exception | None) -> None:
+        self._connections.discard(self)
         answer = self._pending[0].feed_eof() if self._pending is not None and error is None else None
         if answer is None:
             self.fail(Cause.DISCONNECTED, "the connection closed without a complete response")
@@ -118,6 +121,7 @@ class ServicePool:
         self._addresses: list[Any] = []
         self._turn = -1  # The index of the address that the latest connection tried first.
         self._preparation = Shared(self._prepare)
+        self._connections: set[_ServiceConnection] = set()
         self._idle: list[_ServiceConnection] = []  # The one that was used last is at the end.
         self._expiry: asyncio.TimerHandle | None = None
 
@@ -187,14 +191,24 @@ class ServicePool:
         loop = asyncio.get_running_loop()
         if self._uses_tls and self._context is None:
             self._context = await asyncio.to_thread(client_context)  # Loading the CAs would block the loop.
-        self._addresses = await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+        try:
+            self._addresses = await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+        except socket.gaierror:
+            # Without a free file descriptor, glibc can report an unknown name. This raises the real error.
+            socket.socket().close()
+            raise
+
+    def _connect_failure_cause(self, *, is_resolved: bool) -> Cause:
+        """A failed lookup is no outage while a connection is open, because any client can force a lookup."""
+        return Cause.OTHER if self._connections and not is_resolved else Cause.UNREACHABLE
 
     async def _connect(self, deadline: float) -> _ServiceConnection:
-        loop = asyncio.get_running_loop()
+        loop, is_resolved = asyncio.get_running_loop(), False
         try:
             async with asyncio.timeout_at(deadline):
                 # A previous address may belong to another container, which would then decide who is let in.
                 await self._preparation.result()
+                is_resolved = True
                 self._turn = (self._turn + 1) % len(self._addresses)  # A name's replicas take turns.
                 addresses = self._addresses[self._turn :] + self._addresses[: self._turn]
                 sock = await self._connector.start_connection(
@@ -202,11 +216,17 @@ class ServicePool:
                 )
                 name = self._host.rstrip(".") if self._uses_tls else None
                 _, connection = await loop.create_connection(
-                    _ServiceConnection, sock=sock, ssl=self._context, server_hostname=name
+                    lambda: _ServiceConnection(self._connections),
+                    sock=sock,
+                    ssl=self._context,
+                    server_hostname=name,
                 )
         except TimeoutError:
-            raise ServiceError(Cause.UNREACHABLE, self._timeout_text) from None
+            raise ServiceError(
+                self._connect_failure_cause(is_resolved=is_resolved), self._timeout_text
+            ) from None
         except OSError as error:
-            cause = Cause.OTHER if error.errno in LOCAL_SHORTAGES else Cause.UNREACHABLE
+            is_local = error.errno in LOCAL_SHORTAGES
+            cause = Cause.OTHER if is_local else self._connect_failure_cause(is_resolved=is_resolved)
             raise ServiceError(cause, f"cannot connect: {error}") from None
         return connection

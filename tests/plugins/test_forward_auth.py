@@ -347,6 +347,27 @@ async def test_local_shortage_is_not_an_outage(
         assert (await call_async(plugin)).received.status == status
 
 
+@pytest.mark.parametrize(("state", "status"), [("connected", 503), ("no descriptors", 503), ("gone", 200)])
+async def test_a_failed_lookup_is_an_outage_only_if_the_service_may_be_gone(state: str, status: int) -> None:
+    async def fail_lookup(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "unknown name")
+
+    def fail_socket() -> None:
+        raise OSError(errno.EMFILE, "too many open files")
+
+    async with asking(AuthServer(401).answer, timeout="20s", on_failure="open") as plugin:
+        if state == "connected":
+            assert (await call_async(plugin)).received.status == 401
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(asyncio.get_running_loop(), "getaddrinfo", fail_lookup)
+            if state == "no descriptors":
+                patch.setattr(socket, "socket", fail_socket)
+            # NTLM needs a new connection, even if one is idle.
+            outcome = await call_async(plugin, "GET /\nAuthorization: NTLM abcd")
+
+    assert outcome.received.status == status
+
+
 @pytest.mark.parametrize("handler", [never_respond, cut, reset])
 @pytest.mark.parametrize("on_failure", ["closed", "open"])
 async def test_on_failure_applies_to_an_outage(
