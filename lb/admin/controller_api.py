@@ -221,7 +221,7 @@ class ControllerApi(Protocol):
 
         Raises:
             ConfigErrors: The config file is invalid.
-            RefusedError: The config has no such list, or the file has an edit of it that is not loaded.
+            RefusedError: The config has no such list, or the list is outdated or has an unloaded edit.
         """
 
     async def check_until_one_passes(self, upstream: str, registry: Registry) -> list[str] | None:

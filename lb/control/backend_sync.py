@@ -35,7 +35,15 @@ from lb.registry.commands import ApplyFile, RemoveUpstream, Reply, SyncFile
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.state import Registry
 from lb.registry.state_machine import apply
-from lb.registry.values import Actor, DeclaredBackends, FileBackend, ListVersion, Source, backends_by_key
+from lb.registry.values import (
+    Actor,
+    AppliedConfig,
+    DeclaredBackends,
+    FileBackend,
+    ListVersion,
+    Source,
+    backends_by_key,
+)
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_dir import LAST_APPLIED_FILE
 from lb.storage.data_format import DATA_FORMAT
@@ -205,6 +213,46 @@ class LoadedLists:
         if self.is_resumed and self.since < record.loaded_at and not self.is_single_instance(registry):
             return False  # A crash during a reload has brought back the previous config, which is no revert.
         return record.unconfirmed_since is not None or self.is_new_edit(upstream, record)
+
+
+class PrecedingLists:
+    """
+    For each upstream, the list that the cluster had before its current one, as this controller has seen it.
+
+    A member's previous config can be older than that, and a rollback must not bring its backends back.
+    """
+
+    def __init__(self) -> None:
+        self._observed: object = None
+        self._current: dict[str, AppliedConfig] = {}
+        self._preceding: dict[str, AppliedConfig] = {}
+
+    def observe(self, registry: Registry, *, is_catching_up: bool) -> None:
+        """Note the lists of `registry`. A member that is catching up may skip versions."""
+        if registry.upstreams is self._observed:  # Lock operations occur by the thousand.
+            return
+        self._observed = registry.upstreams
+        for name, entry in registry.upstreams.items():
+            applied, known = entry.last_applied, self._current.get(name)
+            if applied is not known and applied is not None:
+                self._current[name] = applied
+                if known is not None and known.version != applied.version and not is_catching_up:
+                    self._preceding[name] = known
+        if len(self._current) > len(registry.upstreams):
+            for name in self._current.keys() - registry.upstreams.keys():
+                del self._current[name]
+                self._preceding.pop(name, None)
+
+    def outdated_records(self, records: Records, lists: LoadedLists) -> Records:
+        """Return records without a base for the lists that a rollback must skip, because they are too old."""
+        updates = {}
+        for name, backends in lists.file.upstreams.items() if lists.is_rollback else ():
+            record, current = records.get(name, NO_RECORD), self._current.get(name)
+            if backends is None or current is None or not current.matches(record.declared or ()):
+                continue  # The reload that is being undone has not reached the cluster.
+            if not current.matches(backends) and not self._preceding.get(name, current).matches(backends):
+                updates[name] = replace(record, base=None)
+        return updates
 
 
 @cached_per_section

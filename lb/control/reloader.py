@@ -32,13 +32,14 @@ from lb.config.sections.schema import Cluster, Config, Instance
 from lb.config.sections.store import STORE_KEYS
 from lb.config.values.section import Section, needs_restart
 from lb.control.active_config import ActiveConfig
-from lb.control.backend_differences import find_differences, replaced_list_warnings
+from lb.control.backend_differences import HINTS, find_differences, replaced_list_warnings
 from lb.control.backend_sync import (
     NO_RECORD,
     FileSyncResult,
     FileUpstreams,
     LastAppliedStore,
     LoadedLists,
+    PrecedingLists,
     Records,
     decided_records,
     dry_run_file_commands,
@@ -127,6 +128,7 @@ class Reloader:
         self._lists = LoadedLists.from_active(active)
         self._needs_catch_up = False  # Since the start, the local registry may have been behind the cluster.
         self._differences: tuple[tuple[object, ...], BackendDifferences] | None = None  # With their inputs.
+        self._preceding = PrecedingLists()
 
     async def start(self, *, is_resumed: bool = False) -> FileSyncResult:
         """
@@ -139,7 +141,12 @@ class Reloader:
             self._needs_catch_up = not (
                 is_resumed or self._lists.is_single_instance(self._deps.store.registry)
             )
+            self._observe_lists(self._deps.store.registry)
+            self._deps.store.subscribe(self._observe_lists)
             return await self._propose(_ProposalOptions(Actor(member=self._deps.member, source="file")))
+
+    def _observe_lists(self, registry: Registry) -> None:
+        self._preceding.observe(registry, is_catching_up=self._needs_catch_up)
 
     def backend_differences(self) -> BackendDifferences:
         """Return how the active config's backend lists differ from the registry. Any thread may call this."""
@@ -314,11 +321,30 @@ class Reloader:
                     f"{upstream} cannot be reset, because the config has no backend list for it",
                     "add `backends` to the config and reload, or use `lb backend remove`",
                 )
+            self._refuse_outdated_reset(upstream)
             with self._deps.resolver.temporarily_resolve(each.address for each in listed):
                 await self._deps.resolver.wait_first_lookups(RESOLVE_TIMEOUT_S)
                 yield listed
             if not dry_run:
                 await self.record_matching_lists([upstream])
+
+    def _refuse_outdated_reset(self, upstream: str) -> None:
+        """Raise RefusedError if the upstream's list would lose the comparison with the cluster's."""
+        deps = self._deps
+        if all(each["upstream"] != upstream for each in self.backend_differences().unapplied):
+            return
+        # An edit that was only refused, for example because a deploy has drained its backends, is current.
+        edits = self._plan_proposals(
+            self._lists, deps.memory.records, _ProposalOptions(Actor(member=deps.member))
+        )
+        reply = dry_run_file_commands(deps.store.registry, edits)[0].replies.get(upstream)
+        if reply is None or reply.skipped:
+            raise RefusedError(
+                "conflict",
+                f"{upstream} was not reset, because {self.active.path} may be outdated: the cluster has"
+                " another backend list, as `lb config diff` shows",
+                f"{HINTS['outdated']} first",
+            )
 
     async def close(self) -> None:
         """Stop retrying pending proposals."""
@@ -401,6 +427,7 @@ class Reloader:
         return {
             **self._build_reply(changes, outcome, loaded),
             "skipped": _skipped_edits(self._lists, records, outcome),
+            "caught_up": _caught_up(records, deps.memory.records, outcome),
             "unapplied": list(self.backend_differences().unapplied),
             "snapshot": snapshot.number,
             "revision": snapshot.revision,
@@ -432,7 +459,8 @@ class Reloader:
             LoadedLists.from_active(candidate),
             self._deps.memory.records,
         )
-        commands = self._plan_proposals(lists, options)
+        before = {**before, **self._preceding.outdated_records(before, lists)}
+        commands = self._plan_proposals(lists, before, options)
         _, registry = dry_run_file_commands(
             self._deps.store.registry, await self._plan_evictions(loaded, commands)
         )
@@ -454,13 +482,11 @@ class Reloader:
     # Backend changes from the config file
 
     def _plan_proposals(
-        self, lists: LoadedLists, options: _ProposalOptions
+        self, lists: LoadedLists, records: Records, options: _ProposalOptions
     ) -> Sequence[ApplyFile | SyncFile]:
         deps = self._deps
         by, force, at = options.by, options.force, deps.wall()
-        edits = plan_apply_file_commands(
-            deps.memory.records, lists, deps.store.registry, by=by, at=at, force=force
-        )
+        edits = plan_apply_file_commands(records, lists, deps.store.registry, by=by, at=at, force=force)
         commands: dict[str, ApplyFile | SyncFile] = {each.upstream: each for each in edits}
         if options.reapply:
             resets = plan_sync_file_commands(lists.file, by=by, at=at, force=force)
@@ -476,7 +502,10 @@ class Reloader:
     async def _propose(self, options: _ProposalOptions) -> FileSyncResult:
         """Propose the backend changes, and retry undecided ones in the background."""
         await self.close()
+        memory = self._deps.memory
+        warnings = await memory.update(self._preceding.outdated_records(memory.records, self._lists))
         outcome = await self._propose_backend_changes_once(options)
+        outcome.warnings += warnings
         _log_file_sync_warnings(outcome, self.backend_differences())
         if outcome.pending and options.reapply:  # A later retry could overwrite a file that really is newer.
             outcome.warnings.append("only the file's edits are retried; run `lb reload --reapply` again")
@@ -500,6 +529,7 @@ class Reloader:
             except NoQuorum:
                 await asyncio.sleep(PENDING_RETRY_S)
             else:
+                self._observe_lists(self._deps.store.registry)  # Subscribers may not have been called yet.
                 self._needs_catch_up = False
                 await self.record_matching_lists(self._lists.file.upstreams)
 
@@ -515,7 +545,7 @@ class Reloader:
 
     async def _propose_backend_changes_once(self, options: _ProposalOptions) -> FileSyncResult:
         deps, loaded = self._deps, self.active.loaded
-        commands = self._plan_proposals(self._lists, options)
+        commands = self._plan_proposals(self._lists, deps.memory.records, options)
         await evict_upstreams(deps.store, await self._plan_evictions(loaded, commands))
         return await propose_file_commands(deps.store, deps.memory, self._lists, commands)
 
@@ -590,6 +620,16 @@ def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:
 def _skipped_edits(lists: LoadedLists, before: Records, outcome: FileSyncResult) -> list[str]:
     """Return the upstreams whose list was skipped, and had not been loaded `before` this reload."""
     return sorted(name for name in outcome.skipped() if lists.is_new_edit(name, before.get(name, NO_RECORD)))
+
+
+def _caught_up(before: Records, after: Records, outcome: FileSyncResult) -> list[str]:
+    """Return the upstreams for which a reload has brought this member up to date, but changed no backend."""
+    changed = {name for name, reply in outcome.replies.items() if reply.changes}
+    return sorted(
+        name
+        for name, record in after.items()
+        if record.base not in (None, before.get(name, NO_RECORD).base) and name not in changed
+    )
 
 
 def _kept_backends(

@@ -22,7 +22,7 @@ import pytest
 
 from harness.registries import new_registry
 from lb.admin import api_types as api
-from lb.cluster.log.registry_store import NoQuorum, RefusedError
+from lb.cluster.log.registry_store import NoQuorum, OnChange, RefusedError
 from lb.config.load import LoadedConfig
 from lb.config.sections.schema import Config
 from lb.config.source.rollout import AppliedRollout, StoredRollout
@@ -111,6 +111,9 @@ class Cluster:
         assert backends == "".join(sorted(applied.declared))
         self.changes += backends != self.backends
         self.registry, self.backends, self.serial = registry, backends, applied.serial
+        for member in self.members:
+            if member.is_running:
+                member.on_change(member.registry)
 
     def restore(self, backup: Registry) -> None:
         command = Restore(content=json_round_trip(to_dict(backup)), by=Actor(), at=next(self.clock))
@@ -173,8 +176,8 @@ class Member:
         config = self.reloader.active.loaded.config
         return File("".join(each.key for each in config.upstream["app"].backends or ()), config.serial)
 
-    def subscribe(self, on_change: object) -> None:
-        raise AssertionError("this test expects no subscriber")
+    def subscribe(self, on_change: OnChange) -> None:
+        self.on_change = on_change
 
     async def read_barrier(self) -> None:
         if self.isolated_at is not None:
@@ -256,6 +259,7 @@ class Member:
 
     async def reconnect(self) -> None:
         self.isolated_at = None
+        self.on_change(self.registry)
         await self._wait_for_retries()
         if self.is_running and self.has_pending_load:
             self.note_load()
@@ -463,3 +467,49 @@ async def test_a_revert_applies_although_the_member_starts_with_an_older_registr
     await a.reconnect()
 
     assert cluster.backends == "ab"
+
+
+@pytest.mark.parametrize("absence", ["no reload", "stopped", "skipped edit", "higher serial"])
+async def test_a_rollback_does_not_return_to_a_members_older_list(absence: str) -> None:
+    cluster = Cluster()
+    a, _, c = await cluster.start(File("ab"))
+    if absence == "stopped":
+        c.isolated_at = c.registry
+        await c.stop()
+    await a.reload(File("cd"))
+    if absence == "skipped edit":
+        await c.reload(File("ae"))
+    if absence != "higher serial":
+        await a.reload(File("ef"))
+    if absence == "stopped":
+        await c.start()
+        await c.reconnect()
+    await c.reload(File("ef", 2))
+
+    assert (await c.reload(undo=True, dry_run=True))["skipped"] == ["app"]
+    assert (await c.reload(undo=True))["skipped"] == ["app"]
+    await c.start(c.reloader.active)
+    assert cluster.backends == "ef"
+
+
+async def test_a_member_that_has_only_caught_up_says_so_and_can_roll_back() -> None:
+    cluster = Cluster()
+    a, b, _ = await cluster.start(File("ab"))
+
+    replies = [await each.reload(File("cd")) for each in (a, b, b)]
+    await b.reload(undo=True)
+
+    assert [each["caught_up"] for each in replies] == [[], ["app"], []]
+    assert cluster.backends == "ab"
+
+
+async def test_a_refused_edit_can_be_reset_to_until_it_is_outdated() -> None:
+    a, b, _ = await Cluster().start(File("ab"))
+    assert (await b.reload(File("")))["refused"]
+    async with b.reloader.hold_backend_list("app", dry_run=True) as listed:
+        assert listed == ()
+
+    await a.reload(File("cd"))
+
+    with pytest.raises(RefusedError, match="may be outdated"):
+        await b.reloader.hold_backend_list("app", dry_run=True).__aenter__()

@@ -270,6 +270,7 @@ class Reload(ConfigChanges, Confirmation, total=False):
     warnings: Required[list[str]]
     generation: int
     skipped: Annotated[list[str], "The upstreams whose newly edited backend list was not applied."]
+    caught_up: Annotated[list[str], "The upstreams whose newly loaded backend list was already in effect."]
     pending: PendingUpstreams
     snapshot: int
     revision: int

@@ -32,15 +32,24 @@ class UpstreamResetHandlers(WriteHandlers):
             await linearize_read(instance)
         except ApiProblem as problem:
             raise ApiProblem(problem.code, problem.message, "see `lb cluster status`") from None
+        applied = instance.store.registry.applied_list(name)
         async with instance.hold_backend_list(name, dry_run=is_dry_run) as declared:
             common = self._writes.common_command_fields(request)
-            command = ResetUpstream(declared=declared, serial=instance.config.serial or 0, **common)
+            # A lower serial would let outdated files win.
+            serial = max(instance.config.serial or 0, applied.serial if applied else 0)
+            command = ResetUpstream(declared=declared, serial=serial, **common)
             before = instance.store.registry
             after, reply = apply(before, replace(command, idempotency_key=None))
             if is_dry_run or not self._writes.is_retry(request):
                 raise_if_refused(reply)
                 if reply.changes and not command.force:
                     await self._require_working_backend(name, after)
+                if instance.store.registry.applied_list(name) != applied:  # The checks can take seconds.
+                    raise ApiProblem(
+                        "conflict",
+                        f"{name} was not reset, because a config file has just changed its backend list",
+                        "check `lb config diff`, and try again",
+                    )
             if is_dry_run:
                 return respond(_result(command, replace(reply, revision=before.revision), before, after))
             reply = await propose_command(instance, command)

@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from threading import Thread
+from time import monotonic
 
 import click
 
@@ -61,7 +62,11 @@ CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
 
 @click.command()
 @api_options
-@click.option("--wait", type=WAIT, help="Wait up to this long, such as 60s, until the instance is ready.")
+@click.option(
+    "--wait",
+    type=WAIT,
+    help="Wait up to this long, such as 60s, until the instance is ready and has a quorum.",
+)
 @click.option(
     "--fail-on-alarm",
     is_flag=True,
@@ -72,7 +77,8 @@ def status(wait: float | None, fail_on_alarm: bool, member: str | None) -> None:
     """Show the status of the instance, or wait until it is ready.
 
     Shows readiness, config, workers, the cluster, traffic, and any backends with problems. The
-    exit status is 1 if the instance is not ready, or if its last upgrade failed.
+    exit status is 1 if the instance is not ready, or if its last upgrade failed. With --wait, a cluster
+    member must also have a quorum, or the exit status is 13.
 
     Traffic is summed over all cluster members, unless you use --instance or --wait. The rest of the output
     and the exit status describe the instance that the command connects to.
@@ -86,7 +92,9 @@ def status(wait: float | None, fail_on_alarm: bool, member: str | None) -> None:
     """
     instance = resolve_admin_client()
     if wait is not None:
+        deadline = monotonic() + wait
         wait_until_ready(instance, wait)
+        poll_until(lambda: not _lacks_quorum(instance.get(api.Status, "/v1/status")), deadline - monotonic())
     selection = member or (ALL_INSTANCES if wait is None else None)
     upstreams = None if wants_json() else _prefetch_upstreams(instance, selection)
     data = instance.get(api.Status, "/v1/status", instance=selection)
@@ -94,6 +102,9 @@ def status(wait: float | None, fail_on_alarm: bool, member: str | None) -> None:
     exit_code = 0 if data["ready"] and not (data["upgrade"] and data["upgrade"]["state"] == "failed") else 1
     if fail_on_alarm and _has_alarms(data):
         exit_code = 1
+    if wait is not None and _lacks_quorum(data):
+        echo_err(f"no quorum after {wait:g} s, so this member refuses changes; see `lb cluster status`")
+        exit_code = ExitCode.NO_QUORUM
     print_result(data, lambda: _print_status(data, upstreams() if upstreams else []), status=exit_code)
 
 
@@ -220,6 +231,10 @@ def wait_until_ready(instance: AdminClient, timeout_s: float) -> None:
         raise OperatorError(f"not ready after {timeout_s:g} s: {last[0]}")
 
 
+def _lacks_quorum(data: api.Status) -> bool:
+    return not data["cluster"]["quorum"] and not data["cluster"].get("standalone")
+
+
 def print_config_diff(data: api.ConfigChanges) -> None:
     """Print the differences between two configs, or between a config and the live state."""
     for line in data["changed"]:
@@ -257,6 +272,8 @@ def print_reload_result(data: api.Reload, dry_run: bool) -> None:
     if pending := data.get("pending"):
         echo_err(f"pending: backends of {', '.join(pending['upstreams'])}: {pending['reason']}")
     message = "done" if data["changed"] else "done, nothing changed in the config"
+    if not data["changed"] and (names := data.get("caught_up")):
+        message = f"done, the config is now up to date with the backends of {', '.join(names)}"
     if data.get("needs_restart"):
         message = "done, except for the changes that need a restart"
     if data.get("unapplied"):

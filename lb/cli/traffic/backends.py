@@ -326,11 +326,10 @@ def reset(upstream: str, dry_run: bool) -> None:
     This undoes `lb backend add` and `remove`, changed weights, and finished deploys with their drains, on
     all instances. It keeps operators' drains, and the backends of leases and of runtime host names.
 
-    The list comes from this instance's file, even if another instance has applied a newer one, as with
-    `lb reload --reapply`. While a rollout is active, it comes from the rollout.
+    The list comes from this instance's file, or from the active rollout.
 
-    The command refuses to run during a deploy. Without --force, one of the resulting backends must pass
-    its health check or, if the upstream has none, accept connections.
+    The command refuses to run during a deploy, or if the file's list is outdated. Without --force, one of
+    the resulting backends must pass its health check or, if the upstream has none, accept connections.
 
     \b
     Examples:

@@ -78,13 +78,14 @@ def test_reset_in_a_cluster(backends: list[Backend], group: MakeGroup) -> None:
     first.configure(config_of(backends[1:]), cluster.members)
     assert lb(first, "reload").status == 0
 
-    assert "replaces a different one" in lb(behind, *RESET, "--wait", "30s").out
-    assert first.routes() == {"a"}
+    refused = lb(behind, *RESET, "--force")
+    assert (refused.status, first.routes()) == (ExitCode.REFUSED, {"b"})
+    assert "may be outdated" in refused.err
 
-    # The reset has brought the member up to date, so its next edit applies.
-    behind.configure(config_of(backends), cluster.members)
-    assert lb(behind, "reload").status == 0
-    until(lambda: len(first.backends()) == 2, "the edit")
+    behind.configure(config_of(backends[1:]), cluster.members)
+    assert "now up to date with the backends of app" in lb(behind, "reload").err
+    assert lb(behind, "reload", "--rollback").status == 0
+    until(lambda: first.routes() == {"a"}, "the rollback")
 
     rollout = first.directory / "new.toml"
     listener = '[listener.web]\naddress = "127.0.0.1:${PORT}"\n'
@@ -97,3 +98,7 @@ def test_reset_in_a_cluster(backends: list[Backend], group: MakeGroup) -> None:
 
     first.end()
     assert behind.admin("/v1/upstreams/app/reset", "POST").json()["code"] == "no-quorum"
+    assert lb(behind, "status", "--wait", "200ms").status == ExitCode.NO_QUORUM
+    assert lb(behind, "status").status == 0
+    first.start()
+    assert lb(behind, "status", "--wait", "60s").status == 0
