@@ -21,6 +21,7 @@ import click
 import lb.plugin
 import lb.plugin.external
 import lb.testing
+from compat.source_values import ROOT, SOURCES, source_values
 from harness.registries import new_registry
 from lb.admin.alarms.messages import KINDS, NotifiedEvent, WebhookBody
 from lb.admin.alarms.outbox import Notice
@@ -28,6 +29,8 @@ from lb.admin.api_types.problem_details import PROBLEM_KINDS
 from lb.admin.endpoints.deploys import _parse_settings
 from lb.admin.endpoints.metrics import ON_DISK
 from lb.admin.server import openapi_document
+from lb.admin.stats.traffic_shares import REASONS
+from lb.balance import outlier
 from lb.balance.canary_analysis import Analysis
 from lb.balance.retry import ERROR_KINDS, Failure
 from lb.cli.root import lb as command
@@ -40,13 +43,14 @@ from lb.config.sections.upstreams import PRIMARY_DEFAULTS, WAITING_DEFAULTS
 from lb.config.values.section import Section, config_keys, find_section_type
 from lb.discovery import container_labels
 from lb.errors import ExitCode
+from lb.http2.settings import error_code_label
 from lb.plugin.loader import load_plugin_class
 from lb.raft.membership import MemberChange
 from lb.registry.commands import COMMANDS, BackendChange, RaiseFeatureLevel
 from lb.registry.deploys import DeployStage
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.alarm_kinds import Severity
-from lb.telemetry.metric_names import FAMILIES
+from lb.telemetry.metric_names import FAMILIES, METHODS, OTHER_METHOD
 from lb.telemetry.request_record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS
 
 # These classes also hold private state of the data path.
@@ -57,7 +61,6 @@ UNSTABLE_SCHEMAS = {"Explanation", "Request", "Requests", "TrafficShare", "Traff
 UNSTABLE_COMMANDS = (" demo", " top")
 UNSTABLE_NAMES = re.compile(r"http3|^plugin (Balancer|Candidate|balancer)\b")
 STABLE_HELPERS = ("follow", "normalise_setting_path", "read_file")  # In `lb.plugin.external`.
-ROOT = Path(__file__).parents[2]
 RECORD = Path(__file__).with_name("recorded.txt")
 HEADER = """\
 # The stable interfaces of 1.0. `make -f tools/Makefile compat-list` only adds lines.
@@ -187,6 +190,13 @@ def _values() -> Iterator[tuple[str, str]]:
     yield from _each_value("api DeployStep.analysis", Analysis)
     yield from _each_value("metric lb_retries_total reason", ERROR_KINDS.values())
     yield from _each_value("metric lb_config_on_disk state", ON_DISK)
+    yield from _each_value("metric lb_backend_share_differs reason", REASONS)
+    causes = outlier.STATUS, outlier.TIMEOUT, outlier.ABANDONED, *outlier.CONNECT_CAUSES
+    yield from _each_value("metric lb_ejections_total reason", causes)
+    yield from _each_value("metric lb_http2_resets_total reason", map(error_code_label, range(256)))
+    yield from _each_value("metric lb_requests_total method", (*METHODS.values(), OTHER_METHOD))
+    for field in SOURCES:
+        yield from _each_value(field, source_values(field))
     yield from _literal_values("api BackendChange", BackendChange)
     yield from _literal_values("webhook events.severity", Severity)
     yield from _literal_values("webhook events.state", get_type_hints(Notice)["state"])

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from compat.current import describe_broken, extend, promises, recorded
+from compat.source_values import SOURCES, source_values
 from lb.errors import EXIT_CODE_MEANINGS, ExitCode
 
 pytestmark = pytest.mark.pure_only("compiled functions have no annotations")
@@ -48,6 +49,30 @@ def test_a_rename_is_reported(now: dict[str, str], name: str) -> None:
     renamed = {f"{each}2" if each == name else each: shape for each, shape in now.items()}
 
     assert f"{name} has gone" in describe_broken(recorded(), renamed)
+
+
+def test_every_literal_value_is_recorded() -> None:
+    """A value can occur in several places, so a rename in only one of them looks like a new value."""
+    found = {f"value of {field}: {each}" for field in SOURCES for each in source_values(field)}
+
+    assert not found - recorded().keys(), "if these are new, run `make -f tools/Makefile compat-list`"
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("access log closed_by", "proxy"),
+        ("metric lb_backend_connections state", "idle"),
+        ("metric lb_backend_errors_total kind", "empty"),
+        ("metric lb_connections_refused_total reason", "hello_timeout"),
+        ("metric lb_health_checks_total result", "failed"),
+        ("metric lb_tls_handshakes_total result", "resumed"),
+    ],
+)
+def test_a_rename_in_the_code_is_found(field: str, value: str) -> None:
+    renamed = source_values(field, lambda path: path.read_text().replace(f'"{value}"', '"renamed"'))
+
+    assert renamed ^ source_values(field) == {value, "renamed"}
 
 
 def test_regenerating_only_adds(tmp_path: Path) -> None:
