@@ -64,6 +64,8 @@ _MISSING: Final = (-1, -1)
 
 # The identity of a directory entry, and its target if it is a symlink.
 _Entry = tuple[FileId, str]
+# For each name: the open file, the errno of a failed open(2), or None if the file is not plain and public.
+PlainResults = dict[str, ServableFile | int | None]
 
 
 def matches_private_paths(private: Sequence[str], real_path: str, info: os.stat_result) -> bool:
@@ -158,53 +160,52 @@ class PrivatePaths:
                     self._report_once(snapshot.problem)
         return snapshot
 
-    def open_plain(self, directory: str, name: str) -> ServableFile | None:
+    def open_plain(self, directory: str, names: list[str]) -> PlainResults:
         """
-        Like `open_beneath`, with fewer system calls. Return None if that function has to decide.
+        Like `open_beneath` for each name, with fewer system calls, but only for plain files.
 
-        A file is plain if it is a regular file with content and one link, if `name` has no symlink, and if
+        A file is plain if it is a regular file with content and one link, if its name has no symlink, and if
         no private path has changed since before it was opened. One walk along its path then shows that it is
         inside the directory, and in the release in which the private paths were resolved.
 
-        Raises:
-            FileNotFoundError: Nothing has that name.
+        All files are opened before the walks begin, and the reports are collected after they end. So the
+        walks can share their steps, and each file still gets the same checks, in the same order, as if alone.
         """
+        results: PlainResults = dict.fromkeys(names)
         snapshot = self._snapshot
         if snapshot is None or snapshot.unwatched:
-            return None
-        fd, is_accepted = -1, False
+            return results
+        opened: dict[str, int] = {}
         try:
-            fd = os.open(f"{directory}/{name}", _OPEN_FLAGS)
-            info = os.fstat(fd)
-            is_accepted = self._is_plain_and_public(snapshot, directory, name, fd_path(fd), info)
-            if is_accepted:
-                return ServableFile(fd, name, info)
-        except OSError as error:
-            if fd < 0 and error.errno == errno.ENOENT:
-                raise
+            for name in results:
+                try:
+                    opened[name] = os.open(f"{directory}/{name}", _OPEN_FLAGS)
+                except OSError as error:
+                    results[name] = error.errno
+            for name, info in self._select_plain(snapshot, directory, opened):
+                results[name] = ServableFile(opened.pop(name), name, info)
         finally:
-            if fd >= 0 and not is_accepted:
+            for fd in opened.values():
                 os.close(fd)
-        return None
+        return results
 
-    def _is_plain_and_public(
-        self, snapshot: _Snapshot, directory: str, name: str, real_path: str, info: os.stat_result
-    ) -> bool:
-        if not (stat.S_ISREG(info.st_mode) and info.st_nlink == 1 and info.st_blocks):
-            return False
-        reached, lineage = _resolve(directory, self._root, snapshot.read_unchanged)
-        if real_path != f"{reached}/{name}":
-            return False
-        parts = name.split("/")
-        for part in parts:
-            identity, target = snapshot.read_unchanged(reached, lineage[-1], part)
-            if target:
-                return False
-            reached = f"{reached}/{part}"
-            lineage.append(identity)
-        if lineage[-1] != (info.st_dev, info.st_ino) or self._current_snapshot() is not snapshot:
-            return False
-        return not snapshot.index.matches(parts[-1], lineage)
+    def _select_plain(
+        self, snapshot: _Snapshot, directory: str, opened: dict[str, int]
+    ) -> list[tuple[str, os.stat_result]]:
+        """Return the name and status of each open file that is plain and public. An error selects none."""
+        try:
+            candidates: list[tuple[str, str, os.stat_result]] = []
+            for name, fd in opened.items():
+                info = os.fstat(fd)
+                if stat.S_ISREG(info.st_mode) and info.st_nlink == 1 and info.st_blocks:
+                    candidates.append((name, fd_path(fd), info))
+            if not candidates:
+                return []
+            walk = _SharedWalk(snapshot, directory, self._root)
+            selected = [(name, info) for name, path, info in candidates if walk.accepts(name, path, info)]
+            return selected if selected and self._current_snapshot() is snapshot else []
+        except OSError:
+            return []
 
     def _report_once(self, problem: str) -> None:
         if not self._has_reported:
@@ -266,6 +267,33 @@ class _Snapshot:
     def agrees_with(self, way: list[tuple[FileId, str, FileId]]) -> bool:
         """Whether it saw none of these entries in another state. Each has a directory, a name and a file."""
         return all(self._seen.get((parent, name), identity) == identity for parent, name, identity in way)
+
+
+class _SharedWalk:
+    """Follows the paths of files in `directory` that are already open, and reads each entry only once."""
+
+    def __init__(self, snapshot: _Snapshot, directory: str, root: FileId) -> None:
+        self._snapshot = snapshot
+        top, lineage = _resolve(directory, root, snapshot.read_unchanged)
+        self._top = top
+        self._lineages = {top: lineage}  # By real path.
+
+    def accepts(self, name: str, real_path: str, info: os.stat_result) -> bool:
+        """Whether `name` leads to the open file without a symlink, and that file is not private."""
+        reached = self._top
+        if real_path != f"{reached}/{name}":
+            return False
+        lineage, parts = self._lineages[reached], name.split("/")
+        for part in parts:
+            path = f"{reached}/{part}"
+            if path not in self._lineages:
+                identity, target = self._snapshot.read_unchanged(reached, lineage[-1], part)
+                if target:
+                    return False
+                self._lineages[path] = [*lineage, identity]
+            reached, lineage = path, self._lineages[path]
+        is_same_file = lineage[-1] == (info.st_dev, info.st_ino)
+        return is_same_file and not self._snapshot.index.matches(parts[-1], lineage)
 
 
 def _resolve(path: str, root: FileId, read: Callable[[str, FileId, str], _Entry]) -> tuple[str, list[FileId]]:
@@ -342,7 +370,7 @@ class _Index:
         if not self._ids.isdisjoint(lineage):
             return True
         name, parent = name.removeprefix("#"), lineage[-2:][0]
-        if any(fnmatchcase(name, each) for each in self._patterns.get(parent, [])):
+        if self._patterns and any(fnmatchcase(name, each) for each in self._patterns.get(parent, [])):
             return True
         similar = self._names.get(_first_word(name))
         if similar is None:

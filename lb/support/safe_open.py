@@ -266,10 +266,6 @@ class ServableFile(NamedTuple):
     info: os.stat_result
 
 
-# Opens a name in a directory if `open_beneath` would certainly accept it, and otherwise returns None.
-PlainOpener = Callable[[str, str], ServableFile | None]
-
-
 def open_beneath(
     directory: str,
     name: str,
@@ -277,7 +273,6 @@ def open_beneath(
     is_private: PrivateCheck,
     links: bool = False,
     public: bool = False,
-    open_plain: PlainOpener | None = None,
 ) -> ServableFile:
     """
     Open a file under `directory` for serving to untrusted clients.
@@ -288,7 +283,6 @@ def open_beneath(
         is_private: Recognises the files that are never served; see `lb.support.private_paths`.
         links: Allow symlinks that lead outside the directory.
         public: Require the file to be world-readable.
-        open_plain: The fast path that belongs to `is_private`.
 
     Raises:
         FileNotFoundError: The file is missing, outside the directory, barred, not a regular file,
@@ -299,8 +293,6 @@ def open_beneath(
     """
     path, root_path = f"{directory}/{name}", ""
     found: list[ServableFile] = []
-    if open_plain is not None and not public and (plain := open_plain(directory, name)) is not None:
-        return plain
 
     def open_file() -> int:
         nonlocal root_path  # A deploy may also replace the directory between two attempts.

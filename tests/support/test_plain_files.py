@@ -14,7 +14,7 @@ import pytest
 
 from lb.support.path_watcher import EntryWatcher
 from lb.support.private_paths import PrivatePaths, matches_private_paths
-from lb.support.safe_open import open_beneath
+from lb.support.safe_open import ServableFile, open_beneath
 from support.test_private_paths import CHANGES, LAYOUT, PRIVATE, shell
 
 FILL = (
@@ -33,14 +33,12 @@ def resolve_again(private: PrivatePaths) -> None:
         private.matches(__file__, __file__, os.stat(__file__))
 
 
-def is_plain(private: PrivatePaths, directory: Path, name: str) -> bool:
-    try:
-        found = private.open_plain(str(directory), name)
-    except FileNotFoundError:
-        return False
-    if found is not None:
-        os.close(found.fd)
-    return found is not None
+def plain_names(private: PrivatePaths, directory: Path, *names: str) -> set[str]:
+    results = private.open_plain(str(directory), list(names))
+    opened = {name: each.fd for name, each in results.items() if isinstance(each, ServableFile)}
+    for fd in opened.values():
+        os.close(fd)
+    return set(opened)
 
 
 @pytest.mark.parametrize(("change", "name"), CHANGES)
@@ -53,9 +51,9 @@ def test_a_change_applies_to_the_next_file(
 
     shell(tmp_path, change + FILL)
 
-    assert not is_plain(private, tmp_path, name)
+    assert not plain_names(private, tmp_path, name)
     resolve_again(private)
-    assert not is_plain(private, tmp_path, name)
+    assert not plain_names(private, tmp_path, name)
 
 
 @pytest.mark.parametrize("is_reported", [True, False])
@@ -67,7 +65,7 @@ def test_a_release_switch_at_any_moment_exposes_nothing(
         tmp_path,
         f"mkdir 1; touch 1/users 1/users.bak 1/page; cp -r 1 2; {link} 1 current; {link} 2 next{FILL}",
     )
-    calls, switch_at, accepted = 0, [0], set()
+    calls, switch_at, accepted = 0, [0], set[str]()
 
     def after_switch(function: Callable[..., object], *args: object, **options: object) -> object:
         nonlocal calls
@@ -82,14 +80,13 @@ def test_a_release_switch_at_any_moment_exposes_nothing(
     for function in ("open", "lstat", "readlink"):
         monkeypatch.setattr(os, function, partial(after_switch, getattr(os, function)))
     # The first switch has returned, and so is reported, before a rollback can begin.
-    for name, first, rollback in product(
-        ("users", "users.bak", "page"), range(16), range(8 if is_reported else 1)
-    ):
+    files = ("page", "users", "users.bak")
+    groups = [files, files[::-1], *zip(files, strict=True)]
+    for names, first, rollback in product(groups, range(20), range(12 if is_reported else 1)):
         private = PrivatePaths((f"{tmp_path}/current/users",), watcher)
         resolve_again(private)
         calls, switch_at = 0, [first, first + rollback]
-        if is_plain(private, tmp_path / "current", name):
-            accepted.add(name)
+        accepted |= plain_names(private, tmp_path / "current", *names)
         switch_at = []
 
     assert accepted == {"page"}
@@ -111,8 +108,8 @@ def test_random_trees_give_the_same_files(tmp_path: Path, watcher: EntryWatcher)
     for _ in range(4000):
         with suppress(OSError):
             rng.choice(changes)(tmp_path / rng.choice(names), tmp_path / rng.choice(names))
-        directory, name = tmp_path / rng.choice(("", "", "a", "b")), rng.choice(names)
-        if is_plain(private, directory, name):
+        directory = tmp_path / rng.choice(("", "", "a", "b"))
+        for name in plain_names(private, directory, *rng.choices(names, k=rng.choice((1, 8)))):
             found = open_beneath(
                 str(directory),
                 name,

@@ -16,7 +16,11 @@ class CacheSpace:
     def enforce(self) -> None:
         """Evict entries until the limit holds."""
         while self.free < 0:
-            max(self.shares, key=_used).offer_oldest()
+            largest = next(iter(self.shares))
+            for share in self.shares:  # In compiled code, this is much faster than `max` with a key.
+                if share.used > largest.used:
+                    largest = share
+            largest.offer_oldest()
 
 
 class Share:
@@ -54,7 +58,3 @@ class Share:
         name = next(iter(self._amounts))
         self._amounts.move_to_end(name)
         self._evict(name)
-
-
-def _used(share: Share) -> int:
-    return share.used

@@ -43,11 +43,12 @@ from lb.net.ip import client_key
 from lb.proxy.static.cache_space import CacheSpace, Share
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
 from lb.proxy.static.job_batches import JobBatcher
+from lb.proxy.static.plain_files import PlainFiles
 from lb.proxy.static.precompressed import COMPARED_BYTES_MAX
 from lb.proxy.static.validators import CACHED_BYTES_MAX, Validators, content_version
 from lb.support.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.support.log_throttle import LogThrottle
-from lb.support.safe_open import PlainOpener, PrivateCheck, ServableFile, describe_read_error, open_beneath
+from lb.support.safe_open import PrivateCheck, ServableFile, describe_read_error, open_beneath
 
 log = logging.getLogger(__name__)
 
@@ -240,12 +241,12 @@ class FileCache:
         settings: Files,
         is_private: PrivateCheck,
         shared: SharedFileState,
-        open_plain: PlainOpener | None = None,
+        plain: PlainFiles | None = None,
     ) -> None:
         self.settings = settings
         self._prefix = os.path.join(settings.directory, "")
         self._is_private = is_private
-        self._open_plain = open_plain
+        self._plain = None if settings.public_files else plain  # It does not check who may read a file.
         self._validators = shared.validators
         self.responses = [0] * 6  # responses by status class since the last tick
         self.types = dict(settings.types)
@@ -255,7 +256,7 @@ class FileCache:
         spaces = shared.memory, shared.open_files, CacheSpace(ENTRIES_MAX)
         self._shares = [Share(space, self._evict_or_spare) for space in spaces]
         self.disk = DiskThreads(loop, "files", THREADS_MAX)
-        self._batcher = JobBatcher(self.disk)
+        self._batcher = JobBatcher(self.disk, self._open_ahead)
         self.pending_lookups = 0
         self._lookups: dict[str, int] = {}  # The pending lookups of each client.
         self._devices: dict[int, bool] = {}
@@ -328,10 +329,13 @@ class FileCache:
 
     # Disk lookups.
 
-    def submit(self, address: str, job: Callable[[], T], on_done: Callable[[T | OSError], None]) -> bool:
+    def submit(
+        self, address: str, job: Callable[[], T], on_done: Callable[[T | OSError], None], name: str = ""
+    ) -> bool:
         """
         Run a lookup in a thread for the client at `address`, and call `on_done` with its result.
 
+        `name` is the file that the job will open first, if any.
         Return False if the client already has as many lookups in the queue as there are free places.
         """
         client = client_key(address)
@@ -348,7 +352,7 @@ class FileCache:
                 del self._lookups[client]
             on_done(result)
 
-        self._batcher.submit(job, on_result)
+        self._batcher.submit(job, on_result, name)
         return True
 
     def look_up(
@@ -371,7 +375,8 @@ class FileCache:
                 self.log_error(name, result)
             on_done(result)
 
-        return self.submit(address, lambda: self._look_up_blocking(name, read), on_result)
+        first = name + INDEX if _names_directory(name) else name
+        return self.submit(address, lambda: self._look_up_blocking(name, read), on_result, first)
 
     def log_dotfile_hint(self, name: str) -> None:
         """Log a hint, at most once a minute, if a requested dotfile exists and looks like an asset."""
@@ -428,18 +433,23 @@ class FileCache:
 
     # The following methods run in disk threads.
 
+    def _open_ahead(self, names: list[str]) -> None:
+        if self._plain is not None:
+            # On a remote disk, the jobs would soon move to other threads, and open their files again.
+            self._plain.open_ahead([] if True in self._devices.values() else names)
+
     def _look_up_blocking(self, name: str, read: bool) -> LookupResult:
         found = self._load_file_index_or_html(name)
         if isinstance(found, CachedFile):
             for variant in found.variants.values():
-                variant.suffix = variant.path[len(self._full_path(name)) :]
+                variant.suffix = variant.path[len(self._prefix) + len(name) :]
                 if variant.file is not None and variant.is_unread and read:
                     self._read_content(variant, variant.file)
                 variant.build_head()
         return found
 
     def _load_file_index_or_html(self, name: str) -> LookupResult:
-        if not name or name.endswith("/"):
+        if _names_directory(name):
             return self._try_load(name + INDEX) or self._first_missing_component(name + INDEX)
         if (entry := self._try_load(name)) is not None:
             return entry
@@ -503,18 +513,21 @@ class FileCache:
         files = self.settings
         if is_withheld_php_source(files, name):  # Opening an unreadable script would result in 403.
             raise FileNotFoundError(errno.ENOENT, "is a PHP script")
-        found = open_beneath(
-            files.directory,
-            name,
-            is_private=self._is_private,
-            links=files.external_symlinks,
-            public=files.public_files,
-            open_plain=self._open_plain,
-        )
+        found = None if self._plain is None else self._plain.take(name)
+        if found is None:
+            found = open_beneath(
+                files.directory,
+                name,
+                is_private=self._is_private,
+                links=files.external_symlinks,
+                public=files.public_files,
+            )
         file = OpenFile(found.fd)
         if found.real_path != name and is_withheld_php_source(files, found.real_path):
             raise FileNotFoundError(errno.ENOENT, "is a symlink to a PHP script")
-        if has_withheld_php_content(files, name, lambda: os.pread(file.fd, START_BYTES, 0)):
+        if files.withholds_php and has_withheld_php_content(
+            files, name, lambda: os.pread(file.fd, START_BYTES, 0)
+        ):
             raise FileNotFoundError(errno.ENOENT, "is a copy of a PHP script")
         return file, found
 
@@ -583,6 +596,10 @@ class FileCache:
         if device not in self._devices:
             self._devices[device] = _is_remote_mount(device)
         return self._devices[device]
+
+
+def _names_directory(name: str) -> bool:
+    return not name or name.endswith("/")
 
 
 def _exists(path: str) -> bool:

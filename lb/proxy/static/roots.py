@@ -14,6 +14,7 @@ from lb.proxy.route_context import StaticHook
 from lb.proxy.static.accel_redirect import AccelRedirectTargets, InternalRoute
 from lb.proxy.static.file_cache import FileCache, SharedFileState
 from lb.proxy.static.handler import StaticHandler
+from lb.proxy.static.plain_files import PlainFiles
 from lb.support.path_watcher import EntryWatcher
 from lb.support.private_paths import PrivatePaths
 from lb.telemetry.metrics import MetricsWriter
@@ -63,7 +64,9 @@ class StaticRoots:
             self._checks[internal] = PrivatePaths((*self._private, *internal), self._watcher)
         self._shared = self._shared or SharedFileState()
         private = self._checks[internal]
-        return FileCache(self._loop, files, private.matches, self._shared, private.open_plain)
+        return FileCache(
+            self._loop, files, private.matches, self._shared, PlainFiles(private, files.directory)
+        )
 
     def handler_for(self, listener: str, route: Route | None, limit: RateLimitHook) -> StaticHook | None:
         """Return the handler for a route's files and scripts on a listener, or None if it has neither."""
