@@ -70,31 +70,15 @@ server {{ listen 127.0.0.1:{backend}; root {root}/static;
   location / {{ add_header Cache-Control private; }}
   location /1k {{ try_files /api.json =404; }}
   location /cached/ {{ alias {root}/static/; expires 1h; }} }}"""
-NGINX = """access_log {root}/nginx.log combined buffer=64k; sendfile on; {types}
-ssl_certificate {pem}; ssl_certificate_key {pem}; ssl_protocols TLSv1.3;
-proxy_http_version 1.1; proxy_buffers 8 32k; proxy_max_temp_file_size 0; proxy_set_header Connection "";
+NGINX = """{types} proxy_set_header Connection "";
 proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for; proxy_cache_path {root}/cache keys_zone=cache:1m;
 gzip on; gzip_vary on; gzip_types application/json text/javascript;
-upstream app {{ server 127.0.0.1:{backend}; keepalive 256; keepalive_requests 1000000000; }}
 server {{ listen 127.0.0.1:{ports.web} ssl http2; root {root};
   location /files/ {{ gzip off; }}
   location /static/ {{ }}
   location /cached/ {{ proxy_pass http://app; proxy_cache cache; }}
   location / {{ proxy_pass http://app; }} }}"""
-HAPROXY = """global
-  nbthread 1
-  maxconn 1000
-  log stdout format raw local0 info
-defaults
-  mode http
-  log global
-  option httplog
-  option forwardfor
-  timeout connect 60s
-  timeout client 900s
-  timeout server 900s
-  http-reuse always
-cache scripts
+HAPROXY = """cache scripts
   total-max-size 64
   max-object-size 1000000
   max-age 3600
@@ -113,14 +97,7 @@ backend cached
   http-response cache-store scripts
   server a 127.0.0.1:{backend}
 """
-ACCORD = """[instance]
-data_dir = "{root}/data-{ports.web}"
-workers = 1
-[admin]
-address = "127.0.0.1:{ports.admin}"
-[access_log]
-output = "{root}/{ports.web}.log"
-[listener.web]
+ACCORD = """[listener.web]
 address = "127.0.0.1:{ports.web}"
 tls = [{certificates}]
 [upstream.app]
@@ -157,12 +134,11 @@ def configure(testbed: Testbed, certificates: int) -> tuple[Server, list[Server]
         "backend": configs.low_port(),
         "certificates": ", ".join(map(configs.accord_certificate, [testbed.setup.pem, *pems])),
     }
+    templates = {"nginx": NGINX, "haproxy": HAPROXY, "accord": ACCORD}
     proxies = []
     for name in testbed.names:
         ports = configs.Ports()
-        text = {"nginx": NGINX, "haproxy": HAPROXY}.get(name, ACCORD).format(ports=ports, **values)
-        if name == "nginx":
-            text = configs.nginx_file(root, name, 1, text)
+        text = configs.site_config(name, templates, ports, values)
         proxies.append(testbed.server(name, ports, text))
     config = root / "origin.conf"
     config.write_text(configs.nginx_file(root, "origin", 1, BACKEND.format(**values)))

@@ -48,37 +48,15 @@ server {{ listen 127.0.0.1:{backend} backlog=4096;
     add_header Remote-Email $cookie_csrftoken@example.com; return 204; }} }}"""
 FORWARDING = """proxy_set_header Host $host; proxy_set_header Connection "";
 proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for; proxy_set_header X-Forwarded-Proto $scheme;"""
-NGINX = """access_log {root}/nginx.log combined buffer=64k; sendfile on;
-ssl_certificate {pem}; ssl_certificate_key {pem}; ssl_protocols TLSv1.3;
-proxy_http_version 1.1; proxy_buffers 8 32k; proxy_max_temp_file_size 0; {forwarding}
+NGINX = """{forwarding}
 limit_req_zone $binary_remote_addr zone=rate:10m rate=50r/s;
-upstream app {{ server 127.0.0.1:{backend}; keepalive 256; keepalive_requests 1000000000; }}
 server {{ listen 127.0.0.1:{ports.web} ssl http2; root {root}/public; {site} }}"""
-HAPROXY = """global
-  nbthread 1
-  maxconn 1000
-  log stdout format raw local0 info
-listen web
-  mode http
-  log global
-  option httplog
-  option forwardfor
-  timeout connect 60s
-  timeout client 900s
-  timeout server 900s
-  http-reuse always
+HAPROXY = """listen web
   bind 127.0.0.1:{ports.web} ssl crt {pem} alpn h2
   http-request set-header X-Forwarded-Proto https
   {site}
 """
-ACCORD = """[instance]
-data_dir = "{root}/data-{ports.web}"
-workers = 1
-[admin]
-address = "127.0.0.1:{ports.admin}"
-[access_log]
-output = "{root}/{ports.web}.log"
-[listener.web]
+ACCORD = """[listener.web]
 address = "127.0.0.1:{ports.web}"
 tls = {certificate}
 trusted_proxies = {trusted}
@@ -193,14 +171,12 @@ def configure(testbed: Testbed, row: Row, backend: int) -> list[Server]:
         "forwarding": FORWARDING,
         "trusted": '["127.0.0.1"]' if row.is_behind_cdn else "[]",
     }
+    templates = {"nginx": NGINX, "haproxy": HAPROXY, "accord": ACCORD}
     proxies = []
     for name in testbed.names:
         site, ports = row.site.get(name if name in PEERS else "accord"), configs.Ports()
         if site is not None:
-            template = {"nginx": NGINX, "haproxy": HAPROXY}.get(name, ACCORD)
-            text = template.format(ports=ports, site=site.format(**values), **values)
-            if name == "nginx":
-                text = configs.nginx_file(testbed.directory, name, 1, text)
+            text = configs.site_config(name, templates, ports, values | {"site": site.format(**values)})
             proxies.append(testbed.server(name, ports, text))
     return proxies
 

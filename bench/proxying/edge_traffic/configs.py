@@ -36,6 +36,37 @@ claims = {{ sub = "x-user" }}
 use = "compress"
 encodings = ["gzip"]
 """
+_HAPROXY_DEFAULTS = """defaults
+  mode http
+  log global
+  option httplog
+  option forwardfor
+  timeout connect 60s
+  timeout client 900s
+  timeout server 900s
+  http-reuse always"""
+# How the config of each program starts in the benchmarks that have one site. These are for `str.format`.
+_SITE_PREAMBLES = {
+    "nginx": """access_log {root}/nginx.log combined buffer=64k; sendfile on;
+ssl_certificate {pem}; ssl_certificate_key {pem}; ssl_protocols TLSv1.3;
+proxy_http_version 1.1; proxy_buffers 8 32k; proxy_max_temp_file_size 0;
+upstream app {{ server 127.0.0.1:{backend}; keepalive 256; keepalive_requests 1000000000; }}
+""",
+    "haproxy": f"""global
+  nbthread 1
+  maxconn 1000
+  log stdout format raw local0 info
+{_HAPROXY_DEFAULTS}
+""",
+    "accord": """[instance]
+data_dir = "{root}/data-{ports.web}"
+workers = 1
+[admin]
+address = "127.0.0.1:{ports.admin}"
+[access_log]
+output = "{root}/{ports.web}.log"
+""",
+}
 _used_ports: set[int] = set()
 
 
@@ -82,6 +113,18 @@ daemon off; worker_processes {workers}; pid {directory}/{name}.pid; error_log st
 events {{ worker_connections 16000; }}
 http {{ {nginx_temp_paths(directory, name)} keepalive_requests 1000000000; keepalive_timeout 900s;
 {http} }}"""
+
+
+def site_config(name: str, templates: dict[str, str], ports: Ports, values: dict[str, object]) -> str:
+    """
+    Return the config of the peer or build `name`, with one worker and an access log.
+
+    `templates` has the rest of each program's config. `values` fills them in, and must include the
+    directory `root`, the certificate `pem` and the port `backend`.
+    """
+    kind = name if name in templates else "accord"
+    text = (_SITE_PREAMBLES[kind] + templates[kind]).format(ports=ports, **values)
+    return nginx_file(Path(str(values["root"])), name, 1, text) if kind == "nginx" else text
 
 
 def backend(setup: Setup, small_body: str) -> str:
@@ -142,15 +185,7 @@ def haproxy(setup: Setup, ports: Ports, workers: int) -> str:
   nbthread {workers}
   maxconn 9000
   log stdout format raw local0 info
-defaults
-  mode http
-  log global
-  option httplog
-  option forwardfor
-  timeout connect 60s
-  timeout client 900s
-  timeout server 900s
-  http-reuse always
+{_HAPROXY_DEFAULTS}
 frontend web
   bind 127.0.0.1:{ports.web} {tls}
   {forwarded}
