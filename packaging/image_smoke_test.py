@@ -2,7 +2,7 @@
 Smoke test for the container image in Podman: `python packaging/image_smoke_test.py IMAGE.tar`, as root.
 
 It follows the containers guide. The container serves a request, reloads, and finishes a request while it
-stops. A second container then finds the first one's runtime changes in the volume.
+stops. A second container then finds the first one's runtime changes in the volume, and caches a body there.
 """
 
 from __future__ import annotations
@@ -50,6 +50,9 @@ CONFIG = """\
 address = "127.0.0.1:{admin}"
 probe_address = "127.0.0.1:{probe}"
 
+[cache]
+disk = "64MiB"
+
 [listener.web]
 address = "127.0.0.1:{port}"
 
@@ -58,18 +61,27 @@ host = "*"
 tls = false
 backends = ["127.0.0.1:{backend}"]
 health = {{ path = "/" }}
+route.video = {{ path = "/video", cache = true }}
 """
 NEW_ROUTE = 'route.new = { path = "/new", respond.status = 204 }\n'
+VIDEO = bytes(2 * 1024**2)  # Only the disk cache stores a body of this size.
 
 
 class SlowBackend(Backend):
-    """A backend that delays its response to /slow until `may_respond` is set."""
+    """A backend that delays its response to /slow until `may_respond` is set, and serves /video."""
 
     status = 202  # This shows which backend has responded.
     has_request, may_respond = Event(), Event()
 
     def do_GET(self) -> None:  # noqa: N802  # http.server chooses this name.
         """Send the response."""
+        if self.path == "/video":
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(VIDEO)))
+            self.send_header("Cache-Control", "max-age=600")
+            self.end_headers()
+            self.wfile.write(VIDEO)
+            return
         if self.path == "/slow":
             self.has_request.set()
             self.may_respond.wait(READY_TIMEOUT_S)
@@ -131,6 +143,14 @@ def check_graceful_stop(engine: Engine, port: int) -> None:
         stopped.result()
 
 
+def check_disk_cache(engine: Engine, port: int) -> None:
+    """Check that the image's user can cache a body in the default directory, which is in the volume."""
+    is_cached = poll_until(lambda: "; hit;" in get(port, "/video").headers.get("Cache-Status", ""), [])
+    assert is_cached, f"the disk cache stored nothing:\n{engine.log.read_text()}"
+    volume = Path(engine.podman("volume", "inspect", "--format={{.Mountpoint}}", "lb").strip())
+    assert any(volume.glob("cache/*/*.body")), "the cached body is not in the volume"
+
+
 def smoke_test(archive: Path) -> str:
     """Test the image in `archive`. Return the engine's version, or fail with the container's output."""
     with ExitStack() as stack:
@@ -159,6 +179,7 @@ def smoke_test(archive: Path) -> str:
             wait_for(probe, "/readyz", 200, process, engine.log)
             wait_for(port, "/", SlowBackend.status, process, engine.log)
             engine.lb("backend", "remove", "app", f"127.0.0.1:{original}")  # The registry accepts writes.
+            check_disk_cache(engine, port)
         return engine.podman("--version").strip()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import http.client
 import os
 import signal
@@ -9,12 +10,14 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
+import bcrypt
 import pytest
 
 from e2e.conftest import Make
-from harness.daemons.daemon import Daemon, until
+from harness.daemons.daemon import TOKEN, Daemon, HttpResponse, until
 from harness.daemons.programs import lb
 from harness.wire.cache import MINUTE, MediaScript, body_files
 from harness.wire.proxy import Connection, Origin, response, response_script
@@ -25,6 +28,7 @@ CONFIG = """
 disk = "%s"
 [listener.web]
 address = "127.0.0.1:{port}"
+timeouts.stall = "5m"  # On a busy machine, a paused download must outlast an upgrade.
 [upstream.app]
 backends = ["%s"]
 [route.all]
@@ -137,25 +141,32 @@ def test_no_route_serves_the_files(daemon: Make, tmp_path: Path) -> None:
         assert file.exists()
 
 
+def start_with_tmpfs(instance: Daemon, directory: Path, size: str) -> None:
+    """Start an instance in a mount namespace in which `directory` is a small file system."""
+    if os.geteuid() or subprocess.run(["unshare", "-m", "true"], check=False).returncode:
+        pytest.skip("mounting a file system needs root")
+    directory.mkdir(exist_ok=True)
+    mount = f'mount -t tmpfs -o size={size},mode=700 cache {directory} && exec "$@"'
+    instance.launch(within=["unshare", "-m", "sh", "-c", mount, "sh"])
+    instance.ready()
+
+
+def succeeds_next_to(instance: Daemon, command: str) -> bool:
+    inside = ["nsenter", "-m", "-t", str(instance.supervisor), "sh", "-c", command]
+    return not subprocess.run(inside, check=False, capture_output=True).returncode
+
+
 @pytest.mark.needs("unshare")
 def test_full_or_read_only_file_system_costs_only_hits(daemon: Make, tmp_path: Path) -> None:
     media, directory = MediaScript(2 * MIB), tmp_path / "bodies"
-    directory.mkdir()
-    if os.geteuid() or subprocess.run(["unshare", "-m", "true"], check=False).returncode:
-        pytest.skip("mounting a file system needs root")
-
-    def succeeds(command: str) -> bool:
-        inside = ["nsenter", "-m", "-t", str(instance.supervisor), "sh", "-c", command]
-        return not subprocess.run(inside, check=False, capture_output=True).returncode
 
     def has_alarm() -> bool:
         return "cache-disk" in instance.admin("/v1/status").text
 
     with Origin(media) as origin:
         instance = create(daemon, CONFIG % ("1GiB", origin.address), directory)
-        mount = f'mount -t tmpfs -o size=16m cache {directory} && exec "$@"'
-        instance.launch(within=["unshare", "-m", "sh", "-c", mount, "sh"])
-        instance.ready()
+        start_with_tmpfs(instance, directory, "16m")
+        succeeds = partial(succeeds_next_to, instance)
         for number in range(12):
             assert instance.ask(f"/{number}").body == media.content
             disk = os.statvfs(f"/proc/{instance.supervisor}/root{directory}")
@@ -175,6 +186,76 @@ def test_full_or_read_only_file_system_costs_only_hits(daemon: Make, tmp_path: P
         assert succeeds(f"rm {directory}/ballast")
         until(lambda: not has_alarm(), "the end of the alarm")
         until(lambda: is_hit(instance, "/full"))
+
+
+@pytest.mark.long("waits for an upgrade and several alarms")
+def test_protected_media_through_rollouts_an_upgrade_and_a_full_data_directory(
+    daemon: Make, tmp_path: Path
+) -> None:
+    media, deny_file = MediaScript(2 * MIB), tmp_path / "deny.txt"
+    visitor, banned, banned_later = "203.0.113.1", "203.0.113.2", "203.0.113.3"
+    deny_file.write_text(banned)
+    password = bcrypt.hashpw(b"pw", bcrypt.gensalt(4)).decode()
+    plugins = (
+        f'plugins = [{{ use = "ip_filter", deny_file = "{deny_file}" }},'
+        f' {{ use = "basic_auth", users.ann = "{password}" }}]\n'
+    )
+
+    def get(client: str, login: bytes = b"ann:pw") -> HttpResponse:
+        fields = {"X-Forwarded-For": client, "Authorization": f"Basic {base64.b64encode(login).decode()}"}
+        reply = instance.ask(fields=fields)
+        assert (reply.body == media.content) is (reply.status == 200)
+        return reply
+
+    def check_protection() -> None:
+        assert (get(visitor).status, get(visitor, b"ann:no").status, get(banned).status) == (200, 401, 403)
+
+    def check_hits() -> None:
+        until(lambda: "; hit;" in get(visitor).headers.get("cache-status", ""), instance.log)
+        check_protection()
+
+    def roll_out(config: str) -> int:
+        body = {"config": config.replace("{port}", str(instance.port))}
+        reply = instance.admin("/v1/rollouts", "POST", body=body)
+        assert reply.status == 201, reply.text
+        return int(reply.json()["id"])
+
+    def files() -> list[Path]:
+        return body_files(Path(f"/proc/{instance.supervisor}/root{instance.data_dir}/cache"))
+
+    with Origin(media) as origin:
+        config = CONFIG.replace("[upstream.app]", 'trusted_proxies = "127.0.0.1"\n[upstream.app]')
+        public, protected = config % ("0B", origin.address), config % ("1GiB", origin.address) + plugins
+        instance = daemon(public, token=TOKEN)
+        start_with_tmpfs(instance, instance.data_dir, "64m")
+        roll_out(protected)
+        check_hits()
+
+        mistake = roll_out(public)
+        assert get(banned, b"").status == 200
+        until(lambda: not files(), "the removal of the file")
+        instance.send(signal.SIGUSR2)
+        instance.wait_upgraded()
+        assert instance.admin(f"/v1/rollouts/{mistake}/rollback", "POST", body={}).status == 200
+        check_hits()
+
+        ballast = instance.data_dir / "ballast"
+        fill_up = f"rm -r {instance.data_dir}/cache; cat /dev/zero >> {ballast}"
+        assert not succeeds_next_to(instance, fill_up)
+
+        def has_alarm(name: str) -> bool:
+            check_protection()
+            return name in instance.admin("/v1/status").text
+
+        until(lambda: has_alarm("cache-disk"), instance.log)
+        assert not succeeds_next_to(instance, fill_up)  # The deleted file has been closed meanwhile.
+        deny_file.write_text(f"{banned}\n{banned_later}")
+        until(lambda: has_alarm("address-list"), instance.log)
+
+        assert succeeds_next_to(instance, f"rm {ballast}")
+        until(lambda: get(banned_later).status == 403, instance.log)
+        check_hits()
+        until(lambda: not has_alarm("cache-disk") and not has_alarm("address-list"), "the end of the alarms")
 
 
 BOTO3 = """

@@ -22,11 +22,16 @@ from e2e.http3.test_http3 import HTTP3_ONLY, MIB, assert_no_errors, fetch
 from e2e.http3.test_http3 import pytestmark as pytestmark  # noqa: PLC0414
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, until
 from harness.daemons.programs import lb
+from harness.wire import proxy as wire
+from harness.wire.cache import MediaScript, body_files
 from http2.test_grpc import Echo
 
 FILE = bytes(range(256)) * (MIB // 64)
+MEDIA = MediaScript(2 * MIB)
 TRUSTED_PROXY = "127.0.9.1"
 CONFIG = """
+[cache]
+disk = "64MiB"
 [access_log]
 fields = ["default", "tls_version"]
 [listener.web]
@@ -43,6 +48,7 @@ error_pages = { 502 = "../down.html" }
 rate = { path = "/rate", upstream = "app", plugins = [{ use = "rate_limit", rate = "1/h", burst = 2 }] }
 gzip = { path = "/gzip", upstream = "app", plugins = [{ use = "compress", encodings = ["gzip"] }] }
 cached = { path = "/cached/", upstream = "app", cache = true }
+media = { path = "/media/", upstream = "media", cache = true }
 small = { path = "/small", upstream = "app", body_max = "1KiB" }
 files = { path = "/files/", files = "../www" }
 dead = { path = "/dead", upstream = "dead" }
@@ -76,6 +82,7 @@ tls = { cert = "../tls.pem", key = "../tls.pem" }
 [upstream]
 app = { backends = "ORIGIN" }
 announced = { backends = "ANNOUNCED", proxy_protocol = "v1" }
+media = { backends = "MEDIA" }
 dead = { backends = "DEAD" }
 raw = { backends = "DEAD" }
 late = { backends = [], limits = { wait_for_backend = true, queue_timeout = "1m" } }
@@ -143,6 +150,7 @@ def instance(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> I
             threading.Thread(target=server.serve_forever, args=(0.05,)).start()
             stack.callback(server.shutdown)
             values[name] = f"127.0.0.1:{server.server_port}"
+        values["MEDIA"] = stack.enter_context(wire.Origin(MEDIA)).address
         rpc = grpc.server(stack.enter_context(ThreadPoolExecutor(2)), [Echo()])
         values["GRPC"] = f"127.0.0.1:{rpc.add_insecure_port('127.0.0.1:0')}"
         rpc.start()
@@ -255,6 +263,24 @@ def test_versions_share_the_cache(instance: Daemon) -> None:
     two, three = Client(instance.port, 2), Client(instance.port, 3)
     for number, (first, second) in enumerate([(two, three), (three, two)]):
         assert first(f"/cached/{number}", "X-Order: 1").body == second(f"/cached/{number}", "X-Order: 2").body
+
+
+def test_disk_cache(instance: Daemon, get: Client) -> None:
+    path, content = f"/media/{get.version}", MEDIA.content
+    assert get(path).body == content
+    until(lambda: "; hit;" in get(path).head, "a hit")
+    assert body_files(instance.data_dir / "cache")
+    MEDIA.requests.clear()
+    for headers, status, expected in [
+        ((), 200, content),
+        (("Range: bytes=5-9",), 206, content[5:10]),
+        (("Range: bytes=-300000", 'If-Range: "1"'), 206, content[-300_000:]),
+        (("Range: bytes=5-9", 'If-Range: "0"'), 200, content),
+        ((f"Range: bytes={len(content)}-",), 416, b""),
+    ]:
+        response = get(path, *headers)
+        assert (response.status, response.body) == (status, expected)
+    assert not MEDIA.requests
 
 
 def test_static_files(get: Client) -> None:

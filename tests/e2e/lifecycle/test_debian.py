@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness.daemons import other_version
-from harness.daemons.systemd_machine import build_debian_package, cgroups, machine
+from harness.daemons.systemd_machine import build_debian_package, cgroups, install_tested_build, machine
 
 CONFIG = """\
 [[admin.tokens]]
@@ -48,6 +48,16 @@ options = {"URL": "https://127.0.0.1/", "HTTP_VERSION": 31, "SSL_VERIFYPEER": 0,
 for name, value in options.items():  # Version 31 allows only HTTP/3.
     handle.setopt(getattr(pycurl, name), value)
 print(handle.perform_rs(), end="")
+"""
+DISK_CACHE = """\
+cache.disk = "64MiB"
+listener.web.address = "127.0.0.1:80"
+upstream.media.backends = "127.0.0.1:8000"
+route.media = { upstream = "media", cache.default_ttl = "1h" }
+"""
+AWAIT_HIT = """\
+until curl --silent --dump-header - --output /copy http://127.0.0.1/video | grep '; hit;'; do sleep 0.1; done
+cmp /copy /srv/video
 """
 PID = "systemctl show --property MainPID --value lb"
 
@@ -123,6 +133,23 @@ def test_the_sandbox_of_the_service_allows_http3(tmp_path: Path, monkeypatch: py
         before = debian.run(PID)
         debian.run(f"dpkg -i /lb.deb; until test $({PID}) != {before.strip()}; do sleep 0.1; done")
         assert debian.run(ask) == "hello"
+
+
+def test_the_sandbox_of_the_service_allows_the_disk_cache(tmp_path: Path) -> None:
+    """Covers the default directory, and another one in `ReadWritePaths`, as in the guide."""
+    with machine(tmp_path) as debian:
+        install_tested_build(debian)
+        debian.run("mkdir -p /srv; head -c 2m /dev/urandom > /srv/video")
+        debian.run("systemd-run /opt/lb/bin/python -m http.server --bind 127.0.0.1 --directory /srv 8000")
+        debian.put("/etc/lb/lb.toml", DISK_CACHE)
+        debian.run(f"systemctl start lb; {AWAIT_HIT}")
+        assert debian.run("find /var/lib/lb/cache -size 2M -printf '%u %m\\n' | uniq") == "lb 600\n"
+
+        debian.put("/etc/lb/lb.toml", f'instance.cache_dir = "/srv/cache"\n{DISK_CACHE}')
+        debian.put("/etc/systemd/system/lb.service.d/cache.conf", "[Service]\nReadWritePaths=/srv/cache\n")
+        debian.run(f"install -d -o lb /srv/cache; systemctl daemon-reload; systemctl restart lb; {AWAIT_HIT}")
+        assert debian.run("find /srv/cache -size 2M")
+        assert not debian.run("find /var/lib/lb/cache -type f")
 
 
 def repackage_as_other_version(package: Path, directory: Path) -> Path:
