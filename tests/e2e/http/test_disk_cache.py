@@ -23,6 +23,7 @@ from harness.wire.cache import MINUTE, MediaScript, body_files
 from harness.wire.proxy import Connection, Origin, response, response_script
 
 MIB = 1024**2
+PASSWORD_HASH = bcrypt.hashpw(b"pw", bcrypt.gensalt(4)).decode()
 CONFIG = """
 [cache]
 disk = "%s"
@@ -195,10 +196,9 @@ def test_protected_media_through_rollouts_an_upgrade_and_a_full_data_directory(
     media, deny_file = MediaScript(2 * MIB), tmp_path / "deny.txt"
     visitor, banned, banned_later = "203.0.113.1", "203.0.113.2", "203.0.113.3"
     deny_file.write_text(banned)
-    password = bcrypt.hashpw(b"pw", bcrypt.gensalt(4)).decode()
     plugins = (
         f'plugins = [{{ use = "ip_filter", deny_file = "{deny_file}" }},'
-        f' {{ use = "basic_auth", users.ann = "{password}" }}]\n'
+        f' {{ use = "basic_auth", users.ann = "{PASSWORD_HASH}" }}]\n'
     )
 
     def get(client: str, login: bytes = b"ann:pw") -> HttpResponse:
@@ -220,27 +220,31 @@ def test_protected_media_through_rollouts_an_upgrade_and_a_full_data_directory(
         assert reply.status == 201, reply.text
         return int(reply.json()["id"])
 
-    def files() -> list[Path]:
-        return body_files(Path(f"/proc/{instance.supervisor}/root{instance.data_dir}/cache"))
-
     with Origin(media) as origin:
         config = CONFIG.replace("[upstream.app]", 'trusted_proxies = "127.0.0.1"\n[upstream.app]')
         public, protected = config % ("0B", origin.address), config % ("1GiB", origin.address) + plugins
         instance = daemon(public, token=TOKEN)
         start_with_tmpfs(instance, instance.data_dir, "64m")
-        roll_out(protected)
+        good = roll_out(protected)
         check_hits()
 
         mistake = roll_out(public)
         assert get(banned, b"").status == 200
-        until(lambda: not files(), "the removal of the file")
+        cache = Path(f"/proc/{instance.supervisor}/root{instance.data_dir}/cache")
+        until(lambda: not body_files(cache), "the removal of the file")
         instance.send(signal.SIGUSR2)
         instance.wait_upgraded()
-        assert instance.admin(f"/v1/rollouts/{mistake}/rollback", "POST", body={}).status == 200
-        check_hits()
 
         ballast = instance.data_dir / "ballast"
         fill_up = f"rm -r {instance.data_dir}/cache; cat /dev/zero >> {ballast}"
+        assert not succeeds_next_to(instance, fill_up)
+        rollback = instance.admin(f"/v1/rollouts/{mistake}/rollback", "POST", body={})
+        assert "No space left" in rollback.json()["members"]["a"]["problem"]
+        until(lambda: "cannot save the rolled-out config" in instance.log(), instance.log)
+        assert succeeds_next_to(instance, f"rm {ballast}")
+        until(lambda: instance.log().count(f"rollout {good} (config) is active\n") > 1, instance.log)
+        check_hits()
+
         assert not succeeds_next_to(instance, fill_up)
 
         def has_alarm(name: str) -> bool:
