@@ -290,8 +290,7 @@ class Decoder:
         if number:
             name = self._lookup_field(number).name
         else:
-            text, at = _decode_string(block, at)
-            name = field_name(text)
+            name, at = _decode_name(block, at)
         value, at = _decode_string(block, at)
         field = DecodedField(name, value)
         if octet >= 0x40:
@@ -344,6 +343,22 @@ def _decode_string(block: bytes, at: int) -> tuple[bytes, int]:
     if text is None:
         raise HpackError("invalid Huffman encoding in an HTTP/2 header")
     return text, end
+
+
+_decoded_names: Final[dict[bytes, FieldName]] = {}  # The key is the encoded string, including its length.
+
+
+def _decode_name(block: bytes, at: int) -> tuple[FieldName, int]:
+    """Read a literal name. A proxy's table is too small for all its visitors, so it repeats the names."""
+    encoded = block[at : at + 1 + (block[at] & 0x7F)]
+    name = _decoded_names.get(encoded)
+    if name is not None:
+        return name, at + len(encoded)
+    text, end = _decode_string(block, at)
+    name = field_name(text)
+    if end == at + len(encoded):  # Otherwise, the string is truncated, or its length takes several bytes.
+        memoise_by_name(_decoded_names, encoded, name)
+    return name, end
 
 
 def _encode_integer(number: int, mask: int, first: int) -> bytes:

@@ -1,10 +1,9 @@
 """
 Decoders for HPACK's Huffman code (RFC 7541 5.2, appendix B).
 
-A client chooses how much there is to decode, so each build needs the decoder that is faster in it.
-`decode_with_tables` is 2.5 times as fast as `decode_with_objects` if it is compiled, and 4 times as
-slow otherwise. Ordinary text has only codes of up to 15 bits, for which there are two faster decoders:
-`decode_short_codes` for compiled code, and `decode_with_zlib` for long strings.
+A client chooses how much there is to decode, so each build needs the decoder that is faster in it:
+`decode_with_tables` if it is compiled, and `decode_with_objects` otherwise. In both builds,
+`decode_with_zlib` is faster still for long strings of ordinary text.
 """
 
 from __future__ import annotations
@@ -63,34 +62,7 @@ def _build_tree() -> list[tuple[int, int]]:
     return [(zero, one) for zero, one in nodes]
 
 
-_TREE: Final = _build_tree()  # It has 256 nodes, so a node's index fits into a byte.
-_INVALID: Final = 2
-
-
-def _build_steps() -> tuple[bytes, bytes, bytes]:
-    """
-    Return three tables whose index is 16 times a node plus the next four bits.
-
-    They hold the next node, the number of completed symbols (or `_INVALID`), and that symbol. No
-    code is shorter than five bits, so a step completes at most one symbol.
-    """
-    nodes, counts, symbols = bytearray(), bytearray(), bytearray()
-    for index in range(16 * len(_TREE)):
-        node, count, symbol = index >> 4, 0, 0
-        for shift in (3, 2, 1, 0):
-            node = _TREE[node][index >> shift & 1]
-            if not node:
-                count = _INVALID
-                break
-            if node < 0:
-                node, count, symbol = 0, 1, -1 - node
-        nodes.append(node)
-        counts.append(count)
-        symbols.append(symbol)
-    return bytes(nodes), bytes(counts), bytes(symbols)
-
-
-_STEPS: Final = _build_steps()
+_TREE: Final = _build_tree()
 # A string is padded with up to seven 1 bits, so it may end at these nodes.
 _FINAL_NODES: Final = bytes(accumulate(range(7), lambda node, _: _TREE[node][1], initial=0))
 # Most strings are decoded into this buffer. A process decodes in only one thread.
@@ -125,42 +97,26 @@ _INFLATER: Final = zlib.decompressobj(-9)  # A raw stream with the smallest wind
 _INFLATER.decompress(_build_deflate_header())
 
 
-def _build_short_codes() -> tuple[bytes, bytes]:
-    """
-    Return the lengths and the symbols of the codes of up to 15 bits. Any other code has the length 0.
-
-    The index is a code's first eight bits. All longer codes begin with seven 1 bits, and their index is 256
-    plus the next eight bits. Tables as small as these stay in the processor's cache.
-    """
-    lengths, symbols = b"", b""
-    for shortest, longest in ((1, 8), (9, 15)):
-        for bits in range(shortest, longest + 1):
-            for octet in _BY_LENGTH.get(bits, b""):
-                lengths += bytes([bits]) * (1 << longest - bits)
-                symbols += bytes([octet]) * (1 << longest - bits)
-        unused = bytes(-len(lengths) % 256)
-        lengths, symbols = lengths + unused, symbols + unused
-    return lengths, symbols
-
-
-_SHORT_CODES: Final = _build_short_codes()
+# The lengths and symbols of the codes of up to eight bits, by the byte that begins with the code.
+_SHORT_CODES: Final = (
+    bytes(bits for bits in range(5, 9) for _ in range(len(_BY_LENGTH[bits]) << 8 - bits)),
+    bytes(octet for bits in range(5, 9) for octet in _BY_LENGTH[bits] for _ in range(1 << 8 - bits)),
+)
+_LONG_CODE_START: Final = 0xFE  # Every longer code begins with this byte or the next.
+_LONG_SYMBOLS: Final = b"".join([data for bits, data in _BY_LENGTH.items() if bits > 8])
+_CODE_BITS_MAX: Final = 30
+_CODES_PER_LENGTH: Final = bytes(len(_BY_LENGTH.get(bits, b"")) for bits in range(_CODE_BITS_MAX + 1))
 
 
 def decode(data: bytes) -> bytes | None:
     """Return the decoded string, or None if the encoding is invalid."""
-    if len(data) >= _ZLIB_BYTES_MIN:
-        text = decode_with_zlib(data)
-    elif COMPILED:
-        text = decode_short_codes(data)
-    else:
-        return decode_with_objects(data)
-    if text is not None:
+    if len(data) >= _ZLIB_BYTES_MIN and (text := decode_with_zlib(data)) is not None:
         return text
     return decode_with_tables(data) if COMPILED else decode_with_objects(data)
 
 
-def decode_short_codes(data: bytes) -> bytes | None:
-    """Decode a symbol per step. Return None if the string is invalid, or has a rare symbol."""
+def decode_with_tables(data: bytes) -> bytes | None:
+    """Decode a symbol per step, using only integers."""
     lengths, symbols = _SHORT_CODES
     end: i64 = len(data)
     size_max = end * 8 // 5 + 1  # The last code of an invalid string may overrun it.
@@ -170,22 +126,39 @@ def decode_short_codes(data: bytes) -> bytes | None:
     bits: i64 = 0
     unread: i64 = 0  # So many of the lowest `bits` have not been decoded.
     while True:
-        if unread < 15:
-            bits = (bits & 0x7FFF) << 32 | _read_word(data, at)
+        if unread < _CODE_BITS_MAX:
+            bits = (bits & 0x3FFFFFFF) << 32 | _read_word(data, at)
             at += 4
             unread += 32
-        index: i64 = bits >> (unread - 8 & 63) & 255  # The 63 saves a range check in compiled code.
-        length: i64 = lengths[index]
-        if not length:
-            index = 256 + (bits >> unread - 15 & 255)
-            length = lengths[index]
+        octet: i64 = bits >> (unread - 8 & 63) & 255  # The 63 saves a range check in compiled code.
+        if octet < _LONG_CODE_START:
+            length: i64 = lengths[octet]
+            symbol: i64 = symbols[octet]
+        elif (rest := (end - at) * 8 + unread) < 8:  # Up to seven 1 bits are valid padding.
+            return b"" + text[:size] if rest >= 0 else None  # When compiled, `bytes` would be slower.
+        else:
+            length, symbol = _read_long_code(bits, unread)
             if not length:
-                break
+                return None
         unread -= length
-        text[size & 0xFFFFFFFF] = symbols[index]  # The mask saves a check for overflow.
+        text[size & 0xFFFFFFFF] = symbol & 255  # The masks save checks for overflow.
         size += 1
-    # Fifteen 1 bits follow. They are valid padding if at most seven of them belong to the string.
-    return b"" + text[:size] if 0 <= (end - at) * 8 + unread < 8 else None
+
+
+def _read_long_code(bits: i64, unread: i64) -> tuple[i64, i64]:
+    """Return the length and symbol of the code that begins the lowest `unread` bits, or zeros for EOS."""
+    first_code: i64 = _LONG_CODE_START << 1  # The first code of the current length.
+    first_symbol: i64 = 0
+    length: i64 = 9
+    while length <= _CODE_BITS_MAX:
+        code = bits >> unread - length & (1 << length) - 1
+        count: i64 = _CODES_PER_LENGTH[length]
+        if code < first_code + count:
+            return length, _LONG_SYMBOLS[first_symbol + code - first_code]
+        first_code = first_code + count << 1
+        first_symbol += count
+        length += 1
+    return 0, 0
 
 
 def _read_word(data: bytes, at: i64) -> i64:
@@ -211,34 +184,6 @@ def decode_with_zlib(data: bytes) -> bytes | None:
     return text + last
 
 
-def decode_with_tables(data: bytes) -> bytes | None:
-    """Decode four bits per step, using only integers."""
-    nodes, counts, symbols = _STEPS
-    size_max = len(data) * 8 // 5  # The shortest code has five bits.
-    text = _SCRATCH if size_max <= _SCRATCH_BYTES else bytearray(size_max)
-    size: i64 = 0
-    node: i64 = 0
-    seen: i64 = 0
-    for at in range(len(data)):  # When compiled, indexing is faster than iterating.
-        octet: i64 = data[at]
-        high: i64 = node << 4 | octet >> 4
-        node = nodes[high]
-        low: i64 = node << 4 | octet & 15
-        node = nodes[low]
-        first: i64 = counts[high]
-        second: i64 = counts[low]
-        seen |= first | second
-        if first == 1:
-            text[size] = symbols[high]
-            size += 1
-        if second == 1:
-            text[size] = symbols[low]
-            size += 1
-    if seen & _INVALID or node not in _FINAL_NODES:
-        return None
-    return b"" + text[:size]  # When compiled, this is three times as fast as `bytes`.
-
-
 class _State(dict[int, tuple["_State", bytes]]):
     """A node of the tree. Maps an input byte to the next state and the decoded bytes."""
 
@@ -247,14 +192,12 @@ class _State(dict[int, tuple["_State", bytes]]):
 
     def __missing__(self, octet: int) -> tuple[_State, bytes]:
         """Compute a transition on first use. All states together have about 65,536 at most."""
-        nodes, counts, symbols = _STEPS
         node, text = self.node, b""
-        for bits in (octet >> 4, octet & 15):
-            index = node << 4 | bits
-            if node == _FAILED or counts[index] == _INVALID:
-                node = _FAILED
-            else:
-                node, text = nodes[index], text + symbols[index : index + counts[index]]
+        for shift in range(7, -1, -1):
+            if node != _FAILED:
+                node = _TREE[node][octet >> shift & 1] or _FAILED
+            if node < 0:
+                node, text = 0, text + bytes([-1 - node])
         step = self[octet] = _states[node], text
         return step
 

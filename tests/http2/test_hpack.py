@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from itertools import product
 
 import hpack
 import pytest
@@ -135,27 +136,44 @@ def test_huffman_decoding_agrees_with_the_hpack_package(data: bytes) -> None:
         expected = None
     assert huffman.decode_with_tables(data) == huffman.decode_with_objects(data) == expected
     assert huffman.decode_with_zlib(data) in (expected, None)
-    assert huffman.decode_short_codes(data) in (expected, None)
 
 
-@pytest.mark.parametrize("decode", [huffman.decode_with_zlib, huffman.decode_short_codes])
-def test_the_fast_decoders_accept_ordinary_text(decode: Callable[[bytes], bytes | None]) -> None:
+def test_zlib_decodes_ordinary_text() -> None:
     text = bytes(range(0x20, 0x7F)).replace(b"\\", b"") * 20
     for start in range(100):
-        assert decode(CODE.encode(text[start:] + b"a")) == text[start:] + b"a"
+        assert huffman.decode_with_zlib(CODE.encode(text[start:] + b"a")) == text[start:] + b"a"
 
 
 @pytest.mark.parametrize("start", [b"", b"\x00", b"\xff"])
-def test_the_fast_decoders_agree_with_the_tables_on_every_ending(start: bytes) -> None:
+def test_the_decoders_agree_on_every_ending(start: bytes) -> None:
     for ending in range(2**16):
         data = start + ending.to_bytes(2, "big")
-        for text in (huffman.decode_with_zlib(data), huffman.decode_short_codes(data)):
-            assert text is None or text == huffman.decode_with_tables(data)
+        text = huffman.decode_with_objects(data)
+        assert huffman.decode_with_tables(data) == text
+        assert huffman.decode_with_zlib(data) in (text, None)
+
+
+def test_every_symbol_is_decoded_at_every_bit_position() -> None:
+    for octet, shift in product(range(256), range(32)):
+        text = b"a" * shift + bytes([octet])
+        data = CODE.encode(text)
+        assert huffman.decode_with_tables(data) == text
+        assert huffman.decode_with_tables(data[:-1]) == huffman.decode_with_objects(data[:-1])
+
+
+@pytest.mark.parametrize("use_huffman", [True, False])
+def test_a_repeated_literal_name_is_decoded_like_a_new_one(use_huffman: bool) -> None:
+    for size, last in product([0, 5, 125, 126, 127, 201, 202, 300], [b"a", b"e", b"a"]):
+        fields = [(b"a" * size + last, b"1")]
+        block = hpack.Encoder().encode(fields, huffman=use_huffman)
+        assert decoded(Decoder(4096, 10), block) == fields
+        with pytest.raises(HpackError):
+            Decoder(4096, 10).decode(block[:-3])
 
 
 def test_the_longest_text_of_each_size_fits_into_the_buffer() -> None:
     for size in range(630, 650):
-        assert huffman.decode_short_codes(bytes(size)) == huffman.decode_with_tables(bytes(size))
+        assert huffman.decode_with_objects(bytes(size)) == huffman.decode_with_tables(bytes(size))
 
 
 @pytest.mark.parametrize("decode", [huffman.decode, huffman.decode_with_tables, huffman.decode_with_objects])
