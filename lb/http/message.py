@@ -49,7 +49,7 @@ def name_hash_bits(first: i64, last: i64, length: i64) -> i64:
 
 REQUEST_FIELDS: Final = (
     "block", "chunked", "identity", "close", "conditions", "expects_continue", "max_forwards",
-    "host", "forwarded", "fastcgi_memo",
+    "host", "forwarded", "fastcgi_memo", "proxy_lines",
     "length", "lower_case", "auth_scheme", "memo", "memo_key", "names", "plain", "te",
     "trailer", "upgrade", "via",
 )  # fmt: skip
@@ -85,6 +85,7 @@ class RequestFields:
         self.via = b""
         self.forwarded = b""
         self.identity = b""
+        self.proxy_lines = b""  # all X-Forwarded-* and identity lines of `block`, or b"" if not collected
         self.conditions = b""  # `forwarded`, or just its `CONDITIONAL_HEADERS` lines
         self.memo = b""
         self.memo_key: object = None

@@ -13,6 +13,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 from lb.http.client_info import UNKNOWN_ADDRESS, ClientInfo
+from lb.http.header_policy import is_identity_header
 from lb.http.message import RequestFields, find_header_values
 from lb.model import Listener
 from lb.net.cidr import Networks
@@ -22,6 +23,7 @@ HOPS_MAX: Final = 32  # Entries of X-Forwarded-For that are examined.
 ENTRY_CHARS_MAX: Final = 128  # An IPv6 address with brackets, a zone and a port has about 70.
 
 _FORWARDED_FOR: Final = b"x-forwarded-for"
+_FORWARDING: Final = frozenset({_FORWARDED_FOR, b"x-forwarded-host", b"x-forwarded-proto"})
 # This header always ends in a port, and has no brackets, so `2001:db8::1:443` is 2001:db8::1.
 _CLOUDFRONT_ADDRESS: Final = b"cloudfront-viewer-address"
 _CLIENT_CERT: Final = frozenset({b"client-cert", b"client-cert-chain"})
@@ -46,7 +48,15 @@ class ProxyTrust:
         headers: The lower-case names of the identity headers that those proxies may pass on.
     """
 
-    __slots__ = ("_address_header", "_proxy_protocol", "_scheme", "_scheme_header", "headers", "networks")
+    __slots__ = (
+        "_address_header",
+        "_proxy_protocol",
+        "_reads_only_proxy_lines",
+        "_scheme",
+        "_scheme_header",
+        "headers",
+        "networks",
+    )
 
     def __init__(self, listener: Listener) -> None:
         self.networks = Networks(listener.trusted_proxies)
@@ -57,13 +67,20 @@ class ProxyTrust:
         self._scheme_header = (listener.scheme_header or "x-forwarded-proto").lower().encode()
         self._scheme = (listener.scheme or "").encode()
         self._proxy_protocol = listener.proxy_protocol
+        names = {self._address_header or _FORWARDED_FOR, self._scheme_header, *self.headers}
+        self._reads_only_proxy_lines = all(name in _FORWARDING or is_identity_header(name) for name in names)
 
     def accept_request(self, fields: RequestFields, peer: ClientInfo) -> ClientInfo:
         """Return the client of a request, and let `fields` forward the identity headers that may pass."""
-        info = self.client_of(fields.block, peer)
+        info = self.client_of_request(fields, peer)
         if fields.identity and info.trusted_headers:
             fields.trust_identity_headers(info.trusted_headers)
         return info
+
+    def client_of_request(self, fields: RequestFields, peer: ClientInfo) -> ClientInfo:
+        """Like `client_of`, but search only the lines that proxies add, if no other line can matter."""
+        lines = fields.proxy_lines if self._reads_only_proxy_lines else b""
+        return self.client_of(lines or fields.block, peer)
 
     def client_of(self, block: bytes, peer: ClientInfo) -> ClientInfo:
         """
@@ -80,8 +97,6 @@ class ProxyTrust:
             return ClientInfo(
                 peer.address, peer.forwarded_for, self._scheme, peer.certificate, peer.tls_version
             )
-        if b"cookie" not in (self._address_header, self._scheme_header):
-            block = _without_final_cookie(block)
         lower = block.lower()
         hops = self._reported_hops(block, lower)
         headers = self.headers
@@ -141,12 +156,6 @@ class ProxyTrust:
         """Return the scheme that the outermost of so many trusted proxies reports, or b""."""
         values = find_header_values(block, lower, self._scheme_header)
         return _SCHEMES.get(_outermost_value(values, proxies).lower(), b"") if values else b""
-
-
-def _without_final_cookie(block: bytes) -> bytes:
-    """Drop a Cookie line at the end, as HTTP/2 requests have. It is often most of the text to search."""
-    at = block.rfind(b"\r", 0, -2)
-    return block[: at + 2] if at >= 0 and block[at : at + 9] == b"\r\ncookie:" else block
 
 
 def _outermost_value(lines: list[bytes], proxies: int) -> bytes:

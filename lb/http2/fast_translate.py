@@ -158,8 +158,10 @@ def _set_request_lines(
     framing: bytes,
 ) -> None:
     received = forwarded = b""
-    if runs:
-        received, forwarded = b"".join(runs), runs[0] if len(runs) == 2 else b"".join(runs[::2])
+    if len(runs) == 2:
+        received, forwarded, parsed.proxy_lines = runs[0] + runs[1], runs[0], runs[1]
+    elif runs:
+        received, forwarded, parsed.proxy_lines = b"".join(runs), b"".join(runs[::2]), b"".join(runs[1::2])
     cookie = b"\r\ncookie: " + b"; ".join(cookies) if cookies else b""  # RFC 9113 8.2.3
     parsed.block = b"%b%b\r\nhost: %b%b%b\r\n" % (received, last_run, host, cookie, framing)
     parsed.forwarded = b"%b%b%b" % (forwarded, last_run, cookie)

@@ -55,6 +55,7 @@ class SharedCounts:
         self.workers = workers
         self.words = memoryview(memory).cast("q")
         self.own_block = worker * _BLOCK_WORDS
+        self.writes = 0  # How often this worker has changed its block.
         self._salt = memory[: _SALT_WORDS * _WORD_BYTES]
         used_flag = _SALT_WORDS + self.own_block + _BLOCK_WORDS - 1
         if self.words[used_flag]:
@@ -72,7 +73,7 @@ class SharedCounts:
 class SharedCount:
     """This worker's part of a count, which is `value`."""
 
-    __slots__ = ("_bucket", "_counts", "_published", "_tag", "value")
+    __slots__ = ("_bucket", "_counts", "_last_write", "_place", "_published", "_siblings", "_tag", "value")
 
     def __init__(self, counts: SharedCounts, bucket: int, tag: int) -> None:
         self._counts = counts
@@ -80,25 +81,36 @@ class SharedCount:
         self._tag = tag
         self._published = 0  # This differs from `value` only if the bucket was full.
         self.value = 0
+        # Until another part writes to this worker's block, the results of `_find_place` remain valid.
+        self._last_write = -1
+        self._place = -1
+        self._siblings = 0
 
     def set(self, value: int) -> None:
         """Change this part, and show it to the other workers."""
         self.value = value
         if value == self._published:
             return
+        counts = self._counts
+        if self._last_write != counts.writes:
+            self._place, self._siblings = self._find_place()
+        if self._place >= 0:
+            count = self._siblings + value
+            counts.words[self._place] = self._tag << _COUNT_BITS | count if count else 0
+            counts.writes += 1
+            self._published, self._last_write = value, counts.writes
+
+    def _find_place(self) -> tuple[int, int]:
+        """Return the index of the word to write, or -1, and the sum of this worker's other parts."""
         words, start = self._counts.words, self._bucket + self._counts.own_block
-        place, count = -1, value - self._published
+        place = -1
         for index in range(start, start + BUCKET_WORDS):
             word: int = words[index]
             if word >> _COUNT_BITS == self._tag:
-                place = index
-                count += word & _COUNT_MASK
-                break
+                return index, (word & _COUNT_MASK) - self._published
             if not word and place < 0:  # The first free word is the quickest to find again.
                 place = index
-        if place >= 0:
-            words[place] = self._tag << _COUNT_BITS | count if count else 0
-            self._published = value
+        return place, 0
 
     def claim(self, value: int, limit: int) -> bool:
         """
@@ -124,6 +136,8 @@ class SharedCount:
 
     def of_worker(self, worker: int) -> int:
         """Return the part that a worker has published."""
+        if worker == self._counts.worker and self._last_write == self._counts.writes:
+            return self._siblings + self._published
         words, start = self._counts.words, self._bucket + worker * _BLOCK_WORDS
         for index in range(start, start + BUCKET_WORDS):
             word: int = words[index]

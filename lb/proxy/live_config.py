@@ -58,6 +58,7 @@ ROUTE_CACHE_MAX = 4_096  # Entries in the route cache. Not Final: tests patch it
 ROUTE_KEY_BYTES_MAX: Final = 512  # Maximum bytes of a route cache key: Host, method and path.
 
 # The route cache key: listener, Host, method, and the normalised path without its query.
+# The path is b"" in an entry for all paths of a host.
 RouteKey = tuple[str, bytes | None, bytes, bytes]
 
 
@@ -479,17 +480,20 @@ class LiveConfig:
     def memoise_route_match(
         self,
         route_key: RouteKey,
+        normalised_host: str,
         listener: Listener,
         route: Route | None,
         context: RouteContext,
         upstream: LiveUpstream | None,
     ) -> None:
         """Cache a routing result that depends only on `route_key`, unless it also depends on the client."""
-        _, host, method, path = route_key
+        name, host, method, path = route_key
         if not path or len(host or b"") + len(method) + len(path) > ROUTE_KEY_BYTES_MAX:
             return
         if route is not None and (route.split or self._checks_each_client(route)):
             return
+        if self.router.ignores_path(name, normalised_host):
+            route_key = (name, host, method, b"")
         if len(self.route_cache) >= ROUTE_CACHE_MAX:
             self.route_cache.clear()
         self.route_cache[route_key] = ResolvedRoute(context, upstream, listener)

@@ -429,6 +429,8 @@ class ProxyServer(AdmissionServer):
             return
         config, listener, route_key = self.config, client.listener.name, _NO_ROUTE_KEY
         direct = config.direct_routes.get(listener)
+        if direct is None:
+            direct = config.route_cache.get((listener, fields.host, head.method, b""))
         if direct is None and head.normalised:
             path = target.partition(b"?")[0] if b"?" in target else target
             route_key = (listener, fields.host, head.method, path)
@@ -492,7 +494,7 @@ class ProxyServer(AdmissionServer):
         elif route is None or route.files is None:
             reply = local_reply_for(match)
         if reply is None and not values.was_queried:
-            self.config.memoise_route_match(route_key, listener, route, context, upstream)
+            self.config.memoise_route_match(route_key, host, listener, route, context, upstream)
         is_normal = normalised == received
         sent = head if is_normal else self._with_safe_target(head, listener.name, values, match, chain)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, sent, started)
@@ -531,7 +533,7 @@ class ProxyServer(AdmissionServer):
 
     def _client_info(self, client: Client, fields: RequestFields) -> ClientInfo:
         trust = self.config.proxy_trust.get(client.listener.name)
-        return client.info if trust is None else trust.client_of(fields.block, client.info)
+        return client.info if trust is None else trust.client_of_request(fields, client.info)
 
     def _accept_client(self, client: Client, fields: RequestFields) -> ClientInfo:
         """Like `_client_info`, for the request's `Exchange`: also pass on headers, and report problems."""

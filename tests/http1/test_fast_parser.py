@@ -35,7 +35,7 @@ from lb.http1.parser import (
 
 LINE_MAX, FIELDS_MAX = 200, 13
 # Attributes that only one parser sets, that neither sets, or that the fast path abbreviates.
-OURS = {"conditions", "fastcgi_memo", "lower_case", "memo", "memo_key", "names", "plain"}
+OURS = {"conditions", "fastcgi_memo", "lower_case", "memo", "memo_key", "names", "plain", "proxy_lines"}
 ASKED = ("if_match", "if_modified", "if_none_match", "if_range", "if_unmodified", "range")
 USUAL = (
     b"GET /catalogue/chairs?page=7 HTTP/1.1\r\nHost: shop.example.com\r\nConnection: keep-alive\r\n"

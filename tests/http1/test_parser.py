@@ -300,7 +300,7 @@ def test_host_header_excludes_the_clients_ipv6_zone(host: str, read: bytes | Non
     [
         (
             RequestFields(b"\r\n"),
-            set(REQUEST_FIELDS) - {"fastcgi_memo", "lower_case", "memo", "memo_key", "names"},
+            set(REQUEST_FIELDS) - {"fastcgi_memo", "lower_case", "memo", "memo_key", "names", "proxy_lines"},
         ),
         (ResponseFields(b"\r\n"), set(RESPONSE_FIELDS) - {"names"}),
     ],

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import product
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from http1.test_fast_parser import PROXY_FIELDS, facts, facts_of_answer, knows_names
+from lb.http.client_info import direct_client
 from lb.http.header_policy import IDENTITY_HEADERS, IDENTITY_PREFIXES
+from lb.http.proxy_trust import ProxyTrust
 from lb.http1.parser import (
     CONDITIONAL_HEADERS,
     RESPONSE_FIELDS_MAX,
@@ -23,6 +27,7 @@ from lb.http2.fast_translate import translate_request_fast, translate_response_f
 from lb.http2.fields import DecodedField, Field, Headers, as_pairs, field_name
 from lb.http2.stream import UNKNOWN, validate_request_headers, validate_response_headers
 from lb.http2.translate import HTTP2, request_from_h2, response_from_h2
+from lb.model import Listener
 
 LINE_MAX, FIELDS_MAX = 60, 14
 PSEUDO = [(b":method", b"GET"), (b":authority", b"a.example"), (b":scheme", b"https"), (b":path", b"/a/b?c")]
@@ -133,6 +138,33 @@ def test_typical_messages_use_the_fast_path(end_stream: bool) -> None:
         assert compare_request(request, end_stream=end_stream)
     for response in (RESPONSE, GRPC_RESPONSE, [(b":status", b"304")]):
         assert compare_response(response, end_stream=end_stream)
+
+
+FORWARDING = [b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto"]
+
+
+@pytest.mark.parametrize("setting", ["client_ip_header", "scheme_header"])
+def test_the_proxy_lines_give_the_same_client_as_all_lines(setting: str) -> None:
+    peer = direct_client("10.0.0.1")
+    common = [(b"x-request-id", b"7"), (b"accept", b"*/*"), (b"x-forwarded-host", b"b.example")]
+    for name in {*FORWARDING, *IDENTITY_HEADERS, *NAMES, b"x-visitor", b"x-forwarded-other"}:
+        chosen: dict[str, Any] = {
+            setting: name.decode(),
+            "trusted_headers": ("x-forwarded-host", "x-request-id"),
+        }
+        trust = ProxyTrust(Listener("web", (), trusted_proxies=("10.0.0.0/8",), **chosen))
+        for value, others in product(
+            [b"203.0.113.5", b"https"], [[], common, [*common, (name, b"10.0.0.2")]]
+        ):
+            fields = received([*PSEUDO, (name, value), *others])
+            head = translate_request_fast(fields, None, LINE_MAX, FIELDS_MAX, end_stream=True)
+            if name in FORWARDING:
+                assert head is not None
+                assert name in head.fields.proxy_lines
+            if head is not None:
+                fast, reference = trust.client_of_request(head.fields, peer), trust.client_of(head.raw, peer)
+                for fact in ("address", "verified_address", "forwarded_for", "proto", "host", "request_id"):
+                    assert getattr(fast, fact) == getattr(reference, fact), name
 
 
 @settings(max_examples=600)

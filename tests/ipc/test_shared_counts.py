@@ -6,6 +6,8 @@ import os
 from collections.abc import Iterator
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from lb.ipc.shared_counts import BUCKET_WORDS, SharedCount, SharedCounts, create_counts_memory
 
@@ -51,3 +53,14 @@ def test_full_bucket_still_limits_its_own_worker_and_recovers() -> None:
     earlier[0].set(0)
     late.set(1)
     assert SharedCount(counts, 8, BUCKET_WORDS + 1).others() == 1
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 2)), max_size=30))
+def test_parts_that_share_a_bucket_add_up_after_any_changes(changes: list[tuple[int, int]]) -> None:
+    counts = SharedCounts()
+    parts = [SharedCount(counts, 8, tag) for tag in (1, 1, 2, 2)]
+    for number, value in changes:
+        parts[number].set(value)
+        for tag, (one, other) in enumerate([parts[:2], parts[2:]], 1):
+            assert (one.others(), other.others()) == (other.value, one.value)
+            assert SharedCount(counts, 8, tag).others() == one.value + other.value

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from zlib import crc32
 
+from lb.http.routes.host_readings import other_host_readings
 from lb.http.routes.maintenance import SitesInMaintenance
 from lb.http.routes.match import NOT_FOUND, UNPROTECTED, Match, MatchKind
 from lb.http.routes.route_explanation import MatchExplanation, explain_route
@@ -144,6 +145,13 @@ class Router:
         table = self._tables.get(listener)
         match = NOT_FOUND if table is None else table.match_for_all_requests()
         return self._sole_upstream if match is NOT_FOUND and table is not None else match
+
+    def ignores_path(self, listener: str, host: str) -> bool:
+        """Whether all paths of a host, in all their readings, have the same match."""
+        for table in self.tables_for_host(listener, host):
+            if table.match_for_all_paths() is None:
+                return False
+        return not other_host_readings(host)
 
     def explain(
         self, listener: str, host: str, path: str, method: str, values: ValueLookup

@@ -470,6 +470,27 @@ def test_route_cache_matches_the_routes_before_and_after_a_reload() -> None:
         assert ask("GET /b") == "app"
 
 
+def test_a_host_with_one_route_needs_one_entry_in_the_route_cache() -> None:
+    site = Route("site", hosts=("a",), upstream="app")
+    closed = Route("closed", hosts=("a",), path="/2", respond=Respond(403))
+    listener = Listener("web", ("127.0.0.1:0",), upstream=None, ready_path="/ready")
+    with (
+        Origin(response_script(response(b"app"))) as origin,
+        Proxy([origin], listener=listener, routes=(site,)) as proxy,
+        proxy.connect() as sock,
+    ):
+
+        def ask(path: str, host: str = "a") -> str:
+            sock.sendall(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+            head, body = read_response(sock)
+            return "app" if body == b"app" else head[9:12].decode()
+
+        assert [ask("/1"), ask("/2"), ask("/ready"), ask("/1", "b")] == ["app", "app", "200", "404"]
+        assert proxy.call(lambda: len(proxy.server.config.route_cache)) == 1
+        proxy.install(replace(proxy._plans, routes=(site, closed)))
+        assert [ask("/1"), ask("/2")] == ["app", "403"]
+
+
 def test_route_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_config, "ROUTE_CACHE_MAX", 3)
     routes = [Route("a", path="/a", upstream="app"), Route("b", path="/b", upstream="app")]
