@@ -281,8 +281,10 @@ def _read(
     state = replace(last, stamp=stable, error="", retry_at=inf, unstable_polls=0)
     try:
         content = held.content if held else file.read(config)
-        is_unchanged = held.is_unchanged() if held else file_stamp(file.path) == stable
-        if not is_unchanged or stable is None:
+        current = file_stamp(file.path)
+        is_unchanged = held.is_unchanged() if held else current == stable
+        # A held version that was deleted, and not replaced, may be half of a failed download.
+        if not is_unchanged or stable is None or current is None:
             is_reported = last.valid is None or last.unstable_polls >= UNSTABLE_POLLS_MAX
             error = "the file is still being written" if is_reported else last.error
             return replace(last, error=error, retry_at=0.0, unstable_polls=last.unstable_polls + 1)

@@ -267,3 +267,16 @@ def test_the_alarm_about_an_emptied_file_says_how_to_empty_the_list(file: Path) 
     file.write_text("#\n")
 
     assert instance.poll() == ([], "")
+
+
+def test_a_slow_download_that_fails_and_is_deleted_does_not_apply(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    instance = Instance(file)
+    file.write_text("0.0.0.2\n")
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", lambda _: asyncio.to_thread(file.write_text, file.read_text() * 2))
+        assert [instance.poll()[0] for _ in range(3)] == [[1]] * 3
+
+        patch.setattr(asyncio, "sleep", lambda _: asyncio.to_thread(file.unlink))
+        assert instance.poll()[0] == [1]
