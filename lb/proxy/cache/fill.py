@@ -439,6 +439,7 @@ class CacheFill(ResponseFilter):
         if self._fetch is None:
             if head.status == PARTIAL_CONTENT:
                 slot.reason = self._full_response_uncacheable_reason(head, now) or obstacle or slot.reason
+            self._finish_fetch()  # This also lets the slot expire.
             return False
         if head.status in (PARTIAL_CONTENT, NOT_MODIFIED) and exchange.cache != BACKGROUND:
             if reason := self._full_response_uncacheable_reason(head, now):

@@ -165,6 +165,15 @@ def test_chunked_body_evicts_only_once_it_is_known_to_fit(tmp_path: Path) -> Non
         assert is_cached(one, "/chunked")
 
 
+@pytest.mark.parametrize("field", ["Range: bytes=0-0", 'If-None-Match: "1"'])
+def test_key_of_an_uncoalesced_partial_response_expires(tmp_path: Path, field: str) -> None:
+    with on_disk(tmp_path, MediaScript(100)) as (one, _):
+        assert ask(one, "/", field, "Accept: text/event-stream")[9:12] in (b"206", b"304")
+        store = one.server.config.cache.store
+        one.call(lambda: store.expire_empty_slots(float("inf")))
+        assert not store.slots
+
+
 def test_truncated_response_is_not_stored(tmp_path: Path) -> None:
     def script(connection: Connection, _: int) -> None:
         connection.request()
