@@ -38,7 +38,7 @@ class FileOrigin(LocalOrigin):
 
     __slots__ = (
         "_at", "_busy", "_disk", "_end", "_exchange", "_file", "_head", "_loop", "_paused",
-        "_socket",
+        "_socket", "_warmed_end",
     )  # fmt: skip
 
     def __init__(self, file: OpenFile, disk: DiskThreads, head: ResponseHead, start: int, end: int) -> None:
@@ -52,6 +52,7 @@ class FileOrigin(LocalOrigin):
         self._paused = False
         self._busy = False  # A callback from a thread or the event loop is pending.
         self._socket = -1  # a duplicate of the client's socket, while waiting for writability
+        self._warmed_end = 0  # the end of the bytes that `_warm_page_cache` has read
 
     def serve(self, exchange: BackendExchange, head: RequestHead, now: float) -> None:
         self._exchange = exchange
@@ -129,7 +130,10 @@ class FileOrigin(LocalOrigin):
         for _ in range(ROUNDS_MAX):
             size = min(SENDFILE_BYTES, self._end - self._at)
             if not self._is_in_page_cache(size):
-                self._warm_page_cache(size)
+                if self._at < self._warmed_end:  # Without RWF_NOWAIT, as on tmpfs, every probe fails.
+                    self._copy_chunk(exchange)
+                else:
+                    self._warm_page_cache(size)
                 return
             sent = self._call_sendfile(exchange, client, size)
             if sent < 0:
@@ -179,6 +183,7 @@ class FileOrigin(LocalOrigin):
     def _warm_page_cache(self, size: int) -> None:
         """Read the next `size` bytes into the page cache in a thread."""
         fd, at = self._file.fd, self._at
+        self._warmed_end = at + size
 
         def read() -> bytes:
             for each in range(at, at + size, PIECE_BYTES):

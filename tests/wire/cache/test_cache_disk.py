@@ -174,6 +174,25 @@ def test_key_of_an_uncoalesced_partial_response_expires(tmp_path: Path, field: s
         assert not store.slots
 
 
+def test_hit_reads_its_file_about_twice_without_rwf_nowait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    media, pread = MediaScript(3 * MIB), os.pread
+    sizes: list[int] = []
+
+    def counted(fd: int, size: int, offset: int) -> bytes:
+        sizes.append(size)
+        return pread(fd, size, offset)
+
+    with on_disk(tmp_path, media) as (one, _):
+        fill(one)
+        until(lambda: not disk_of(one)._open)
+        monkeypatch.setattr(os, "RWF_NOWAIT", -1, raising=False)
+        monkeypatch.setattr(os, "pread", counted)
+        assert body(get(one)) == media.content
+        assert 1 <= sum(sizes) / len(media.content) < 2.5
+
+
 def test_truncated_response_is_not_stored(tmp_path: Path) -> None:
     def script(connection: Connection, _: int) -> None:
         connection.request()
