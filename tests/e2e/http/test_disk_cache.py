@@ -189,6 +189,20 @@ def test_full_or_read_only_file_system_costs_only_hits(daemon: Make, tmp_path: P
         until(lambda: is_hit(instance, "/full"))
 
 
+def roll_out(instance: Daemon, config: str) -> int:
+    body = {"config": config.replace("{port}", str(instance.port))}
+    reply = instance.admin("/v1/rollouts", "POST", body=body)
+    assert reply.status == 201, reply.text
+    return int(reply.json()["id"])
+
+
+def protection(deny_file: Path) -> str:
+    return (
+        f'plugins = [{{ use = "ip_filter", deny_file = "{deny_file}" }},'
+        f' {{ use = "basic_auth", users.ann = "{PASSWORD_HASH}" }}]\n'
+    )
+
+
 @pytest.mark.long("waits for an upgrade and several alarms")
 def test_protected_media_through_rollouts_an_upgrade_and_a_full_data_directory(
     daemon: Make, tmp_path: Path
@@ -196,10 +210,6 @@ def test_protected_media_through_rollouts_an_upgrade_and_a_full_data_directory(
     media, deny_file = MediaScript(2 * MIB), tmp_path / "deny.txt"
     visitor, banned, banned_later = "203.0.113.1", "203.0.113.2", "203.0.113.3"
     deny_file.write_text(banned)
-    plugins = (
-        f'plugins = [{{ use = "ip_filter", deny_file = "{deny_file}" }},'
-        f' {{ use = "basic_auth", users.ann = "{PASSWORD_HASH}" }}]\n'
-    )
 
     def get(client: str, login: bytes = b"ann:pw") -> HttpResponse:
         fields = {"X-Forwarded-For": client, "Authorization": f"Basic {base64.b64encode(login).decode()}"}
@@ -214,21 +224,15 @@ def test_protected_media_through_rollouts_an_upgrade_and_a_full_data_directory(
         until(lambda: "; hit;" in get(visitor).headers.get("cache-status", ""), instance.log)
         check_protection()
 
-    def roll_out(config: str) -> int:
-        body = {"config": config.replace("{port}", str(instance.port))}
-        reply = instance.admin("/v1/rollouts", "POST", body=body)
-        assert reply.status == 201, reply.text
-        return int(reply.json()["id"])
-
     with Origin(media) as origin:
         config = CONFIG.replace("[upstream.app]", 'trusted_proxies = "127.0.0.1"\n[upstream.app]')
-        public, protected = config % ("0B", origin.address), config % ("1GiB", origin.address) + plugins
+        public, on_disk = config % ("0B", origin.address), config % ("1GiB", origin.address)
         instance = daemon(public, token=TOKEN)
         start_with_tmpfs(instance, instance.data_dir, "64m")
-        good = roll_out(protected)
+        good = roll_out(instance, on_disk + protection(deny_file))
         check_hits()
 
-        mistake = roll_out(public)
+        mistake = roll_out(instance, public)
         assert get(banned, b"").status == 200
         cache = Path(f"/proc/{instance.supervisor}/root{instance.data_dir}/cache")
         until(lambda: not body_files(cache), "the removal of the file")
