@@ -210,21 +210,6 @@ def add_compiler_options(extensions: Iterable[Any], headers: Path) -> None:
         extension.include_dirs = [*extension.include_dirs, str(headers)]
 
 
-def inline_bytearray_writes(source: Path) -> None:
-    """
-    Move mypyc's functions for `bytearray` into the C file of the Huffman decoder, if `source` has both.
-
-    The decoder writes one byte at a time, and a call for each byte takes over a third of its time.
-    """
-    runtime, decoder = source / "bytearray_extra_ops.c", source / "__native_lb___http2___huffman.c"
-    if runtime.exists() and decoder.exists():
-        # The header declares the function without `inline`, so other files can still call it (C11 6.7.4).
-        start = b"\nbool CPyByteArray_SetItem("
-        functions = runtime.read_bytes().replace(start, b"\ninline __attribute__((always_inline))" + start)
-        decoder.write_bytes(decoder.read_bytes() + functions)
-        runtime.write_bytes(b"")
-
-
 def compile_library(directory: Path, root: Path, name: str, names: list[str], *, is_data_path: bool) -> None:
     """Compile `names` as one mypyc group, within which calls bypass the interpreter."""
     from mypyc.build import mypycify  # noqa: PLC0415  # Installed only when compiling.
@@ -246,7 +231,6 @@ def compile_library(directory: Path, root: Path, name: str, names: list[str], *,
         multi_file=True,  # Halves the C compiler's work at no cost in speed.
     )
     add_compiler_options(extensions, source / "lb")
-    inline_bytearray_writes(source)
 
     class ParallelBuildExt(build_ext):
         """Compiles the C files of one library in parallel."""

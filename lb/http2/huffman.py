@@ -2,8 +2,8 @@
 Decoders for HPACK's Huffman code (RFC 7541 5.2, appendix B).
 
 A client chooses how much there is to decode, so each build needs the decoder that is faster in it:
-`decode_with_tables` if it is compiled, and `decode_with_objects` otherwise. Uncompiled code first tries
-`decode_with_zlib` on long strings.
+`decode_with_tables` if it is compiled, and `decode_with_objects` otherwise. In both builds,
+`decode_with_zlib` is faster still for long strings of ordinary text.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _FINAL_NODES: Final = bytes(accumulate(range(7), lambda node, _: _TREE[node][1],
 # Most strings are decoded into this buffer. A process decodes in only one thread.
 _SCRATCH_BYTES: Final = 1024
 _SCRATCH: Final = bytearray(_SCRATCH_BYTES)
-_ZLIB_BYTES_MIN: Final = 48  # For less, calling zlib takes longer than it saves.
+_ZLIB_BYTES_MIN: Final = 384 if COMPILED else 48  # For less, calling zlib takes longer than it saves.
 _DEFLATE_CODE_BITS: Final = 15  # The length of DEFLATE's longest code.
 _REVERSED_BITS: Final = bytes(int(f"{octet:08b}"[::-1], 2) for octet in range(256))
 
@@ -110,11 +110,9 @@ _CODES_PER_LENGTH: Final = bytes(len(_BY_LENGTH.get(bits, b"")) for bits in rang
 
 def decode(data: bytes) -> bytes | None:
     """Return the decoded string, or None if the encoding is invalid."""
-    if COMPILED:
-        return decode_with_tables(data)
     if len(data) >= _ZLIB_BYTES_MIN and (text := decode_with_zlib(data)) is not None:
         return text
-    return decode_with_objects(data)
+    return decode_with_tables(data) if COMPILED else decode_with_objects(data)
 
 
 def decode_with_tables(data: bytes) -> bytes | None:

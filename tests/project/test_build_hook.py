@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-from importlib.resources import files
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import SimpleNamespace
@@ -123,18 +122,3 @@ def test_each_compiler_option_is_passed_once(hook: Any) -> None:
     for extension in extensions:
         assert extension.extra_compile_args == ["-O1", "-Wno-error", "-fno-plt", "-ffp-contract=off"]
         assert extension.include_dirs == ["runtime", "headers"]
-
-
-def test_the_functions_for_bytearray_move_only_into_the_huffman_decoder(hook: Any, tmp_path: Path) -> None:
-    original = (files("mypyc") / "lib-rt/bytearray_extra_ops.c").read_bytes()
-    runtime, decoder = tmp_path / "bytearray_extra_ops.c", tmp_path / "__native_lb___http2___huffman.c"
-    runtime.write_bytes(original)
-    hook.inline_bytearray_writes(tmp_path)
-    assert runtime.read_bytes() == original
-
-    decoder.write_bytes(b"int decoder;\n")
-    hook.inline_bytearray_writes(tmp_path)
-
-    assert runtime.read_bytes() == b""
-    assert decoder.read_bytes().startswith(b"int decoder;\n")
-    assert decoder.read_bytes().count(b"always_inline") == 1
