@@ -429,3 +429,23 @@ def test_a_drain_survives_the_rollback_of_a_rollout_that_renamed_the_backend() -
     renamed = roll_out(listing(OLD, NEW), named(OLD), NEW)
 
     assert serving(revert(apply_accepted(renamed, patch("web", DRAINED)))) == [B]
+
+
+@pytest.mark.parametrize(
+    ("writes", "names", "expected"),
+    [
+        ([], ["new"], {"new": "draining"}),
+        ([], ["off", "new"], {"off": "draining", "new": "active"}),
+        ([], ["on"], {"on": "active"}),
+        ([remove("on")], ["on"], {}),
+    ],
+)
+def test_a_drain_passes_only_from_a_removed_name_to_a_new_one(
+    writes: list[Command], names: list[str], expected: dict[str, str]
+) -> None:
+    registry = listing(LAST, FileBackend(A, "off"), FileBackend(A, "on"))
+    registry = apply_accepted(registry, patch("off", DRAINED), *writes)
+
+    after = reload(registry, LAST, *(FileBackend(A, name) for name in names))
+
+    assert {key: each.state for key, each in app(after).backends.items() if key != C} == expected

@@ -636,3 +636,30 @@ def test_restore_neither_releases_nor_revives_a_lock(cluster: str) -> None:
     restored = apply_accepted(current, restore(backup(saved)))
 
     assert restored.locks == current.locks
+
+
+def test_the_fields_of_earlier_formats_are_removed_from_a_backup() -> None:
+    registry = with_backends(A)
+    old = backup(registry)
+    old["upstreams"]["app"]["last_applied"] |= {"past_digests": ["0" * 32], "merged_digests": ["1" * 32]}
+
+    assert parse_new_backup(old).upstreams == registry.upstreams
+    assert old == backup(registry)
+
+
+def test_restoring_an_equal_list_restores_its_serial_and_keeps_its_version() -> None:
+    saved = apply_accepted(new_registry(), first_file(A, serial=1))
+    later = apply_accepted(saved, first_file(A, serial=2), put(B))
+
+    assert app(later).last_applied != app(saved).last_applied
+    assert app(apply_accepted(later, restore(backup(saved)))).last_applied == app(saved).last_applied
+
+
+def test_a_restore_that_changes_only_the_list_raises_the_revision_like_any_other() -> None:
+    saved = apply_accepted(with_backends(A, B), remove(B))
+    later = apply_accepted(saved, first_file(A, serial=1))
+
+    after = apply_accepted(later, restore(backup(saved)))
+
+    assert app(after).backends == app(later).backends
+    assert after.revision >= saved.revision + REVISION_BUMP

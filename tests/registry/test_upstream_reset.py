@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from lb.model import State
 from lb.registry.commands import BackendFields, Command, PatchBackend, RefusalCode, ResetUpstream, Restore
-from lb.registry.deploy_changes import is_replaced
+from lb.registry.deploy_changes import drained, is_replaced
 from lb.registry.deploys import DeployStage, PromoteDeploy, StartDeploy
 from lb.registry.ownership import kept_reason
 from lb.registry.serialize import to_dict
@@ -147,3 +147,86 @@ def test_a_later_drain_is_not_attributed_to_the_undone_deploy() -> None:
     registry = apply_accepted(deployed(with_backends(A, B), C), reset(A, B), patch(A, DRAINED))
 
     assert not is_replaced(registry.deploys["app"], app(registry).backends[A])
+
+
+def test_the_list_and_serial_of_the_file_become_those_of_the_cluster() -> None:
+    applied = app(apply_accepted(with_backends(A), reset(B, serial=4))).last_applied
+
+    assert applied is not None
+    assert (list(applied.declared), applied.serial) == ([B], 4)
+
+
+def test_a_lease_is_untouched_even_if_the_file_lists_its_address() -> None:
+    before = apply_accepted(with_backends(A), put(B, BackendFields(ttl=15.0, weight=3)))
+
+    assert app(apply_accepted(before, reset(A, B))).backends == app(before).backends
+
+
+def test_a_drain_belongs_to_whoever_drained_the_backend_first() -> None:
+    backends = app(apply_accepted(with_backends(A, B), patch(B, DRAINED))).backends
+
+    assert [kept_reason(drained(each)) for each in backends.values()] == [None, "drain"]
+
+
+def test_a_reset_forgets_the_drain_of_a_deploy() -> None:
+    after = apply_accepted(deployed(with_backends(A), B), reset(A))
+
+    assert not app(after).backends[A].drained_by_deploy
+
+
+@pytest.mark.parametrize(
+    ("state", "by_deploy", "expected"),
+    [
+        (State.ACTIVE, False, "active"),
+        (State.ACTIVE, True, "active"),
+        (State.DRAINING, False, "draining"),
+        (State.DRAINING, True, "disabled"),
+    ],
+)
+def test_the_state_of_a_removed_name_replaces_only_the_drain_of_a_deploy(
+    state: State, by_deploy: bool, expected: str
+) -> None:
+    registry = with_backends(A, B)
+    server = app(registry).backends[B]
+    backends = {
+        **app(registry).backends,
+        B: replace(server, state=state, drained_by_deploy=by_deploy),
+        "off": replace(server, name="off", state=State.DISABLED),
+        "on": replace(server, name="on"),
+    }
+    registry = replace(registry, upstreams={"app": replace(app(registry), backends=backends)})
+
+    assert states(apply_accepted(registry, reset(A, B))) == {A: "active", B: expected}
+
+
+def test_a_second_name_does_not_inherit_the_drain_of_a_backend_that_stays() -> None:
+    both = ResetUpstream(declared=(FileBackend(B), FileBackend(B, "web")), **BASE)
+
+    after = apply_accepted(with_backends(A, B), patch(B, DRAINED), both)
+
+    assert states(after) == {B: "draining", "web": "active"}
+
+
+@pytest.mark.parametrize(
+    ("writes", "is_undone"),
+    [
+        pytest.param([reset(B, C)], False, id="the file lists the new version"),
+        pytest.param([reset(A, B, C)], True, id="an old backend returns"),
+        pytest.param([reset(B)], True, id="a new backend is removed"),
+        pytest.param([patch(C, DRAINED), reset(B)], False, id="a drained backend is removed"),
+        pytest.param(
+            [put(D), remove(B), remove(C), reset("10.0.0.5:80")], True, id="all backends are replaced"
+        ),
+        pytest.param(
+            [reset(B, C), patch(B, DRAINED), patch(C, DRAINED, force=True), reset(B, C)],
+            False,
+            id="nothing is active and nothing changes",
+        ),
+    ],
+)
+def test_a_deploy_says_whether_a_reset_has_undone_it(writes: list[Command], is_undone: bool) -> None:
+    registry = advance(apply_accepted(with_backends(A), start(B, C)), *TO_SUCCESS)
+
+    deploy = apply_accepted(registry, *writes).deploys["app"]
+
+    assert deploy.summary.endswith("; the upstream has since been reset") is is_undone
