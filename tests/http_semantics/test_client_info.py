@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.http.client_info import ClientCertificate, ClientInfo, direct_client, replace_cert_vary_with_star
-from lb.http.message import header_values
+from lb.http.message import RequestFields, header_values
 from lb.http.proxy_trust import ENTRY_CHARS_MAX, HOPS_MAX, ProxyTrust
 from lb.http1.parser import parse_request_fields, parse_response_head
 from lb.model import Listener, ListenerTls
@@ -179,6 +179,7 @@ def test_headers_never_raise_and_are_ignored_past_an_untrusted_hop(value: bytes)
         ("x-real-ip", "X-Real-IP: 2001:db9::1:46532", "2001:db9::1"),
         ("cloudfront-viewer-address", "CloudFront-Viewer-Address: 203.0.113.5:46532", "203.0.113.5"),
         ("cloudfront-viewer-address", "CloudFront-Viewer-Address: 203.0.113.5", "203.0.113.5"),
+        ("cloudfront-viewer-address", "CloudFront-Viewer-Address: 169.254.0.5%eth0", "169.254.0.5"),
         ("cloudfront-viewer-address", "CloudFront-Viewer-Address: 2001:db9::1:443", "2001:db9::1"),
         ("cloudfront-viewer-address", "CloudFront-Viewer-Address: 2001:db9:0:0:0:0:0:1:443", "2001:db9::1"),
     ],
@@ -403,3 +404,34 @@ def test_the_position_of_the_cookies_hides_no_forwarding_header(end: bytes) -> N
     for lines in permutations([b"cookie: a=b", b"x-forwarded-for: 203.0.113.5", b"x-forwarded-proto: https"]):
         client = client_of(b"\r\n" + b"\r\n".join(lines) + end)
         assert (client.address, client.proto) == ("203.0.113.5", b"https")
+
+
+def test_an_invalid_entry_ends_the_chain_even_if_every_address_is_trusted() -> None:
+    trust = ProxyTrust(Listener("web", (), trusted_proxies=("0.0.0.0/0", "::/0")))
+
+    info = trust.client_of(b"\r\nX-Forwarded-For: 6.6.6.6, nonsense\r\n", direct_client("10.0.0.1"))
+
+    assert (info.address, info.verified_address) == ("10.0.0.1", "")
+
+
+@pytest.mark.parametrize(
+    ("settings", "reads_all"),
+    [
+        ({}, False),
+        ({"client_ip_header": "cf-connecting-ip"}, False),
+        ({"client_ip_header": "visitor"}, True),
+        ({"scheme_header": "visitor-scheme"}, True),
+        ({"trusted_headers": ("visitor",)}, True),
+    ],
+)
+def test_all_lines_are_searched_only_for_a_header_that_the_parser_does_not_collect(
+    settings: dict[str, Any], reads_all: bool
+) -> None:
+    trust = ProxyTrust(Listener("web", (), trusted_proxies=PROXIES, **settings))
+    peer, name = direct_client("10.0.0.1"), settings.get("client_ip_header", "x-forwarded-for")
+    fields = RequestFields(f"\r\n{name}: 203.0.113.5\r\n".encode())
+    assert trust.client_of_request(fields, peer).address == "203.0.113.5"
+
+    fields.proxy_lines = f"\r\n{name}: 203.0.113.6".encode()  # Another address shows which lines are read.
+
+    assert trust.client_of_request(fields, peer).address == ("203.0.113.5" if reads_all else "203.0.113.6")

@@ -679,3 +679,12 @@ def test_explanation_hides_credentials() -> None:
 )
 def test_host_matching_ignores_the_port(value: bytes | None, name: str) -> None:
     assert normalise_host(value) == name
+
+
+@pytest.mark.parametrize(
+    ("host", "expected"), [("a.example", True), ("b.example", False), ("a.example,b.example", False)]
+)
+def test_the_path_is_ignored_only_for_an_unambiguous_host_without_paths(host: str, expected: bool) -> None:
+    routes = router(to("a", hosts=("a.example",)), to("b", hosts=("b.example",), path="/admin"))
+
+    assert routes.ignores_path("http", host) is expected
