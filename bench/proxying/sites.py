@@ -147,12 +147,14 @@ def configure(testbed: Testbed, certificates: int) -> tuple[Server, list[Server]
 
 
 def write_images(root: Path, row: Row, count: int) -> list[str]:
-    """Create sparse files, load them into the page cache, and return their URL paths."""
+    """Create files that are sparse after 16 KiB, load them into the page cache, and return their URL paths."""
     paths = [f"{row.path}/{number}.jpg" for number in range(count)]
     for path in paths:
         image = root / path[1:]
         image.parent.mkdir(exist_ok=True)
         with image.open("w+b") as file:
+            # No real image lacks disk blocks, and Accord checks such a file in a slower way.
+            file.write(os.urandom(16 * KIB))
             file.truncate(row.file_bytes)
             file.read()
     return paths
