@@ -147,7 +147,7 @@ def configure(testbed: Testbed, certificates: int) -> tuple[Server, list[Server]
 
 
 def write_images(root: Path, row: Row, count: int) -> list[str]:
-    """Create files that are sparse after 16 KiB, load them into the page cache, and return their URL paths."""
+    """Create files (sparse after 16 KiB), load them into the page cache, and return their URL paths."""
     paths = [f"{row.path}/{number}.jpg" for number in range(count)]
     for path in paths:
         image = root / path[1:]
