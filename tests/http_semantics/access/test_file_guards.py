@@ -596,3 +596,37 @@ def test_a_rewriting_route_protects_only_the_files_that_it_can_reach(
 
     assert is_withheld(routes, "/d/a", "d/a")
     assert is_withheld(routes, "/e/a", "e/a") == is_reached
+
+
+@pytest.mark.parametrize(("plugin", "expected"), [(LOGIN, False), (LIMIT, True)])
+def test_scripts_have_rate_limits_only_if_another_route_adds_one(plugin: PluginUse, expected: bool) -> None:
+    routes = [php(), php("/admin/", plugin)]
+    checker = factory(routes).for_scripts("web", routes[0])
+    assert checker is not None
+    assert checker.has_rate_limits is expected
+
+
+def test_rate_limits_are_assumed_until_the_page_rules_are_known() -> None:
+    assert factory([INTERNAL]).for_internal_route("web", INTERNAL, proxy()).has_rate_limits
+
+
+@pytest.mark.parametrize("host", ["own.test", "other.test", "locked.test", "unknown.test"])
+def test_a_route_is_the_only_one_just_for_a_host_that_it_serves_alone(host: str) -> None:
+    routes = [
+        Route("own", hosts=("own.test",), files=Files("/www")),
+        Route("other", hosts=("other.test",), upstream="app"),
+        Route("locked", hosts=("locked.test",), path="/a/", files=Files("/www"), plugins=(LOGIN,)),
+    ]
+    checker = factory(routes).for_route("web", routes[0])
+    assert checker is not None
+    assert checker.is_only_route(host) is (host == "own.test")
+
+
+def test_a_host_with_a_protected_route_keeps_its_file_checks() -> None:
+    routes = [
+        Route("own", hosts=("own.test",), files=Files("/www"), plugins=(OFFICE,)),
+        Route("locked", hosts=("locked.test",), files=Files("/www"), plugins=(LOGIN,)),
+    ]
+    checker = factory(routes).for_route("web", routes[0])
+    assert checker is not None
+    assert not checker.is_only_route("own.test")
