@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 
 COMPILED: Final = not isinstance(parse_request_line, FunctionType)
 PLAIN_METHODS: Final = frozenset({b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH"})
+# The fast paths collect lines by concatenation, which is fastest for a few, but takes quadratic time.
+PLAIN_FIELDS_MAX: Final = 256
 
 # Header categories. Those up to `_FORWARDED_MAX` are forwarded unchanged, and those up to `_NAMED_MAX`
 # count in `RequestFields.names`.
@@ -271,7 +273,7 @@ def _parse_header_lines(  # noqa: C901  # It runs for every line, so it avoids c
     forwarded = b""
     run = start  # Start of the current run of forwarded lines.
     line = start  # Start of the current line, including its leading CRLF.
-    left: i64 = lines_max
+    left: i64 = min(lines_max, PLAIN_FIELDS_MAX)
     if data[line] != _CR or data[line + 1] != _LF:
         return forwarded, 0, 0
     while data[line + 2] != _CR:

@@ -20,7 +20,7 @@ from lb.http.message import (
     connection_bound_auth_scheme,
 )
 from lb.http.target import HOST
-from lb.http1.fast_parser import PLAIN_METHODS
+from lb.http1.fast_parser import PLAIN_FIELDS_MAX, PLAIN_METHODS
 from lb.http1.parser import RESPONSE_FIELDS_MAX
 from lb.http2.fields import (
     AUTHORITY,
@@ -85,6 +85,8 @@ def translate_request_fast(  # noqa: C901, PLR0912  # One branch for each role.
     fields: Headers, known_host: bytes | None, line_max: int, fields_max: int, *, end_stream: bool
 ) -> RequestHead | None:
     """Convert a request, or return None unless it is valid and has only common fields."""
+    if len(fields) > PLAIN_FIELDS_MAX:
+        return None
     parsed = RequestFields(b"")
     method = target = host = length = b""
     pieces: list[bytes] = []

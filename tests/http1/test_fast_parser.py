@@ -24,7 +24,7 @@ from lb.http.message import (
     ResponseHead,
     name_hash_bits,
 )
-from lb.http1.fast_parser import parse_request_fast, parse_response_fast
+from lb.http1.fast_parser import PLAIN_FIELDS_MAX, parse_request, parse_request_fast, parse_response_fast
 from lb.http1.parser import (
     CONDITIONAL_HEADERS,
     SPECIAL_REQUEST_HEADERS,
@@ -259,3 +259,12 @@ def test_parsers_agree_on_mutated_responses() -> None:
             break
 
     assert plain > number / 10, "most changes leave no plain head, but many do"
+
+
+@pytest.mark.parametrize("total", [PLAIN_FIELDS_MAX, PLAIN_FIELDS_MAX + 1])
+def test_request_with_very_many_headers_takes_the_full_parser(total: int) -> None:
+    lines = b"\r\nRemote-User: ann" * (total - 1)
+    data = b"GET / HTTP/1.1\r\nHost: a%b\r\n\r\n" % lines
+
+    assert (parse_request_fast(data, None, LINE_MAX, 10_000) is None) == (total > PLAIN_FIELDS_MAX)
+    assert parse_request(data, None, LINE_MAX, 10_000).fields.identity == lines

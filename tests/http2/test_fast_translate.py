@@ -15,6 +15,7 @@ from http1.test_fast_parser import PROXY_FIELDS, facts, facts_of_answer, knows_n
 from lb.http.client_info import direct_client
 from lb.http.header_policy import IDENTITY_HEADERS, IDENTITY_PREFIXES
 from lb.http.proxy_trust import ProxyTrust
+from lb.http1.fast_parser import PLAIN_FIELDS_MAX
 from lb.http1.parser import (
     CONDITIONAL_HEADERS,
     RESPONSE_FIELDS_MAX,
@@ -23,7 +24,7 @@ from lb.http1.parser import (
     parse_request_head,
     parse_response_head,
 )
-from lb.http2.fast_translate import translate_request_fast, translate_response_fast
+from lb.http2.fast_translate import translate_request, translate_request_fast, translate_response_fast
 from lb.http2.fields import DecodedField, Field, Headers, as_pairs, field_name
 from lb.http2.stream import UNKNOWN, validate_request_headers, validate_response_headers
 from lb.http2.translate import HTTP2, request_from_h2, response_from_h2
@@ -255,3 +256,15 @@ def test_response_validation_follows_the_rfc(pairs: list[Field]) -> None:
         assert result is None
     else:
         assert result == (status, 0 if status in (b"204", b"304") else length)
+
+
+@pytest.mark.parametrize("total", [PLAIN_FIELDS_MAX, PLAIN_FIELDS_MAX + 1])
+def test_request_with_very_many_fields_takes_the_full_conversion(total: int) -> None:
+    added = total - len(PSEUDO)
+    fields = received([*PSEUDO, *[(b"remote-user", b"ann")] * added])
+
+    fast = translate_request_fast(fields, None, LINE_MAX, 10_000, end_stream=True)
+    head = translate_request(fields, None, LINE_MAX, 10_000, end_stream=True)
+
+    assert (fast is None) == (total > PLAIN_FIELDS_MAX)
+    assert head.fields.identity == b"\r\nremote-user: ann" * added

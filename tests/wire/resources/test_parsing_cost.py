@@ -16,7 +16,7 @@ import pytest
 
 from lb.errors import AccordError
 from lb.http.client_info import direct_client
-from lb.http.message import cookie_value
+from lb.http.message import NAMES_CACHED_MAX, cookie_value
 from lb.http.paths import normalise_aggressively, normalise_path
 from lb.http.proxy_trust import ProxyTrust
 from lb.http1.fast_parser import parse_request
@@ -79,8 +79,13 @@ def begun(data: bytes) -> Work:
     return work
 
 
-def numbered(form: bytes, count: int) -> bytes:
-    return b"".join(form % number for number in range(count))
+def distinct_names(form: bytes, size: int) -> list[bytes]:
+    """Return numbered names. A memoised name is cheaper, so even those of the size FEW overflow the memo."""
+    return [form % number for number in range(2 * NAMES_CACHED_MAX * size // FEW)]
+
+
+def numbered(form: bytes, size: int) -> bytes:
+    return b"".join(distinct_names(form, size))
 
 
 PARTS: Final[dict[str, Callable[[int], Work]]] = {
@@ -113,7 +118,7 @@ PARTS: Final[dict[str, Callable[[int], Work]]] = {
     "a line in pieces": lambda n: begun(b"GET /" + b"a" * n * 2),
     "fields in pieces": lambda n: begun(b"GET / HTTP/1.1\r\n" + b"a: b\r\n" * n),
     "HTTP/2: cookies": lambda n: http2_head(*[(b"cookie", b"a=b")] * n),
-    "HTTP/2: fields": lambda n: http2_head(*((b"x_%d" % number, b"a") for number in range(n))),
+    "HTTP/2: fields": lambda n: http2_head(*((name, b"a") for name in distinct_names(b"x_%d", n))),
     "HTTP/2: a long name": lambda n: http2_head((b"x_" * n, b"a")),
 }
 
