@@ -23,7 +23,6 @@ HOPS_MAX: Final = 32  # Entries of X-Forwarded-For that are examined.
 ENTRY_CHARS_MAX: Final = 128  # An IPv6 address with brackets, a zone and a port has about 70.
 
 _FORWARDED_FOR: Final = b"x-forwarded-for"
-_FORWARDING: Final = frozenset({_FORWARDED_FOR, b"x-forwarded-host", b"x-forwarded-proto"})
 # This header always ends in a port, and has no brackets, so `2001:db8::1:443` is 2001:db8::1.
 _CLOUDFRONT_ADDRESS: Final = b"cloudfront-viewer-address"
 _CLIENT_CERT: Final = frozenset({b"client-cert", b"client-cert-chain"})
@@ -68,7 +67,7 @@ class ProxyTrust:
         self._scheme = (listener.scheme or "").encode()
         self._proxy_protocol = listener.proxy_protocol
         names = {self._address_header or _FORWARDED_FOR, self._scheme_header, *self.headers}
-        self._reads_only_proxy_lines = all(name in _FORWARDING or is_identity_header(name) for name in names)
+        self._reads_only_proxy_lines = all(is_identity_header(name) for name in names)
 
     def accept_request(self, fields: RequestFields, peer: ClientInfo) -> ClientInfo:
         """Return the client of a request, and let `fields` forward the identity headers that may pass."""
