@@ -359,13 +359,15 @@ class FakeInstance:
             upstream: {address: check.health for address, check in checks.items()}
             for upstream, checks in self.statuses.items()
         }
-        sources = SnapshotInputs(self.config, self.store.registry, statuses)
-        number = self.store.registry.revision + 1
+        # Several threads read this property, so the registry and the memo are each read only once.
+        registry, built = self.store.registry, self._built
+        sources = SnapshotInputs(self.config, registry, statuses)
+        number = registry.revision + 1
         # The API reads the snapshot once per backend, because the real controller has it ready.
-        key = id(sources.config), id(self.store.registry), number, statuses
-        if self._built is None or self._built[0] != key:
-            self._built = key, sources, SnapshotBuilder("a", "lb-00000000").build(sources, number)
-        return self._built[2]
+        key = id(sources.config), id(registry), number, statuses
+        if built is None or built[0] != key:
+            built = self._built = key, sources, SnapshotBuilder("a", "lb-00000000").build(sources, number)
+        return built[2]
 
     def snapshot_at(self, at: float) -> ConfigSnapshot:
         return self.snapshot
