@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from itertools import dropwhile
+from operator import not_
 from typing import Any, Final
 
 import httptools
@@ -212,17 +214,7 @@ def parse_request_fields(block: bytes, fields_max: int) -> RequestFields:
         raise ClientError(400, "bare CR, LF or NUL in the request headers")
     if len(lines) > fields_max:
         raise ClientError(431, "too many header fields", limit="header_count")
-    forwarded = [b""]
-    nominated: set[bytes] = set()
-    for line in lines:
-        name, colon, value = line.partition(b":")
-        rule = _request_rule_memo.get(name) or _find_request_header_handler(name)
-        if rule is None or not colon:
-            raise ClientError(400, "malformed header field")
-        if rule is _forward_unchanged_sentinel or rule is _parse_authorization:
-            forwarded.append(line)
-        if rule is not _forward_unchanged_sentinel:
-            rule(fields, value.strip(b" \t"), nominated)
+    forwarded, nominated = _apply_request_rules(fields, lines)
     if fields.chunked and fields.length >= 0:  # RFC 9112 6.1
         raise ClientError(400, "Content-Length and Transfer-Encoding must not both be present")
     options = _parse_hop_by_hop_headers(fields, nominated)
@@ -230,6 +222,27 @@ def parse_request_fields(block: bytes, fields_max: int) -> RequestFields:
     if fields.identity:
         fields.identity = _join_forwarded_lines(_identity_header_lines(lines), options)
     return fields
+
+
+def _apply_request_rules(fields: RequestFields, lines: list[bytes]) -> tuple[list[bytes], set[bytes]]:
+    """Parse `lines` into `fields`. Return b"" followed by the lines to forward, and Connection's values."""
+    forwarded = [b""]
+    nominated: set[bytes] = set()
+    lists: dict[_RequestRule, list[bytes]] = {}
+    for line in lines:
+        name, colon, value = line.partition(b":")
+        rule = _request_rule_memo.get(name) or _find_request_header_handler(name)
+        if rule is None or not colon:
+            raise ClientError(400, "malformed header field")
+        if rule is _forward_unchanged_sentinel or rule is _parse_authorization:
+            forwarded.append(line)
+        if rule in _LIST_RULES:
+            lists.setdefault(rule, []).append(value.strip(b" \t"))
+        elif rule is not _forward_unchanged_sentinel:
+            rule(fields, value.strip(b" \t"), nominated)
+    for list_rule, values in lists.items():
+        list_rule(fields, b", ".join(dropwhile(not_, values)), nominated)  # No list starts with a comma.
+    return forwarded, nominated
 
 
 def _parse_hop_by_hop_headers(fields: RequestFields, connection: set[bytes]) -> set[bytes]:
@@ -357,7 +370,7 @@ def _parse_upgrade(fields: RequestFields | ResponseFields, value: bytes, _: set[
 
 
 def _parse_te(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    fields.te = fields.te + b"," + value if fields.te else value  # Reduced once all are read.
+    fields.te = value  # `_parse_hop_by_hop_headers` reduces it.
 
 
 def _parse_trailer_header(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]) -> None:
@@ -453,6 +466,9 @@ _REQUEST_RULES: Final[dict[bytes, _RequestRule]] = {
     b"upgrade": _parse_upgrade,
     b"via": _parse_via,
 }
+# These rules get the combined value of all their lines (RFC 9110 5.3). Appending each line's value would
+# take quadratic time.
+_LIST_RULES: Final = frozenset({_parse_te, _parse_trailer_header, _parse_via})
 # Request headers that are parsed or dropped, and not simply forwarded.
 # An HTTP/2 request without any of them skips this parser, so a header with a new rule must be in this set.
 SPECIAL_REQUEST_HEADERS: Final = DROPPED_FROM_REQUEST | frozenset(_REQUEST_RULES)

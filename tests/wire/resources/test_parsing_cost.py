@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from time import thread_time_ns
 from typing import Final
 
@@ -24,6 +25,8 @@ from lb.http1.forwarding import build_request_headers, filter_request_trailers
 from lb.http1.framing import ChunkedDecoder, FramingError
 from lb.http1.start_lines import validate_partial_request
 from lb.http2 import translate as http2
+from lb.http2.fast_translate import translate_request
+from lb.http2.fields import DecodedField, field_name
 from lb.model import Listener
 
 FEW: Final = 500
@@ -32,6 +35,9 @@ LINEAR: Final = TIMES * 2.5  # Quadratic growth would give 64.
 TRIES: Final = 40
 ANY: Final = 10**9
 CLIENT_PEER: Final = direct_client("192.0.2.1")
+# The parsers collect these headers. Copying all earlier values for each one shows only if they are long.
+COLLECTED: Final = (b"x-forwarded-a", b"if-match", b"via", b"te", b"trailer")
+LONG_VALUE: Final = b"a" * 200
 
 Work = Callable[[], object]
 
@@ -47,12 +53,21 @@ def head(line: bytes = b"/", fields: bytes = b"") -> Work:
 
 def http2_head(*fields: tuple[bytes, bytes]) -> Work:
     pseudo = [(b":method", b"GET"), (b":path", b"/"), (b":authority", b"a")]
+    decoded = [DecodedField(field_name(name), value) for name, value in (*pseudo, *fields)]
 
     def work() -> object:
-        read = http2.request_from_h2([*pseudo, *fields], ANY, ANY, end_stream=True)
+        read = translate_request(decoded, None, ANY, ANY, end_stream=True)
         return http2.forwardable_underscore_headers(read, [], ())
 
     return work
+
+
+def repeated(name: bytes, count: int) -> Work:
+    return head(fields=b"%b: %b\r\n" % (name, LONG_VALUE) * count)
+
+
+def http2_repeated(name: bytes, count: int) -> Work:
+    return http2_head(*[(name, LONG_VALUE)] * count)
 
 
 def proxied(fields: bytes) -> Work:
@@ -104,8 +119,8 @@ PARTS: Final[dict[str, Callable[[int], Work]]] = {
     "a long name": lambda n: head(fields=b"X." * n + b": a\r\n"),
     "fields": lambda n: head(fields=numbered(b"X-%d: a\r\n", n)),
     "fields alike": lambda n: head(fields=b"X: a\r\n" * n),
-    "claims": lambda n: head(fields=b"X-Forwarded-A: a\r\n" * n),
-    "Via": lambda n: head(fields=b"Via: a\r\n" * n),
+    **{f"repeated {name.decode()}": partial(repeated, name) for name in COLLECTED},
+    **{f"HTTP/2: repeated {name.decode()}": partial(http2_repeated, name) for name in COLLECTED},
     "options of a connection": lambda n: head(
         fields=b"Connection: " + numbered(b"a%d,", n) + b"\r\n" + numbered(b"a%d: b\r\n", n)
     ),
