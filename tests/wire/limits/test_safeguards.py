@@ -409,6 +409,7 @@ NOT_SHARED = {
     "It belongs to overload, which test_shedding.py and tests/quic/test_overload.py cover.": """
         GOAWAY_POSTPONED_MAX_S PROBE_AGE_MAX_S PROBE_BYTES_MAX RESETS_PER_REJECTION_MAX""",
     "It applies to upgrades, and test_upgrade_transfers.py covers each version.": "PAUSE_MAX_S",
+    "It only selects a parser, and test_parsing_cost.py covers both fast paths.": "PLAIN_FIELDS_MAX",
     "It applies to backends.": """
         BACKEND_STREAMS_MAX RESETS_MAX RESPONSE_FIELDS_MAX RESPONSE_HEAD_BYTES_MAX""",
     "It applies to shared connections, which tests/http2/test_trusted_proxies.py covers.": """
