@@ -355,8 +355,9 @@ def test_recently_used_idle_connection_is_not_closed_to_free_a_descriptor() -> N
         proxy.connect() as one,
         proxy.connect() as other,
     ):
-        for sock in (one, other):
-            sock.sendall(GET)  # Concurrent requests open two backend connections.
+        until(lambda: proxy.clients == 2)
+        # The proxy's own thread sends both requests, so they arrive together and need two connections.
+        proxy.call(lambda: [sock.send(GET) for sock in (one, other)])
         for sock in (one, other):
             read_response(sock)
         until(lambda: proxy.idle == 2)
