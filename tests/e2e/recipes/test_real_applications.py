@@ -33,7 +33,7 @@ from harness.daemons.tcp_servers import Postgres, query, run, server_directory, 
 from harness.needs import program
 from harness.wire.tls import CA, trusting_context
 
-SETUP_TIMEOUT_S = 1200  # NetBox's database migrations take minutes.
+SETUP_TIMEOUT_S = 2400  # NetBox's database migrations take over 20 minutes on a slow, busy machine.
 START_TIMEOUT_S = 240
 
 pytestmark = [
