@@ -8,6 +8,7 @@ they do behind a CDN, and every request carries a forged identity header.
 from __future__ import annotations
 
 import itertools
+import select
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -159,6 +160,7 @@ class Visitors(Client):
             if status := user.log_in(self._provider):
                 return f"{status} during a login"
             self.logins += 1
+            self._discard_closed_connection()
         user.requests += 1
         expected = user.expected_status(page)
         request_id = next(self._ids) if "{id}" in page else "-"
@@ -179,6 +181,19 @@ class Visitors(Client):
             return str(response.status)
         visit.is_acknowledged = expected == 200
         return f"got {text!r} instead of {line!r}" if line and text != line else ""
+
+    def _discard_closed_connection(self) -> None:
+        """
+        Discard the idle connection if the instance has closed it, which http.client does not notice.
+
+        A login uses other connections, and on a busy machine it can outlast an old worker's `drain_timeout`.
+        """
+        sock = self._connection.sock
+        if sock is not None:
+            poller = select.poll()
+            poller.register(sock, select.POLLRDHUP)
+            if poller.poll(0):
+                self._connection.close()
 
 
 def audit(visits: Iterable[Visit], runs: Iterable[str]) -> Iterator[Failure]:
