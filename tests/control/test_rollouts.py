@@ -1,4 +1,4 @@
-"""An instance gives a reason when it vetoes a rollout, and never blocks controller shutdown."""
+"""An instance explains its veto, retries a rollout that it could not store, and never blocks a shutdown."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from harness.registries import new_registry
 from lb.config.sections.schema import Upstream
 from lb.control.rollouts import APPLY_TIMEOUT_S, ActiveRollout, RolloutManager, WaitForRollout
@@ -17,6 +19,7 @@ from lb.registry.rollouts import ProposeRollout
 from lb.registry.state import Registry
 from lb.registry.state_machine import apply
 from lb.registry.values import BACKENDS_MAX, Actor
+from registry.test_rollouts import play
 
 WAIT_TIMEOUT_S = 60.0
 
@@ -52,7 +55,7 @@ class Reloader:
     def __init__(self, workdir: Path) -> None:
         own = SimpleNamespace(data_dir=str(workdir))
         loaded = SimpleNamespace(config=SimpleNamespace(instance=own), rollout=None)
-        self.active = SimpleNamespace(loaded=loaded, generation=1)
+        self.active = SimpleNamespace(loaded=loaded, generation=1, path=str(workdir / "lb.toml"))
         self.letting_go = asyncio.Event()
 
     async def bind_sockets(self, _: object) -> list[str]:
@@ -88,6 +91,31 @@ async def test_wait_for_a_revision_ends_when_the_registry_reaches_it(tmp_path: P
     rollouts.on_registry_change(cluster.registry)
 
     assert await asyncio.wait_for(waiting, APPLY_TIMEOUT_S / 2) == ActiveRollout(0, "")
+
+
+async def test_a_decision_that_could_not_be_stored_is_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("lb.control.rollouts.ERROR_RETRY_S", 0.01)
+    cluster, data_dir, retried = SingleMemberCluster(), tmp_path / "missing", asyncio.Event()
+    cluster.registry = play(new_registry(), "offer a b c")
+
+    async def parse(_: str) -> None:
+        retried.set()
+        await asyncio.get_running_loop().create_future()
+
+    parts: Any = (cluster, Reloader(data_dir), SimpleNamespace(parse=parse), lambda: 1.0, lambda *_: None)
+    rollouts = RolloutManager(*parts)
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(rollouts.run())
+        failed = await rollouts.wait_applied(WaitForRollout(cluster.registry.revision, APPLY_TIMEOUT_S))
+        assert "cannot write" in failed.problem
+        assert "cannot save the rolled-out config" in caplog.text
+
+        data_dir.mkdir()
+
+        await asyncio.wait_for(retried.wait(), WAIT_TIMEOUT_S)
+        running.cancel()
 
 
 def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(tmp_path: Path) -> None:

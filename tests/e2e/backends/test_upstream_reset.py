@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from e2e.conftest import Make, MakeGroup, Shared, config_of
-from harness.daemons.daemon import Backend, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, until
 from harness.daemons.programs import lb
 from lb.errors import ExitCode
 
@@ -102,3 +105,44 @@ def test_reset_in_a_cluster(backends: list[Backend], group: MakeGroup) -> None:
     assert lb(behind, "status").status == 0
     first.start()
     assert lb(behind, "status", "--wait", "60s").status == 0
+
+
+def test_reset_does_not_lower_the_clusters_serial(backends: list[Backend], group: MakeGroup) -> None:
+    cluster = group(config_of(backends[:1]), "ab")
+    first, second = cluster.start()
+    first.path.write_text(f"serial = 9\n{first.path.read_text()}")
+    assert lb(first, "reload").status == 0
+
+    assert lb(second, *RESET).status == 0
+
+    second.configure(config_of(backends[1:]), cluster.members)
+    second.path.write_text(f"serial = 5\n{second.path.read_text()}")
+    assert lb(second, "reload", "-o", "json").json()["skipped"] == ["app"]
+
+
+def test_reset_yields_to_a_file_that_is_applied_during_its_health_check(
+    backends: list[Backend], group: MakeGroup
+) -> None:
+    old, new = backends
+    health = 'health = { path = "/healthz", interval = "1m", timeout = "1m" }'
+    cluster = group(config_of([old], health), "ab")
+    first, second = cluster.start()
+    assert lb(first, "backend", "add", "app", new.address).status == 0
+    assert lb(first, "backend", "remove", "app", old.address, "--force").status == 0
+    until(lambda: second.routes() == {new.name}, "the removal")
+    old.close()
+    first.configure(config_of([new], health), cluster.members)
+    # This starts the parser process, which could otherwise take longer than the reset waits for its check.
+    assert first.admin("/v1/config/reload?dry_run=true", "POST").status == 200
+
+    with socket.create_server(("127.0.0.1", old.port)) as listener, ThreadPoolExecutor() as threads:
+        listener.settimeout(WAIT_TIMEOUT_S)
+        reset = threads.submit(second.admin, "/v1/upstreams/app/reset", "POST")
+        with listener.accept()[0] as check:
+            assert first.admin("/v1/config/reload", "POST").status == 200
+            until(lambda: second.backends()[new.address]["source"] == "file", "the new list")
+            check.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+            refused = reset.result()
+
+    assert "has just changed its backend list" in refused.text
+    assert list(second.backends()) == [new.address]
