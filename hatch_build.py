@@ -233,18 +233,19 @@ def compile_library(directory: Path, root: Path, name: str, names: list[str], *,
     add_compiler_options(extensions, source / "lb")
 
     class ParallelBuildExt(build_ext):
-        """Compiles the C files of one library in parallel."""
+        """Runs one C compiler per core. Alone, setuptools would compile the files of a library serially."""
 
         def build_extensions(self) -> None:
             compile_serially = self.compiler.compile
 
             def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
-                with ThreadPoolExecutor(os.cpu_count()) as pool:
-                    objects = pool.map(lambda source: compile_serially([source], **options), sources)
-                    return [name for names in objects for name in names]
+                objects = compilers.map(lambda source: compile_serially([source], **options), sources)
+                return [name for names in objects for name in names]
 
             self.compiler.compile = compile_in_parallel
-            super().build_extensions()
+            self.parallel = True  # Besides the library, each module has a small extension that imports it.
+            with ThreadPoolExecutor(os.cpu_count()) as compilers:
+                super().build_extensions()
 
     distribution = Distribution({"ext_modules": extensions, "packages": [], "py_modules": []})
     command: Any = ParallelBuildExt(distribution)
