@@ -38,7 +38,7 @@ OPTIONS :=
 
 .DEFAULT_GOAL := help
 .PHONY: help run check lint types test-unit test test-full test-integration test-old-python soak
-.PHONY: fmt docs site compiled http3 load load-short clean compiler-packages bench packaging tools
+.PHONY: fmt docs site compiled compiled-wheel http3 load load-short clean compiler-packages bench packaging tools
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 23
@@ -111,9 +111,7 @@ site: $(TOOLS)/.installed ## Build the documentation site into out/site; any war
 	$(BIN)/python tools/build_site.py $(TOOLS)/bin/zensical
 
 # The wheel's files take precedence over the packages shared from .venv, and PYTHONSAFEPATH excludes the checkout.
-compiled: $(VENV)/.installed-dev $(if $(WHEEL),,$(BUILDER)/.installed) compiler-packages ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
-	rm -rf $(COMPILED)
-	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(WITH_HTTP3) $(BUILDER)/bin/python -m hatchling build -t wheel -d $(COMPILED))
+compiled: compiled-wheel $(VENV)/.installed-dev ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
 	$(BIN)/python -m venv --without-pip $(COMPILED)/venv
 	$(BIN)/pip --python $(COMPILED)/venv/bin/python install --quiet --no-deps --no-index $(COMPILED)/*.whl
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
@@ -125,6 +123,11 @@ compiled: $(VENV)/.installed-dev $(if $(WHEEL),,$(BUILDER)/.installed) compiler-
 	[ "$(ACCORD_HTTP3)" = 0 ] || $(COMPILED)/venv/bin/lb version | grep -q 'with HTTP/3' \
 	  || $(BIN)/python tools/build_http3.py --output $(COMPILED)/venv/lib/python*/site-packages/lb/net
 	$(COMPILED)/venv/bin/lb version | grep compiled
+
+# This needs none of the tests' packages, so `make --jobs` can compile while it installs them.
+compiled-wheel: $(if $(WHEEL),,$(BUILDER)/.installed) compiler-packages
+	rm -rf $(COMPILED)
+	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(WITH_HTTP3) $(BUILDER)/bin/python -m hatchling build -t wheel -d $(COMPILED))
 
 http3: $(VENV)/.installed-dev compiler-packages ## Build the optional HTTP/3 binding into this checkout
 	$(BIN)/python tools/build_http3.py
@@ -189,5 +192,5 @@ $(VENV)/pyvenv.cfg: $(BROKEN_VENV)
 	@PYTHON=$(PYTHON) packaging/install_packages.sh $*
 
 # The headers must be those of the environment's Python.
-compiler-packages: | $(VENV)/.installed-dev
+compiler-packages: | $(VENV)/pyvenv.cfg
 	@PYTHON=$(abspath $(BIN))/python packaging/install_packages.sh compiler
