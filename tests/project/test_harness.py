@@ -56,6 +56,7 @@ def test_needs_are_enforced(tmp_path: Path, options: list[str], outcomes: list[s
         "import pathlib, harness.suites\nharness.suites.HERE = pathlib.Path(__file__).parent\n"
     )
     environ = {"PYTHONPATH": f"{HERE}{os.pathsep}{IMPORT_PATH}", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    environ["PYTEST_ADDOPTS"] = ""  # An option of the outer run, such as --durations, would add lines.
     command = [sys.executable, "-m", "pytest", "-p", "harness.suites", "-rpfE", *options]
 
     done = subprocess.run(
