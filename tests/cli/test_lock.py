@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import signal
+import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -41,6 +44,15 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def run(*words: str) -> Result:
     return CliRunner().invoke(lb, ["lock", *words], prog_name="lb")
+
+
+@contextmanager
+def handled_by(signum: signal.Signals, handler: Callable[..., None] | signal.Handlers) -> Iterator[None]:
+    previous = signal.signal(signum, handler)
+    try:
+        yield
+    finally:
+        signal.signal(signum, previous)
 
 
 def held_by_another(admin_api: AdminHarness) -> None:
@@ -101,6 +113,17 @@ def test_child_processes_do_not_outlive_the_lock(admin_api: AdminHarness) -> Non
 
 
 @pytest.mark.usefixtures("hurry")
+def test_command_is_stopped_even_if_the_reason_cannot_be_printed(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A job's output often goes to a log file, whose disk may be full."""
+    admin_api.instance.cluster.error = NoQuorum("the group has no leader")
+    monkeypatch.setattr(lock, "echo_err", Path("/dev/full").write_text)
+
+    assert run("run", NAME, "--ttl", "20s", "--", "sleep", "20").exit_code == 128 + 15
+
+
+@pytest.mark.usefixtures("hurry")
 def test_a_command_ends_when_its_lock_is_broken(admin_api: AdminHarness) -> None:
     breaks = f"{sys.executable} -m lb.cli lock break {NAME} --yes; sleep 60"
 
@@ -110,18 +133,51 @@ def test_a_command_ends_when_its_lock_is_broken(admin_api: AdminHarness) -> None
     assert "is not valid for lock nightly" in result.stderr
 
 
-@pytest.mark.parametrize(("signal", "times"), [("INT", 0), ("TERM", 1)])
-def test_command_in_a_terminal_receives_ctrl_c_once(
-    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, signal: str, times: int
+def test_command_in_a_terminal_receives_sigterm_but_no_second_ctrl_c(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The terminal delivers it. Many programs treat a second SIGINT as a forced exit."""
+    """The terminal delivers Ctrl-C itself. Many programs treat a second SIGINT as a forced exit."""
     terminal = SimpleNamespace(isatty=lambda: True)
     monkeypatch.setattr(lock, "sys", SimpleNamespace(stdin=terminal))
-    script = f'trap "echo told >> out; exit" {signal}; kill -{signal} $PPID; {"sleep 0.1; " * 4}'
+    script = """
+        trap 'echo INT >> out' INT
+        trap 'echo TERM >> out; exit' TERM
+        kill -INT $PPID
+        kill -TERM $PPID
+        for _ in $(seq 200); do sleep 0.1; done
+    """
 
-    run("run", NAME, "--", "sh", "-c", f"touch out; {script}")
+    run("run", NAME, "--", "sh", "-c", script)
 
-    assert Path("out").read_text().count("told") == times
+    assert Path("out").read_text().split() == ["TERM"]
+
+
+@pytest.mark.parametrize("signum", lock.FORWARDED_SIGNALS)
+def test_signal_that_arrives_while_the_command_starts_is_forwarded(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, signum: signal.Signals
+) -> None:
+    """If the signal ended `lb lock` instead, the command would keep running after the lock expired."""
+    start = subprocess.Popen
+
+    def start_and_signal(command: tuple[str, ...], **options: Any) -> subprocess.Popen[bytes]:
+        process = start(command, **options)
+        signal.raise_signal(signum)
+        return process
+
+    monkeypatch.setattr(subprocess, "Popen", start_and_signal)
+
+    with handled_by(signum, lambda *_: None):  # The default action would end the test's own process.
+        result = run("run", NAME, "--", "sleep", "20")
+
+    assert result.exit_code == 128 + signum
+    assert admin_api.instance.store.registry.locks == {}
+
+
+def test_command_under_nohup_ignores_sighup_too(admin_api: AdminHarness) -> None:
+    with handled_by(signal.SIGHUP, signal.SIG_IGN):
+        result = run("run", NAME, "--", "sh", "-c", "kill -HUP $$; exit 7")
+
+    assert result.exit_code == 7
 
 
 def test_short_job_holds_its_lock_against_late_starters(admin_api: AdminHarness) -> None:

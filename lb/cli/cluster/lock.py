@@ -14,9 +14,9 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import click
@@ -221,44 +221,65 @@ def _run_under_lock(held: AutoRenewingLock, command: tuple[str, ...]) -> int:
     # from reading a terminal.
     group = None if sys.stdin.isatty() else 0
     environment = {**os.environ, "LB_LOCK_TOKEN": str(held.token)}
-    try:
-        process = subprocess.Popen(command, env=environment, process_group=group)
-    except OSError as error:
-        held.release()
-        raise OperatorError(f"cannot run {command[0]}: {error.strerror}") from None
+    # A signal that ended this process during the start would leave the command running without the lock.
+    # Ignored signals get no handler yet, because the command would then not ignore them under nohup.
+    fatal = [signum for signum in FORWARDED_SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
+    early: list[int] = []
+    with _handle_signals(fatal, early.append):
+        try:
+            process = subprocess.Popen(command, env=environment, process_group=group)
+        except OSError as error:
+            held.release()
+            raise OperatorError(f"cannot run {command[0]}: {error.strerror}") from None
+        running = _RunningCommand(command[0], process, has_own_group=group is not None)
+        with _handle_signals(FORWARDED_SIGNALS, running.send_signal):
+            for signum in early:
+                running.send_signal(signum)
+            return running.wait(held)
 
-    def send_signal(signum: int) -> None:
-        if group is None:
-            if signum != signal.SIGINT:  # Ctrl-C already reached it; a second may force an exit.
-                process.send_signal(signum)
-        else:
+
+@dataclass(frozen=True)
+class _RunningCommand:
+    """The command's process, and its children if it has a process group of its own."""
+
+    name: str
+    process: subprocess.Popen[bytes]
+    has_own_group: bool
+
+    def send_signal(self, signum: int) -> None:
+        if self.has_own_group:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, signum)
+                os.killpg(self.process.pid, signum)
+        elif signum != signal.SIGINT:  # Ctrl-C already reached it; a second may force an exit.
+            self.process.send_signal(signum)
 
-    with _forward_signals(send_signal):
+    def wait(self, held: AutoRenewingLock) -> int:
+        """Return the command's exit status, after terminating the command if the lock is lost first."""
+        process = self.process
         terminated = killed = False
         # The command's children may survive SIGTERM, so wait for the whole process group.
         while process.poll() is None or (
-            terminated and not killed and group is not None and _is_process_group_alive(process.pid)
+            terminated and not killed and self.has_own_group and _is_process_group_alive(process.pid)
         ):
             age = now() - held.renewed_at
             if (held.lost_reason or age > held.ttl * SIGTERM_FRACTION) and not terminated:
-                echo_err(
-                    held.lost_reason
-                    or f"the lock could not be renewed for {age:.0f} s: terminating {command[0]}"
-                )
-                send_signal(signal.SIGTERM)
+                self.send_signal(signal.SIGTERM)
                 terminated = True
+                with suppress(OSError):  # A full disk or a closed pipe must not prevent the SIGKILL.
+                    echo_err(
+                        held.lost_reason
+                        or f"the lock could not be renewed for {age:.0f} s: terminating {self.name}"
+                    )
             if age > held.ttl * SIGKILL_FRACTION:
-                send_signal(signal.SIGKILL)
+                self.send_signal(signal.SIGKILL)
                 killed = True
             if process.poll() is None:
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(POLL_INTERVAL_S)
             else:
                 time.sleep(POLL_INTERVAL_S)
-    status = process.returncode
-    return SIGNAL_EXIT_BASE - status if status < 0 else status
+        status = process.returncode
+        return SIGNAL_EXIT_BASE - status if status < 0 else status
 
 
 def _is_process_group_alive(group: int) -> bool:
@@ -270,9 +291,9 @@ def _is_process_group_alive(group: int) -> bool:
 
 
 @contextmanager
-def _forward_signals(send: Callable[[int], None]) -> Iterator[None]:
-    """Forward termination signals to the command."""
-    previous = {signum: signal.signal(signum, lambda got, _: send(got)) for signum in FORWARDED_SIGNALS}
+def _handle_signals(signums: Iterable[int], handle: Callable[[int], None]) -> Iterator[None]:
+    """Call `handle` with each of these signals that arrives, and restore their handlers afterwards."""
+    previous = {signum: signal.signal(signum, lambda got, _: handle(got)) for signum in signums}
     try:
         yield
     finally:
