@@ -8,6 +8,7 @@ import re
 import runpy
 from collections.abc import Iterator
 from dataclasses import make_dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,45 @@ def test_constants_patched_by_tests_are_not_final() -> None:
     patched = {path: final & patched_constants(path.read_text()) for path in TESTS.rglob("*.py")}
 
     assert {path: constants for path, constants in patched.items() if constants} == {}
+
+
+@cache
+def compiled_definitions() -> frozenset[str]:
+    """Return the full names of the classes and functions that compiled modules define."""
+    return frozenset(
+        f"{path.removesuffix('.py').replace('/', '.')}.{name}"
+        for path in (*MODULES, *CONSENSUS_MODULES)
+        for name in re.findall(r"^(?:class|def) (\w+)", (TESTS.parent / path).read_text(), re.MULTILINE)
+    )
+
+
+def patched_compiled_code(text: str) -> list[str]:
+    """Return the compiled functions and class attributes that a file patches without `pure_only`."""
+    if "setattr(" not in text or re.search(r"^pytestmark = .*pure_only", text, re.MULTILINE):
+        return []
+    statements = ast.parse(text).body
+    imported = {
+        alias.asname or alias.name: f"{node.module}.{alias.name}"
+        for node in statements
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+    return [
+        f"{owner}.{name}"
+        for source in map(ast.unparse, statements)
+        if "pure_only" not in source
+        for owner, name in re.findall(r"setattr\((\w+), '(\w+)'", source)
+        if {imported.get(owner), f"{imported.get(owner)}.{name}"} & compiled_definitions()
+    ]
+
+
+def test_only_pure_tests_patch_compiled_code() -> None:
+    """Compiled code calls the original, so the patch is accepted but has no effect."""
+    patched = {path: patched_compiled_code(path.read_text()) for path in TESTS.rglob("*.py")}
+
+    # The tests that use this helper are `pure_only`.
+    allowed = {TESTS / "balance/simulated_proxy.py": ["Http1Pool.acquire"]}
+    assert {path: names for path, names in patched.items() if names} == allowed
 
 
 def test_final_tuples_of_floats_have_a_variable_length_type() -> None:

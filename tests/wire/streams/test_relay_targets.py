@@ -14,7 +14,6 @@ from harness.wire.proxy import DEADLINE_S, GET_CLOSE, LISTENER, Origin, Proxy, r
 from harness.wire.tcp import TCP, echo, ending, greeting, logged, receive, tcp_proxy
 from harness.wire.tls import TLS
 from lb.model import Endpoint, ListenerTimeouts, Route, Upstream
-from lb.proxy.own_sockets import OwnSockets
 from lb.proxy.sockets import deadlines
 
 CANCEL = b"\0\0\0\x10\x04\xd2\x16\x2e" + bytes(8)
@@ -104,7 +103,7 @@ def test_link_that_changes_just_before_the_connect_does_not_reach_the_admin_sock
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, link = tmp_path / "admin", tmp_path / "link"
-    monkeypatch.setattr(OwnSockets, "on_tick", lambda self: None)  # The first result stays cached.
+    monkeypatch.setattr(deadlines, "TICK_S", 3600.0)  # Without a tick, the first result stays cached.
     with (
         socket.create_server(str(path), family=socket.AF_UNIX) as admin,
         tcp_proxy(*endpoints(f"unix:{link}")) as proxy,
