@@ -232,9 +232,11 @@ def test_backend_that_drops_syns_is_removed_in_bounded_time(backends: list[Backe
         more = 'timeouts = { connect = "300ms" }\noutlier = { errors = 2, eject = "1h" }\n'
         config = config_of(backends, more).replace(backends[0].address, address)
         one = daemon(config, workers=1).start()
-        for method in ("GET", "POST", "GET", "POST", "GET", "POST"):
-            assert one.ask(method=method).text == "b", "nothing was sent: any method"
-        until(lambda: is_out(one, address), "the controller is notified")
+        # The first error costs the backend some turns, so the number of requests before the second varies.
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
+        while not is_out(one, address):
+            assert time.monotonic() < deadline, "the backend was not ejected"
+            assert one.ask(method="POST").text == "b", "nothing was sent, so even a POST is retried"
         alone = config.replace(f', "{backends[1].address}"', "")
         one.write(alone)
         assert one.admin("/v1/config/reload", "POST").status == 200
