@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from harness.daemons.cluster import Cluster, Instance
-from harness.daemons.daemon import Backend, Daemon
+from harness.daemons.daemon import Backend, Daemon, free_ports
 
 Make = Callable[..., Daemon]
 Shared = Callable[[str], Daemon]
@@ -18,9 +18,9 @@ Shared = Callable[[str], Daemon]
 
 @pytest.fixture
 def backends() -> Iterator[list[Backend]]:
-    """Two backends, `a` and `b`."""
+    """Two backends, `a` and `b`. The kernel could choose a port that is still registered in `shared`."""
     with contextlib.ExitStack() as stack:
-        made = [Backend(name) for name in "ab"]
+        made = [Backend(name, port=port) for name, port in zip("ab", free_ports(2), strict=True)]
         for backend in made:
             stack.callback(backend.close)
         yield made
@@ -64,6 +64,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
 
     A reload is much cheaper than a start, so use this for tests that do not disturb the processes.
     The previous test's upstreams are removed, and the log starts empty.
+    Backends that were added through the admin API stay registered.
     """
     with contextlib.ExitStack() as stack:
         made: list[Daemon] = []

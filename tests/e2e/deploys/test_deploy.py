@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,16 +18,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from e2e.conftest import Make, Shared, config_of
-from harness.daemons.daemon import (
-    TOKEN,
-    WAIT_TIMEOUT_S,
-    Backend,
-    Daemon,
-    ask,
-    connection_to,
-    free_ports,
-    under_load,
-)
+from harness.daemons.daemon import TOKEN, WAIT_TIMEOUT_S, Backend, Daemon, ask, connection_to, under_load
 from harness.waiting import until
 from lb.cli.root import lb
 from lb.errors import ExitCode
@@ -36,16 +27,6 @@ pytestmark = pytest.mark.core
 
 HEALTH = 'health = { path = "/healthz", interval = "200ms" }'
 PATH = "/v1/deploys/app"
-
-
-@pytest.fixture
-def backends() -> Iterator[list[Backend]]:
-    """Two backends on new ports. Earlier tests' backends stay registered, and the kernel may reuse theirs."""
-    with ExitStack() as stack:
-        yield [
-            stack.enter_context(closing(Backend(name, port=port)))
-            for name, port in zip("ab", free_ports(2), strict=True)
-        ]
 
 
 def run_lb(instance: Daemon, *words: str) -> Result:
