@@ -107,7 +107,10 @@ class Proxy:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         asyncio.run_coroutine_threadsafe(self.listeners.drain(0.0), self._loop).result(DEADLINE_S)
+        disk = self.server.config.cache.disk
         self.call(self.server.close)
+        if disk is not None:  # Closing starts a last job, and the threads stop only if the loop sees it end.
+            until(lambda: not disk.write_threads.pending, "the end of the disk cache's writes")
         for _ in range(3):
             self.call(lambda: None)  # Let the loop finish closing transports.
         self._loop.call_soon_threadsafe(self._loop.stop)
