@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -9,14 +10,15 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
 from harness.admin_api import AdminHarness, admin_harness_in
+from harness.daemons.daemon import is_alive, started
 from harness.fake_admin import fake_admin
+from harness.waiting import until
 from lb.cli.cluster import lock
 from lb.cli.root import lb
 from lb.cluster.log.registry_store import NoQuorum
@@ -24,6 +26,8 @@ from lb.registry.locks import AcquireLock
 from lb.registry.values import Actor
 
 NAME = "nightly"
+DEAF = "trap '' TERM; echo $$ > pid; exec sleep 60"  # A script that only SIGKILL ends.
+CTRL_C = b"\x03"
 
 
 @pytest.fixture
@@ -40,6 +44,22 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, share in (("RENEW", 0.01), ("RETRY", 0.01), ("SIGTERM", 0.1), ("SIGKILL", 0.15)):
         monkeypatch.setattr(lock, f"{name}_FRACTION", share)
     monkeypatch.setattr(lock, "POLL_INTERVAL_S", 0.02)
+
+
+@pytest.fixture
+def disconnected(admin_api: AdminHarness, hurry: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the cluster lose its quorum as soon as the lock has been acquired."""
+    acquire = lock.AutoRenewingLock.acquire
+
+    def acquire_and_disconnect(self: lock.AutoRenewingLock, owner: str, wait: float) -> None:
+        acquire(self, owner, wait)
+        admin_api.instance.cluster.error = NoQuorum("the group has no leader")
+
+    monkeypatch.setattr(lock.AutoRenewingLock, "acquire", acquire_and_disconnect)
+
+
+def recorded_pid() -> int:
+    return int(Path("pid").read_text())
 
 
 def run(*words: str) -> Result:
@@ -84,43 +104,94 @@ def test_other_contenders_do_not_run_the_command(admin_api: AdminHarness) -> Non
     assert not Path("ran").exists()
 
 
-@pytest.mark.usefixtures("hurry")
-def test_disconnected_holder_is_stopped_before_the_lock_expires(admin_api: AdminHarness) -> None:
-    """SIGTERM comes first, then SIGKILL for the command and its children if they ignore it."""
-    admin_api.instance.cluster.error = NoQuorum("the group has no leader")
+@pytest.mark.usefixtures("disconnected")
+def test_disconnected_holder_is_stopped_before_the_lock_expires() -> None:
+    """SIGTERM comes first, then SIGKILL for the command if it ignores that."""
     began = time.monotonic()
-    script = 'trap "echo told >> out" TERM; (sleep 60; echo late >> out) & while :; do sleep 1; done'
+    script = 'trap "echo TERM >> out" TERM; for _ in $(seq 60); do sleep 1; done'
 
     result = run("run", NAME, "--ttl", "20s", "--", "sh", "-c", script)
 
     assert result.exit_code == 128 + 9
     assert time.monotonic() < began + 20
+    assert Path("out").read_text().split() == ["TERM"]
     assert "could not be renewed" in result.stderr
 
 
-@pytest.mark.usefixtures("hurry")
-def test_child_processes_do_not_outlive_the_lock(admin_api: AdminHarness) -> None:
+@pytest.mark.usefixtures("disconnected")
+@pytest.mark.parametrize(
+    "script",
+    ["sh deaf.sh; true", "timeout 90 sh deaf.sh; true", "(setsid sh deaf.sh &); sleep 60"],
+    ids=["child", "own group", "orphan in its own session"],
+)
+def test_no_process_of_the_job_outlives_the_lock(script: str) -> None:
     """This holds even if the command itself exits on SIGTERM."""
-    admin_api.instance.cluster.error = NoQuorum("the group has no leader")
-    deaf = "trap '' TERM; echo $$ > pid; while :; do sleep 0.1; done"
-    script = f'sh -c "{deaf.replace("$", chr(92) + "$")}" & wait'
+    Path("deaf.sh").write_text(DEAF)
 
     result = run("run", NAME, "--ttl", "20s", "--", "sh", "-c", script)
 
     assert result.exit_code == 128 + 15
-    status = Path("/proc", Path("pid").read_text().strip(), "stat")
-    assert not status.exists() or status.read_text().rpartition(")")[2].split()[0] == "Z"
+    assert not is_alive(recorded_pid())
 
 
-@pytest.mark.usefixtures("hurry")
-def test_command_is_stopped_even_if_the_reason_cannot_be_printed(
-    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.usefixtures("disconnected")
+@pytest.mark.parametrize("fault", ["fails", "blocks"])
+def test_job_is_killed_even_if_the_reason_cannot_be_printed(
+    monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    """A job's output often goes to a log file, whose disk may be full."""
-    admin_api.instance.cluster.error = NoQuorum("the group has no leader")
-    monkeypatch.setattr(lock, "echo_err", Path("/dev/full").write_text)
+    """Stderr may be a file on a full disk, or a pipe that nobody reads."""
 
-    assert run("run", NAME, "--ttl", "20s", "--", "sleep", "20").exit_code == 128 + 15
+    def echo_err(line: str) -> None:
+        if fault == "fails":
+            Path("/dev/full").write_text(line)
+        until(lambda: not is_alive(recorded_pid()), "the job's end")
+
+    monkeypatch.setattr(lock, "echo_err", echo_err)
+
+    assert run("run", NAME, "--ttl", "20s", "--", "sh", "-c", DEAF).exit_code == 128 + 9
+
+
+@pytest.mark.parametrize(("end", "signum"), [("kill -TERM $PPID; wait", 15), ("kill -KILL $$", 9)])
+def test_lock_is_held_until_all_of_a_terminated_job_has_exited(
+    admin_api: AdminHarness, end: str, signum: int
+) -> None:
+    """A worker that takes a while to shut down must not overlap with the next holder."""
+    Path("worker.sh").write_text(f"""
+        trap '{sys.executable} -m lb.cli lock list > out; exit' TERM
+        touch ready
+        for _ in $(seq 600); do sleep 0.1; done
+    """)
+    script = f"sh worker.sh & until [ -e ready ]; do sleep 0.01; done; {end}"
+
+    result = run("run", NAME, "--", "sh", "-c", script)
+
+    assert result.exit_code == 128 + signum
+    assert NAME in Path("out").read_text()
+    assert admin_api.instance.store.registry.locks == {}
+
+
+def test_command_that_exits_by_itself_may_leave_a_process_behind(admin_api: AdminHarness) -> None:
+    result = run("run", NAME, "--", "sh", "-c", "sleep 60 & echo $! > pid")
+
+    assert result.exit_code == 0
+    assert os.waitpid(recorded_pid(), os.WNOHANG) == (0, 0), "this process has adopted it, and it still runs"
+    os.kill(recorded_pid(), signal.SIGKILL)
+    os.waitpid(recorded_pid(), 0)
+
+
+def test_orphans_are_reaped_while_the_command_runs(admin_api: AdminHarness) -> None:
+    script = """
+        (true & echo $! > pid)
+        for _ in $(seq 200); do [ -e /proc/$(cat pid) ] || exit 7; sleep 0.1; done
+    """
+
+    assert run("run", NAME, "--", "sh", "-c", script).exit_code == 7
+
+
+def test_child_that_lb_inherited_is_not_part_of_the_job(admin_api: AdminHarness) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as inherited:
+        assert run("run", NAME, "--", "sh", "-c", "kill -KILL $$").exit_code == 128 + 9
+        assert inherited.poll() is None
 
 
 @pytest.mark.usefixtures("hurry")
@@ -133,23 +204,53 @@ def test_a_command_ends_when_its_lock_is_broken(admin_api: AdminHarness) -> None
     assert "is not valid for lock nightly" in result.stderr
 
 
-def test_command_in_a_terminal_receives_sigterm_but_no_second_ctrl_c(
-    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The terminal delivers Ctrl-C itself. Many programs treat a second SIGINT as a forced exit."""
-    terminal = SimpleNamespace(isatty=lambda: True)
-    monkeypatch.setattr(lock, "sys", SimpleNamespace(stdin=terminal))
+@contextmanager
+def in_terminal(script: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """Run a job with a controlling terminal, and yield `lb` and the descriptor for typing."""
+    keyboard, terminal = os.openpty()
+    # A session leader acquires the first terminal that it opens. Stdin need not be that terminal.
+    command = ["sh", "-c", f'exec "$@" 3<{os.ttyname(terminal)}', "sh", sys.executable, "-m", "lb.cli"]
+    with started([*command, "lock", "run", NAME, "--", "sh", "-c", script], Path.cwd(), {}) as process:
+        try:
+            yield process, keyboard
+        finally:
+            process.terminate()
+            process.wait()
+            os.close(terminal)
+            os.close(keyboard)
+
+
+def test_job_in_a_terminal_receives_ctrl_c_once(admin_api: AdminHarness) -> None:
+    """Many programs treat a second SIGINT as a forced exit."""
     script = """
-        trap 'echo INT >> out' INT
+        for name in HUP INT; do trap "echo $name >> out" $name; done
         trap 'echo TERM >> out; exit' TERM
-        kill -INT $PPID
-        kill -TERM $PPID
-        for _ in $(seq 200); do sleep 0.1; done
+        touch out
+        for _ in $(seq 600); do sleep 0.1; done
     """
 
-    run("run", NAME, "--", "sh", "-c", script)
+    def await_signals(*names: str) -> None:
+        until(lambda: Path("out").read_text().split() == [*names], lambda: Path("out").read_text())
 
-    assert Path("out").read_text().split() == ["TERM"]
+    with in_terminal(script) as (process, keyboard):
+        await_signals()
+        process.send_signal(signal.SIGHUP)  # Once this is forwarded, the start is over.
+        await_signals("HUP")
+        os.write(keyboard, CTRL_C)
+        await_signals("HUP", "INT")
+        process.terminate()
+        await_signals("HUP", "INT", "TERM")
+
+
+def test_job_in_a_terminal_is_terminated_as_a_whole_and_suspended_with_lb(admin_api: AdminHarness) -> None:
+    with in_terminal("sh -c 'echo $$ > pid; exec sleep 60'; true") as (process, keyboard):
+        until(lambda: Path("pid").read_text(), "the job's start")
+
+        assert os.getpgid(recorded_pid()) == os.tcgetpgrp(keyboard) == process.pid, "Ctrl-Z stops this group"
+        process.terminate()
+
+        assert process.wait() == 128 + 15
+        assert not is_alive(recorded_pid())
 
 
 @pytest.mark.parametrize("signum", lock.FORWARDED_SIGNALS)

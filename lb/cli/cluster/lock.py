@@ -10,18 +10,19 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import click
 
 from lb.admin import api_types as api
+from lb.cli.cluster.lock_job import Job
 from lb.cli.toolkit.admin_client import (
     REQUEST_TIMEOUT_S,
     AdminClient,
@@ -54,6 +55,7 @@ QUEUE_TIME_MAX_S = 3_600.0  # The admin API's limit for one wait. A longer --wai
 REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
 SIGNAL_EXIT_BASE = 128  # Shell convention: the exit status is 128 plus the signal number.
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+QUEUED_SIGNALS_MAX = 64  # Signals that wait to be forwarded. Beyond that, the oldest is dropped.
 
 
 @click.group(cls=SuggestingCommandGroup)
@@ -108,8 +110,8 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     or 8 if another owner holds the lock. COMMAND receives the lock's fencing token in
     $LB_LOCK_TOKEN.
 
-    If the lock cannot be renewed, COMMAND is sent SIGTERM and then SIGKILL before another owner can
-    acquire the lock.
+    If the lock cannot be renewed, COMMAND and the processes that it started are sent SIGTERM and then
+    SIGKILL before another owner can acquire the lock.
 
     For a short scheduled job, use --hold to keep the lock after the job ends. Otherwise, a machine whose
     clock is behind could find the lock free and run the job again.
@@ -217,85 +219,85 @@ class AutoRenewingLock:
 
 def _run_under_lock(held: AutoRenewingLock, command: tuple[str, ...]) -> int:
     """Run the command until it exits or the lock is lost, and return its exit status."""
-    # A separate process group lets us signal the command's children too, but would stop the command
-    # from reading a terminal.
-    group = None if sys.stdin.isatty() else 0
-    environment = {**os.environ, "LB_LOCK_TOKEN": str(held.token)}
-    # A signal that ended this process during the start would leave the command running without the lock.
-    # Ignored signals get no handler yet, because the command would then not ignore them under nohup.
-    fatal = [signum for signum in FORWARDED_SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
-    early: list[int] = []
-    with _handle_signals(fatal, early.append):
+    # The handlers come first: a signal that ended this process would leave the job running without the lock.
+    with _collect_signals() as signals:
         try:
-            process = subprocess.Popen(command, env=environment, process_group=group)
+            job = Job(command, {**os.environ, "LB_LOCK_TOKEN": str(held.token)})
         except OSError as error:
             held.release()
             raise OperatorError(f"cannot run {command[0]}: {error.strerror}") from None
-        running = _RunningCommand(command[0], process, has_own_group=group is not None)
-        with _handle_signals(FORWARDED_SIGNALS, running.send_signal):
-            for signum in early:
-                running.send_signal(signum)
-            return running.wait(held)
+        # A thread prints, because a stderr that blocks or fails must not keep the job from being killed.
+        with closing(job), ThreadPoolExecutor(1) as printer:
+            try:
+                status = _JobWatcher(job, held, signals, printer).wait()
+            except Exception:  # Nothing will renew the lock from now on.
+                job.send_signal(signal.SIGKILL)
+                raise
+    return SIGNAL_EXIT_BASE - status if status < 0 else status
 
 
-@dataclass(frozen=True)
-class _RunningCommand:
-    """The command's process, and its children if it has a process group of its own."""
+class _JobWatcher:
+    """Forwards signals to a job, and ends the job before its lock can expire."""
 
-    name: str
-    process: subprocess.Popen[bytes]
-    has_own_group: bool
+    def __init__(self, job: Job, held: AutoRenewingLock, signals: deque[int], printer: Executor) -> None:
+        self._job = job
+        self._held = held
+        self._signals = signals
+        self._printer = printer
+        self._is_terminated = False  # The job has been sent SIGTERM.
+        self._is_loss_reported = False
 
-    def send_signal(self, signum: int) -> None:
-        if self.has_own_group:
-            with suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signum)
-        elif signum != signal.SIGINT:  # Ctrl-C already reached it; a second may force an exit.
-            self.process.send_signal(signum)
+    def wait(self) -> int:
+        """Return the command's `Popen.returncode`. If the job is ended by a signal, wait for all of it."""
+        self._forward_signals(at_start=True)
+        while (status := self._job.wait(POLL_INTERVAL_S)) is None:
+            self._check()
+        self._forward_signals()
+        if status < 0:
+            self._terminate()
+        while self._is_terminated and self._job.has_processes():
+            self._check()
+            time.sleep(POLL_INTERVAL_S)
+            self._job.wait(0)  # Reap the processes that have exited.
+        return status
 
-    def wait(self, held: AutoRenewingLock) -> int:
-        """Return the command's exit status, after terminating the command if the lock is lost first."""
-        process = self.process
-        terminated = killed = False
-        # The command's children may survive SIGTERM, so wait for the whole process group.
-        while process.poll() is None or (
-            terminated and not killed and self.has_own_group and _is_process_group_alive(process.pid)
-        ):
-            age = now() - held.renewed_at
-            if (held.lost_reason or age > held.ttl * SIGTERM_FRACTION) and not terminated:
-                self.send_signal(signal.SIGTERM)
-                terminated = True
-                with suppress(OSError):  # A full disk or a closed pipe must not prevent the SIGKILL.
-                    echo_err(
-                        held.lost_reason
-                        or f"the lock could not be renewed for {age:.0f} s: terminating {self.name}"
-                    )
-            if age > held.ttl * SIGKILL_FRACTION:
-                self.send_signal(signal.SIGKILL)
-                killed = True
-            if process.poll() is None:
-                with suppress(subprocess.TimeoutExpired):
-                    process.wait(POLL_INTERVAL_S)
-            else:
-                time.sleep(POLL_INTERVAL_S)
-        status = process.returncode
-        return SIGNAL_EXIT_BASE - status if status < 0 else status
+    def _check(self) -> None:
+        self._forward_signals()
+        held = self._held
+        age = now() - held.renewed_at
+        if (held.lost_reason or age > held.ttl * SIGTERM_FRACTION) and not self._is_loss_reported:
+            self._is_loss_reported = True
+            self._terminate()
+            overdue = f"the lock could not be renewed for {age:.0f} s: terminating {self._job.name}"
+            self._printer.submit(echo_err, held.lost_reason or overdue)
+        if age > held.ttl * SIGKILL_FRACTION:
+            self._job.send_signal(signal.SIGKILL)
 
+    def _forward_signals(self, *, at_start: bool = False) -> None:
+        while self._signals:
+            signum = self._signals.popleft()
+            # Many programs treat a second SIGINT as a forced exit, but an early one may have missed the job.
+            if signum != signal.SIGINT or at_start or not self._job.receives_ctrl_c:
+                self._job.send_signal(signum)
+            self._is_terminated |= signum == signal.SIGTERM
 
-def _is_process_group_alive(group: int) -> bool:
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    return True
+    def _terminate(self) -> None:
+        if not self._is_terminated:
+            self._is_terminated = True
+            self._job.send_signal(signal.SIGTERM)
 
 
 @contextmanager
-def _handle_signals(signums: Iterable[int], handle: Callable[[int], None]) -> Iterator[None]:
-    """Call `handle` with each of these signals that arrives, and restore their handlers afterwards."""
-    previous = {signum: signal.signal(signum, lambda got, _: handle(got)) for signum in signums}
+def _collect_signals() -> Iterator[deque[int]]:
+    """Queue the signals to forward. Ignored ones stay ignored, so that nohup also applies to the job."""
+    arrived = deque[int](maxlen=QUEUED_SIGNALS_MAX)
+    previous = {
+        signum: signal.signal(signum, lambda got, _: arrived.append(got))
+        for signum in FORWARDED_SIGNALS
+        if signal.getsignal(signum) != signal.SIG_IGN
+    }
     try:
-        yield
+        yield arrived
     finally:
         for signum, handler in previous.items():
             signal.signal(signum, handler)
@@ -335,8 +337,8 @@ def list_locks() -> None:
 def break_(name: str, yes: bool) -> None:
     """Release a lock by force, regardless of its owner.
 
-    The first waiter then acquires the lock. The previous owner's command may keep running until its next
-    attempt to renew the lock fails.
+    The first waiter then acquires the lock. The previous owner's command is sent SIGTERM when its next
+    attempt to renew the lock fails, and may keep running for up to the lock's TTL.
 
     \b
     Examples:

@@ -1,0 +1,117 @@
+"""
+The job of `lb lock run`: a command and every process that it starts.
+
+A process group cannot identify these processes. Programs such as `timeout` create their own, and a command
+that reads from a terminal must stay in its caller's. This process therefore adopts the job's orphans, and
+finds its descendants in /proc.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from lb.support.linux import set_subreaper
+
+NO_SUBREAPER = (
+    "this system does not let `lb` adopt orphans (PR_SET_CHILD_SUBREAPER), so they could outlive the lock;"
+    " run `lb` outside the emulator or sandbox"
+)
+
+
+class Job:
+    """A running job. This process must start no other process until it calls `close`."""
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        """Start the command. Raise OSError if it cannot be run."""
+        self.name = command[0]
+        # A shell that execs `lb` can leave it with children, such as the `tee` of `> >(tee log)`.
+        self._inherited = set(_children_by_parent()[os.getpid()])
+        # In a terminal, Ctrl-C and Ctrl-Z must reach both processes. Elsewhere, a separate group keeps
+        # a signal to the caller's group from reaching the job twice.
+        self._has_own_group = _foreground_group() is None
+        try:
+            set_subreaper(True)
+        except OSError as error:
+            raise OSError(error.errno, NO_SUBREAPER) from None
+        try:
+            self._process = subprocess.Popen(
+                command, env=environment, process_group=0 if self._has_own_group else None
+            )
+        except OSError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Stop adopting orphans. This ends no process."""
+        set_subreaper(False)
+
+    @property
+    def receives_ctrl_c(self) -> bool:
+        """Whether a terminal currently sends its SIGINT to the job as well as to this process."""
+        return _foreground_group() == os.getpgrp()
+
+    def wait(self, timeout_s: float) -> int | None:
+        """Return the command's `Popen.returncode`, or None if it still runs after `timeout_s` seconds."""
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(timeout_s)
+        self._reap_orphans()
+        return self._process.returncode
+
+    def send_signal(self, signum: int) -> None:
+        """Signal every process of the job that this user may signal."""
+        for pid in self._processes():
+            _try_signal(pid, signum)
+
+    def has_processes(self) -> bool:
+        """Whether the job still has a process that this user may signal."""
+        return any(_try_signal(pid, 0) for pid in self._processes())
+
+    def _processes(self) -> list[int]:
+        """List the job's PIDs. Parents come first, so that a shell cannot start its next step."""
+        children = _children_by_parent()
+        found = [pid for pid in children[os.getpid()] if pid not in self._inherited]
+        if self._process.returncode is None and self._process.pid not in found:
+            found.append(self._process.pid)  # /proc may hide it.
+        for pid in found:  # The loop also visits the PIDs that it appends.
+            found.extend(children.pop(pid, ()))
+        return found
+
+    def _reap_orphans(self) -> None:
+        with suppress(ChildProcessError):
+            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if ended.si_pid == self._process.pid and self._process.returncode is None:
+                    self._process.wait()
+                else:
+                    os.waitpid(ended.si_pid, 0)
+                    self._inherited.discard(ended.si_pid)
+
+
+def _try_signal(pid: int, signum: int) -> bool:
+    try:
+        os.kill(pid, signum)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+def _children_by_parent() -> defaultdict[int, list[int]]:
+    children = defaultdict[int, list[int]](list)
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, IndexError):  # The process has exited, or belongs to another user.
+            parent = (path / "stat").read_bytes().rpartition(b")")[2].split()[1]
+            children[int(parent)].append(int(path.name))
+    return children
+
+
+def _foreground_group() -> int | None:
+    """Return the foreground process group of this process's controlling terminal, or None without one."""
+    try:
+        with open("/dev/tty", "rb", buffering=0) as terminal:
+            return os.tcgetpgrp(terminal.fileno())
+    except OSError:
+        return None
