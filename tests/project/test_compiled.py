@@ -37,6 +37,8 @@ COMPILED_DATA_CLASSES = {
 }
 # Matches `setattr(module, "NAME"` and `setattr("package.module.NAME"`.
 PATCH = re.compile(r'setattr\(\s*"?(?:\w+\.)*(\w+)(?:, "|\.)([A-Z][A-Z_0-9]+)"')
+# The same for any attribute, with the quotes of `ast.unparse`.
+PATCHED_ATTRIBUTE = re.compile(r"setattr\('?([\w.]+)(?:, '|\.)(\w+)'")
 
 
 def patched_constants(text: str) -> set[tuple[str, str]]:
@@ -73,20 +75,33 @@ def patched_compiled_code(text: str) -> list[str]:
     """Return the compiled functions and class attributes that a file patches without `pure_only`."""
     if "setattr(" not in text or re.search(r"^pytestmark = .*pure_only", text, re.MULTILINE):
         return []
-    statements = ast.parse(text).body
+    tree = ast.parse(text)
     imported = {
         alias.asname or alias.name: f"{node.module}.{alias.name}"
-        for node in statements
+        for node in ast.walk(tree)
         if isinstance(node, ast.ImportFrom)
         for alias in node.names
     }
-    return [
-        f"{owner}.{name}"
-        for source in map(ast.unparse, statements)
-        if "pure_only" not in source
-        for owner, name in re.findall(r"setattr\((\w+), '(\w+)'", source)
-        if {imported.get(owner), f"{imported.get(owner)}.{name}"} & compiled_definitions()
-    ]
+    found = []
+    for source in map(ast.unparse, tree.body):
+        if "pure_only" not in source:
+            for owner, name in PATCHED_ATTRIBUTE.findall(source):
+                full_name = imported.get(owner, owner)
+                if {full_name, f"{full_name}.{name}"} & compiled_definitions():
+                    found.append(f"{owner}.{name}")
+    return found
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from lb.proxy.own_sockets import OwnSockets as Own; {patch}(Own, 'on_tick', None)",
+        "from lb.http1 import fast_parser; {patch}(fast_parser, 'parse_request_fast', None)",
+        "{patch}('lb.proxy.own_sockets.OwnSockets.on_tick', None)",
+    ],
+)
+def test_patches_of_compiled_code_are_recognised(source: str) -> None:
+    assert patched_compiled_code(source.format(patch="monkeypatch.setattr"))
 
 
 def test_only_pure_tests_patch_compiled_code() -> None:
