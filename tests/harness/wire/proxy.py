@@ -110,7 +110,7 @@ class Proxy:
         disk = self.server.config.cache.disk
         self.call(self.server.close)
         if disk is not None:  # Closing starts a last job, and the threads stop only if the loop sees it end.
-            until(lambda: not disk.write_threads.pending, "the end of the disk cache's writes")
+            until(lambda: not disk.write_threads.pending + disk.read_threads.pending, "the disk's last job")
         for _ in range(3):
             self.call(lambda: None)  # Let the loop finish closing transports.
         self._loop.call_soon_threadsafe(self._loop.stop)
