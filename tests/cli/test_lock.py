@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import subprocess
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -19,7 +21,7 @@ from harness.admin_api import AdminHarness, admin_harness_in
 from harness.daemons.daemon import is_alive, started
 from harness.fake_admin import fake_admin
 from harness.waiting import until
-from lb.cli.cluster import lock
+from lb.cli.cluster import lock, lock_job
 from lb.cli.root import lb
 from lb.cluster.log.registry_store import NoQuorum
 from lb.registry.locks import AcquireLock
@@ -153,9 +155,10 @@ def test_job_is_killed_even_if_the_reason_cannot_be_printed(
 
 @pytest.mark.parametrize(("end", "signum"), [("kill -TERM $PPID; wait", 15), ("kill -KILL $$", 9)])
 def test_lock_is_held_until_all_of_a_terminated_job_has_exited(
-    admin_api: AdminHarness, end: str, signum: int
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, end: str, signum: int
 ) -> None:
     """A worker that takes a while to shut down must not overlap with the next holder."""
+    monkeypatch.setattr(lock, "CLEANUP_TIME_S", 0.0)
     Path("worker.sh").write_text(f"""
         trap '{sys.executable} -m lb.cli lock list > out; exit' TERM
         touch ready
@@ -167,6 +170,48 @@ def test_lock_is_held_until_all_of_a_terminated_job_has_exited(
 
     assert result.exit_code == 128 + signum
     assert NAME in Path("out").read_text()
+    assert admin_api.instance.store.registry.locks == {}
+
+
+def test_children_may_finish_their_cleanup_after_a_signal_has_killed_the_command(
+    admin_api: AdminHarness,
+) -> None:
+    """Ctrl-C ends a shell script at once, while the program that it started is still cleaning up."""
+    script = "(while kill -0 $$; do sleep 0.01; done; sleep 0.5; touch clean) & kill -INT $$"
+
+    assert run("run", NAME, "--", "sh", "-c", script).exit_code == 128 + 2
+    assert Path("clean").exists()
+
+
+def test_sigterm_reaches_processes_that_are_forked_meanwhile_or_stopped(admin_api: AdminHarness) -> None:
+    Path("fork.sh").write_text("""
+        sleep 60 & kill -STOP $!
+        kill -TERM $1
+        for _ in $(seq 500); do sleep 60 & sleep 0.001; done
+    """)
+    began = time.monotonic()
+
+    result = run("run", NAME, "--", "sh", "-c", "setsid sh fork.sh $PPID & wait")
+
+    assert result.exit_code == 128 + 15
+    assert time.monotonic() < began + 60, "a process missed the signal"
+
+
+@pytest.mark.parametrize("obstacle", ["no subreaper", "foreign /proc"])
+def test_command_is_not_started_if_its_processes_cannot_be_tracked(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    readlink = os.readlink
+    if obstacle == "no subreaper":
+        monkeypatch.setattr(lock_job, "set_subreaper", Mock(side_effect=OSError(errno.EINVAL, "refused")))
+    else:
+        monkeypatch.setattr(os, "readlink", lambda path: "0" if path == "/proc/self" else readlink(path))
+
+    result = run("run", NAME, "--", "touch", "ran")
+
+    assert result.exit_code == 1
+    assert "cannot track its processes" in result.stderr
+    assert not Path("ran").exists()
     assert admin_api.instance.store.registry.locks == {}
 
 
@@ -240,6 +285,17 @@ def test_job_in_a_terminal_receives_ctrl_c_once(admin_api: AdminHarness) -> None
         await_signals("HUP", "INT")
         process.terminate()
         await_signals("HUP", "INT", "TERM")
+
+
+def test_ctrl_c_reaches_a_command_that_has_left_the_foreground(admin_api: AdminHarness) -> None:
+    script = "trap 'touch started' HUP; touch ready; until [ -e started ]; do sleep 0.01; done"
+    with in_terminal(f"{script}; exec timeout 90 sh -c 'touch moved; exec sleep 60'") as (process, keyboard):
+        until(Path("ready").exists)
+        process.send_signal(signal.SIGHUP)  # Once this is forwarded, the start is over.
+        until(Path("moved").exists)
+        os.write(keyboard, CTRL_C)
+
+        assert process.wait() == 128 + 2
 
 
 def test_job_in_a_terminal_is_terminated_as_a_whole_and_suspended_with_lb(admin_api: AdminHarness) -> None:

@@ -51,6 +51,7 @@ SIGTERM_FRACTION = 2 / 3  # Send SIGTERM to COMMAND after this long without a re
 SIGKILL_FRACTION = 0.9  # Send SIGKILL, before another owner can acquire the lock.
 RETRY_FRACTION = 1 / 20  # Retry interval after a failed renewal.
 POLL_INTERVAL_S = 0.2
+CLEANUP_TIME_S = 10.0  # After a signal has killed COMMAND, its children get this long before SIGTERM.
 QUEUE_TIME_MAX_S = 3_600.0  # The admin API's limit for one wait. A longer --wait rejoins the queue.
 REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
 SIGNAL_EXIT_BASE = 128  # Shell convention: the exit status is 128 plus the signal number.
@@ -128,10 +129,12 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
             ctx.exit(error.exit_status)
         raise
     started_at = now()
-    status = _run_under_lock(held, command)
-    if not held.lost_reason:
-        time.sleep(max(0.0, started_at + words["hold"] - now()))
-    held.release()
+    # A thread prints, because a stderr that blocks or fails must delay neither SIGKILL nor the release.
+    with ThreadPoolExecutor(1) as printer:
+        status = _run_under_lock(held, command, printer)
+        if not held.lost_reason:
+            time.sleep(max(0.0, started_at + words["hold"] - now()))
+        held.release()
     ctx.exit(status)
 
 
@@ -217,7 +220,7 @@ class AutoRenewingLock:
                 pause = self.ttl * RETRY_FRACTION
 
 
-def _run_under_lock(held: AutoRenewingLock, command: tuple[str, ...]) -> int:
+def _run_under_lock(held: AutoRenewingLock, command: tuple[str, ...], printer: Executor) -> int:
     """Run the command until it exits or the lock is lost, and return its exit status."""
     # The handlers come first: a signal that ended this process would leave the job running without the lock.
     with _collect_signals() as signals:
@@ -226,8 +229,7 @@ def _run_under_lock(held: AutoRenewingLock, command: tuple[str, ...]) -> int:
         except OSError as error:
             held.release()
             raise OperatorError(f"cannot run {command[0]}: {error.strerror}") from None
-        # A thread prints, because a stderr that blocks or fails must not keep the job from being killed.
-        with closing(job), ThreadPoolExecutor(1) as printer:
+        with closing(job):
             try:
                 status = _JobWatcher(job, held, signals, printer).wait()
             except Exception:  # Nothing will renew the lock from now on.
@@ -253,9 +255,10 @@ class _JobWatcher:
         while (status := self._job.wait(POLL_INTERVAL_S)) is None:
             self._check()
         self._forward_signals()
-        if status < 0:
-            self._terminate()
-        while self._is_terminated and self._job.has_processes():
+        ended_at = now()
+        while (status < 0 or self._is_terminated) and self._job.has_processes():
+            if now() > ended_at + CLEANUP_TIME_S:
+                self._terminate()
             self._check()
             time.sleep(POLL_INTERVAL_S)
             self._job.wait(0)  # Reap the processes that have exited.
@@ -276,8 +279,9 @@ class _JobWatcher:
     def _forward_signals(self, *, at_start: bool = False) -> None:
         while self._signals:
             signum = self._signals.popleft()
-            # Many programs treat a second SIGINT as a forced exit, but an early one may have missed the job.
-            if signum != signal.SIGINT or at_start or not self._job.receives_ctrl_c:
+            if signum == signal.SIGINT and not at_start:  # An earlier Ctrl-C may have missed the job.
+                self._job.forward_ctrl_c()
+            else:
                 self._job.send_signal(signum)
             self._is_terminated |= signum == signal.SIGTERM
 

@@ -8,7 +8,9 @@ finds its descendants in /proc.
 
 from __future__ import annotations
 
+import errno
 import os
+import signal
 import subprocess
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -17,9 +19,9 @@ from pathlib import Path
 
 from lb.support.linux import set_subreaper
 
-NO_SUBREAPER = (
-    "this system does not let `lb` adopt orphans (PR_SET_CHILD_SUBREAPER), so they could outlive the lock;"
-    " run `lb` outside the emulator or sandbox"
+CANNOT_TRACK = (
+    "`lb` cannot track its processes here, so they could outlive the lock;"
+    " mount /proc for this PID namespace, and use no emulator or sandbox that refuses PR_SET_CHILD_SUBREAPER"
 )
 
 
@@ -34,10 +36,8 @@ class Job:
         # In a terminal, Ctrl-C and Ctrl-Z must reach both processes. Elsewhere, a separate group keeps
         # a signal to the caller's group from reaching the job twice.
         self._has_own_group = _foreground_group() is None
-        try:
-            set_subreaper(True)
-        except OSError as error:
-            raise OSError(error.errno, NO_SUBREAPER) from None
+        if not _start_tracking():
+            raise OSError(errno.ENOTSUP, CANNOT_TRACK)
         try:
             self._process = subprocess.Popen(
                 command, env=environment, process_group=0 if self._has_own_group else None
@@ -50,11 +50,6 @@ class Job:
         """Stop adopting orphans. This ends no process."""
         set_subreaper(False)
 
-    @property
-    def receives_ctrl_c(self) -> bool:
-        """Whether a terminal currently sends its SIGINT to the job as well as to this process."""
-        return _foreground_group() == os.getpgrp()
-
     def wait(self, timeout_s: float) -> int | None:
         """Return the command's `Popen.returncode`, or None if it still runs after `timeout_s` seconds."""
         with suppress(subprocess.TimeoutExpired):
@@ -64,22 +59,41 @@ class Job:
 
     def send_signal(self, signum: int) -> None:
         """Signal every process of the job that this user may signal."""
-        for pid in self._processes():
-            _try_signal(pid, signum)
+        for target in self._targets():
+            _try_signal(target, signum)
+            if signum == signal.SIGTERM:  # A stopped process could not handle it.
+                _try_signal(target, signal.SIGCONT)
+
+    def forward_ctrl_c(self) -> None:
+        """Send SIGINT where the terminal has not. Many programs treat a second one as a forced exit."""
+        is_in_foreground = _foreground_group() == os.getpgrp()
+        for target in self._targets():
+            if target < 0 or not is_in_foreground:
+                _try_signal(target, signal.SIGINT)
 
     def has_processes(self) -> bool:
         """Whether the job still has a process that this user may signal."""
-        return any(_try_signal(pid, 0) for pid in self._processes())
+        return any(_try_signal(target, 0) for target in self._targets())
 
-    def _processes(self) -> list[int]:
-        """List the job's PIDs. Parents come first, so that a shell cannot start its next step."""
+    def _targets(self) -> list[int]:
+        """
+        List the job for kill(2): PIDs within this process's group, and the negated IDs of other groups.
+
+        Signalling a group also reaches the processes that were forked after the search. Parents come
+        first, so that a shell cannot start its next step.
+        """
         children = _children_by_parent()
-        found = [pid for pid in children[os.getpid()] if pid not in self._inherited]
-        if self._process.returncode is None and self._process.pid not in found:
-            found.append(self._process.pid)  # /proc may hide it.
-        for pid in found:  # The loop also visits the PIDs that it appends.
-            found.extend(children.pop(pid, ()))
-        return found
+        pids = [pid for pid in children[os.getpid()] if pid not in self._inherited]
+        if self._process.returncode is None:
+            pids.insert(0, self._process.pid)  # /proc may hide it.
+        targets = [-self._process.pid] if self._has_own_group else []
+        for pid in pids:  # The loop also visits the PIDs that it appends.
+            pids.extend(children.pop(pid, ()))
+            with suppress(ProcessLookupError):
+                group = os.getpgid(pid)
+                # kill(2) takes -1 to mean every process, and 0 is a group outside this PID namespace.
+                targets.append(pid if group in (os.getpgrp(), 0, 1) else -group)
+        return list(dict.fromkeys(targets))
 
     def _reap_orphans(self) -> None:
         with suppress(ChildProcessError):
@@ -91,9 +105,18 @@ class Job:
                     self._inherited.discard(ended.si_pid)
 
 
-def _try_signal(pid: int, signum: int) -> bool:
+def _start_tracking() -> bool:
+    """Adopt orphans from now on. Return False if that is refused, or if /proc is another namespace's."""
+    with suppress(OSError):
+        if os.readlink("/proc/self") == str(os.getpid()):
+            set_subreaper(True)
+            return True
+    return False
+
+
+def _try_signal(target: int, signum: int) -> bool:
     try:
-        os.kill(pid, signum)
+        os.kill(target, signum)
     except (ProcessLookupError, PermissionError):
         return False
     return True
