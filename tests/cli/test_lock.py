@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from textwrap import dedent
 from typing import Any
 from unittest.mock import Mock
 
@@ -237,6 +238,20 @@ def test_child_that_lb_inherited_is_not_part_of_the_job(admin_api: AdminHarness)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as inherited:
         assert run("run", NAME, "--", "sh", "-c", "kill -KILL $$").exit_code == 128 + 9
         assert inherited.poll() is None
+
+
+def test_group_that_the_job_does_not_lead_is_not_signalled(admin_api: AdminHarness) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as cat:
+        script = dedent(f"""
+            import os, subprocess
+            subprocess.Popen(["sleep", "60"], process_group={cat.pid})
+            os.kill(os.getppid(), 15)
+            os.wait()
+        """)
+
+        run("run", NAME, "--", sys.executable, "-c", script)
+
+        assert cat.communicate(b"alive")[0] == b"alive"
 
 
 @pytest.mark.usefixtures("hurry")

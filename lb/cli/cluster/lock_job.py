@@ -33,15 +33,13 @@ class Job:
         self.name = command[0]
         # A shell that execs `lb` can leave it with children, such as the `tee` of `> >(tee log)`.
         self._inherited = set(_children_by_parent()[os.getpid()])
-        # In a terminal, Ctrl-C and Ctrl-Z must reach both processes. Elsewhere, a separate group keeps
-        # a signal to the caller's group from reaching the job twice.
-        self._has_own_group = _foreground_group() is None
         if not _start_tracking():
             raise OSError(errno.ENOTSUP, CANNOT_TRACK)
+        # In a terminal, Ctrl-C and Ctrl-Z must reach both processes. Elsewhere, a separate group keeps
+        # a signal to the caller's group from reaching the job twice.
+        group = 0 if _foreground_group() is None else None
         try:
-            self._process = subprocess.Popen(
-                command, env=environment, process_group=0 if self._has_own_group else None
-            )
+            self._process = subprocess.Popen(command, env=environment, process_group=group)
         except OSError:
             self.close()
             raise
@@ -77,23 +75,28 @@ class Job:
 
     def _targets(self) -> list[int]:
         """
-        List the job for kill(2): PIDs within this process's group, and the negated IDs of other groups.
+        List the job for kill(2): the negated IDs of the groups that it leads, and its other PIDs.
 
-        Signalling a group also reaches the processes that were forked after the search. Parents come
-        first, so that a shell cannot start its next step.
+        Signalling a group also reaches the processes that were forked after the search.
         """
+        pids = self._pids()
+        leaders = {self._process.pid, *pids}
+        targets = []
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                group = os.getpgid(pid)
+                targets.append(-group if group in leaders else pid)
+        return list(dict.fromkeys(targets))
+
+    def _pids(self) -> list[int]:
+        """List the job's processes. Parents come first, so that a signalled shell starts no next step."""
         children = _children_by_parent()
         pids = [pid for pid in children[os.getpid()] if pid not in self._inherited]
         if self._process.returncode is None:
             pids.insert(0, self._process.pid)  # /proc may hide it.
-        targets = [-self._process.pid] if self._has_own_group else []
         for pid in pids:  # The loop also visits the PIDs that it appends.
             pids.extend(children.pop(pid, ()))
-            with suppress(ProcessLookupError):
-                group = os.getpgid(pid)
-                # kill(2) takes -1 to mean every process, and 0 is a group outside this PID namespace.
-                targets.append(pid if group in (os.getpgrp(), 0, 1) else -group)
-        return list(dict.fromkeys(targets))
+        return pids
 
     def _reap_orphans(self) -> None:
         with suppress(ChildProcessError):
