@@ -111,8 +111,14 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     or 8 if another owner holds the lock. COMMAND receives the lock's fencing token in
     $LB_LOCK_TOKEN.
 
-    If the lock cannot be renewed, COMMAND and the processes that it started are sent SIGTERM and then
-    SIGKILL before another owner can acquire the lock.
+    The job consists of COMMAND and every process that it starts. If the lock cannot be renewed, the job
+    is sent SIGTERM and then SIGKILL before another owner can acquire the lock. That does not end work
+    in a container, or a process that your user may not signal.
+
+    SIGTERM, SIGHUP and SIGINT are forwarded to the job, unless they are ignored, as under nohup. After
+    a SIGTERM, the lock is held until the whole job has exited. If another signal kills COMMAND, the
+    rest of the job is sent SIGTERM after ten seconds. If COMMAND exits by itself, the processes that
+    it left in the background keep running.
 
     For a short scheduled job, use --hold to keep the lock after the job ends. Otherwise, a machine whose
     clock is behind could find the lock free and run the job again.
