@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -202,9 +201,12 @@ def test_sigterm_reaches_processes_that_are_forked_meanwhile_or_stopped(admin_ap
 def test_command_is_not_started_if_its_processes_cannot_be_tracked(
     admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, obstacle: str
 ) -> None:
+    def refuse(enabled: bool) -> None:
+        raise OSError(errno.EINVAL, "refused")
+
     readlink = os.readlink
     if obstacle == "no subreaper":
-        monkeypatch.setattr(lock_job, "set_subreaper", Mock(side_effect=OSError(errno.EINVAL, "refused")))
+        monkeypatch.setattr(lock_job, "set_subreaper", refuse)
     else:
         monkeypatch.setattr(os, "readlink", lambda path: "0" if path == "/proc/self" else readlink(path))
 
