@@ -345,7 +345,8 @@ class RecordRing:
         while position < stop:
             at = self._ring_at + position % self.capacity
             end = min(at + stop - position, self._size)
-            found = self._memory.find(marker, at, end)
+            # Records are aligned, so no marker has the last byte. Skipping it avoids CPython issue 105235.
+            found = self._memory.find(marker, at, min(end, self._size - 1))
             if found >= 0:
                 return position + _round_up(found - at, ALIGNMENT)
             position += end - at
