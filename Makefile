@@ -7,6 +7,7 @@ BIN := $(VENV)/bin
 TOOLS := $(VENV)/tools
 BUILDER := $(VENV)/builder
 REQUIREMENTS := requirements
+INSTALL_LOCKED := packaging/install_locked.sh
 # Timeout per test, in seconds, for the long-running tests.
 TIMEOUT := 7200
 # Six processes even on two cores: tests often wait, and four left 25% idle. Each file runs in one process.
@@ -75,7 +76,7 @@ test-unit: $(VENV)/.installed-dev $(BINDING)
 test: $(VENV)/.installed-dev $(BINDING) ## Run the unit tests and the core integration tests (five minutes; needs only Python)
 	$(call run_tests,$(PYTEST) --suite quick,$(QUICK_PARALLEL))
 
-test-full: test-packages compiled $(TOOLS)/.installed $(BINDING) ## Run all functional tests on the compiled build (needs root)
+test-full: test-packages compiled $(TOOLS)/.installed $(BIN)/uv $(BINDING) ## Run all functional tests on the compiled build (needs root)
 	$(call run_tests,$(PYTEST_COMPILED) --suite compiled,$(PARALLEL))
 	$(call run_tests,$(PYTEST) --suite pure,$(QUICK_PARALLEL))
 
@@ -147,33 +148,34 @@ clean: ## Remove the virtual environment, caches and build output
 	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis $(BINDING) lb/net/quic.libs
 
 # An editable install: edits take effect immediately, and only changed dependencies cause a reinstall.
+# It has no index, so it fails if run.txt lacks a dependency that pyproject.toml declares.
 $(VENV)/.installed: pyproject.toml $(REQUIREMENTS)/run.txt $(VENV)/pyvenv.cfg
 	@echo "Installing Accord's dependencies (only once; about 30 seconds)" >&2
-	@$(BIN)/pip install --quiet --requirement $(REQUIREMENTS)/run.txt
-	@$(BIN)/pip install --quiet --no-deps --no-build-isolation --editable .
+	@$(INSTALL_LOCKED) $(REQUIREMENTS)/run.txt $(BIN)/pip install
+	@$(BIN)/pip install --quiet --no-index --no-build-isolation --editable .
 	@touch $@
 
 $(VENV)/.installed-dev: $(VENV)/.installed $(REQUIREMENTS)/dev.txt
 	@echo "Installing the test dependencies (only once)" >&2
-	@$(BIN)/pip install --quiet --requirement $(REQUIREMENTS)/dev.txt
+	@$(INSTALL_LOCKED) $(REQUIREMENTS)/dev.txt $(BIN)/pip install
 	@touch $@
 
 # Tools have their own environment, so that their dependencies cannot affect Accord or its tests.
 $(TOOLS)/.installed: $(REQUIREMENTS)/tools.txt $(VENV)/pyvenv.cfg
 	@echo "Installing locust and the generators for the documentation site and the API client (once)" >&2
 	@$(PYTHON) -m venv --clear $(TOOLS)
-	@$(TOOLS)/bin/pip install --quiet --requirement $(REQUIREMENTS)/tools.txt
+	@$(INSTALL_LOCKED) $< $(TOOLS)/bin/pip install
 	@touch $@
 
 # mypyc reads the installed packages, and the tests' packages can hide an error that stops a user's build.
 $(BUILDER)/.installed: $(REQUIREMENTS)/release.txt $(VENV)/pyvenv.cfg
 	@echo "Installing the compiler's Python packages (once)" >&2
 	@$(BIN)/python -m venv --clear --without-pip $(BUILDER)
-	@$(BIN)/pip --python $(BUILDER)/bin/python install --quiet --no-compile --requirement $<
+	@$(INSTALL_LOCKED) $< $(BIN)/pip --python $(BUILDER)/bin/python install --no-compile
 	@touch $@
 
 $(BIN)/uv: requirements/uv.txt | $(VENV)/pyvenv.cfg
-	@$(BIN)/pip install --quiet --require-hashes --requirement $<
+	@$(INSTALL_LOCKED) $< $(BIN)/pip install
 	@touch $@
 
 # After the system's Python changes, a virtual environment cannot find its packages and is recreated.

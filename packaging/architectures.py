@@ -54,9 +54,24 @@ class Architecture:
         needed = () if self.is_native else (self.tool("gcc"), f"qemu-{self.name}-static", "micromamba")
         return [name for name in needed if not shutil.which(name)]
 
+    def resolve(self, *specifications: str) -> list[str]:
+        """Return a match specification with a hash for each given conda-forge package and each dependency."""
+        command = ("micromamba", "create", "--dry-run", "--json", "--platform", self.conda)
+        plan = run(*command, "--prefix", WORK / "unused", "--channel", "conda-forge", *specifications)
+        return sorted(
+            "{name}=={version}[build={build},sha256={sha256}]".format_map(package)
+            for package in json.loads(plan)["actions"]["LINK"]
+        )
+
     def install_python(self, version: str, directory: Path, *options: str) -> None:
         """Install the pinned build of conda-forge's Python in `directory`. `options` go to micromamba."""
         pins = json.loads(CONDA_LOCK.read_text())[self.conda][version]
+        # With `--no-deps`, micromamba would leave out an unpinned dependency without an error.
+        if unpinned := [each.partition("==")[0] for each in self.resolve(*pins) if each not in pins]:
+            sys.exit(
+                f"requirements/conda.json does not pin {', '.join(unpinned)}, so Python {version} "
+                f"cannot be installed for {self.conda}. Run packaging/lock_conda.py to generate it again."
+            )
         run(
             *("micromamba", "create", "--yes", "--quiet", "--no-pyc", "--platform", self.conda),
             *("--prefix", directory, *options, "--channel", "conda-forge", "--no-deps", *pins),

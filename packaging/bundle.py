@@ -25,7 +25,8 @@ from release_tools import (
     ROOT,
     WORK,
     add_file,
-    install,
+    install_locked,
+    install_wheel,
     make_tarball,
     remove_matching,
     run,
@@ -96,9 +97,9 @@ def build_bundle(native_python: Path, wheel: Path, http3: Http3Build, architectu
     requirements = WORK / "bundled.txt"
     locks = ("requirements/run.txt", "requirements/dev.txt")
     requirements.write_text(run("awk", "-f", "packaging/bundled_requirements.awk", *locks))
-    target = ("--prefix", python, "--python-platform", architecture.wheel_platform, "--no-deps")
-    install(native_python, *target, "--require-hashes", "--requirement", requirements)
-    install(native_python, *target, wheel)
+    target = ("--prefix", python, "--python-platform", architecture.wheel_platform)
+    install_locked(native_python, requirements, *target)
+    install_wheel(native_python, wheel, *target)
     shutil.copytree(http3.binding.parent, base_dir / SITE_PACKAGES / "lb/net", dirs_exist_ok=True)
     conda_packages = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
     for package in conda_packages:

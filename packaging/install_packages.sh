@@ -169,7 +169,7 @@ from_npm() {
 install_frameworks() {
   if ! cmp -s requirements/frameworks.txt out/frameworks/pins; then
     "$PYTHON" -m venv --clear out/frameworks
-    out/frameworks/bin/pip install --quiet --require-hashes --requirement requirements/frameworks.txt
+    packaging/install_locked.sh requirements/frameworks.txt out/frameworks/bin/pip install
     cp requirements/frameworks.txt out/frameworks/pins
   fi
   from_npm express

@@ -23,9 +23,19 @@ import bundle
 import debian_archive
 from architectures import ARCHITECTURES, NATIVE, PYTHONS, Architecture
 from build_http3 import copied_package_urls
-from release_tools import OUT, ROOT, WORK, check_maintainer, install, make_tarball, run, sha256_hex
+from release_tools import (
+    OUT,
+    ROOT,
+    WORK,
+    check_maintainer,
+    install_locked,
+    install_wheel,
+    make_tarball,
+    run,
+    sha256_hex,
+)
 
-BUILD_REQUIREMENTS = ("--require-hashes", "--requirement", ROOT / "requirements/release.txt")
+BUILD_LOCK_FILE = ROOT / "requirements/release.txt"
 DEBIAN_RELEASES = {"3.11": "12", "3.13": "13"}  # Python version -> the Debian release that ships it
 HTTP3_RELEASES = ("13",)  # The Debian releases whose package includes HTTP/3.
 CURRENT_PYTHON = "{}.{}".format(*sys.version_info)
@@ -47,13 +57,13 @@ def main() -> None:
         run(python, "packaging/check_interpreter.py", "lb", "plugins")
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
-    create_venv("tools", Path(sys.executable), *BUILD_REQUIREMENTS)
+    create_venv("tools", Path(sys.executable), BUILD_LOCK_FILE)
     requirements = OUT / "requirements.txt"
     requirements.write_text("".join(f"{line}\n" for line in pinned_requirements("run.txt")))
     results: dict[Path, str] = {}
 
     any_python = next(iter(pythons.values()))
-    builder = create_venv("pure", any_python, *BUILD_REQUIREMENTS)
+    builder = create_venv("pure", any_python, BUILD_LOCK_FILE)
     pure_wheel, sdist = (build(kind, builder, {"ACCORD_COMPILE": "0"}) for kind in ("wheel", "sdist"))
     results[pure_wheel] = check_wheel(any_python, pure_wheel, NATIVE)
     results[sdist] = check_sdist(any_python, sdist)
@@ -117,14 +127,12 @@ def find_pythons() -> dict[str, Path]:
     return {run(path, "-c", code).strip(): path for path in paths}
 
 
-def create_venv(
-    name: str, python: Path, *requirements: str | Path, architecture: Architecture = NATIVE
-) -> Path:
-    """Create a virtual environment with only `requirements`, and return its Python."""
+def create_venv(name: str, python: Path, lock_file: Path, architecture: Architecture = NATIVE) -> Path:
+    """Create a virtual environment with only the packages of `lock_file`, and return its Python."""
     directory = WORK / name
     shutil.rmtree(directory, ignore_errors=True)
     run(*architecture.runner, python, "-m", "venv", "--without-pip", directory)
-    install(directory / "bin/python", *requirements, runner=architecture.runner)
+    install_locked(directory / "bin/python", lock_file, runner=architecture.runner)
     return directory / "bin/python"
 
 
@@ -144,7 +152,7 @@ def build(kind: str, python: Path, environ: dict[str, str]) -> Path:
 
 def build_compiled_wheel(python: Path, version: str, architecture: Architecture) -> Path:
     """Build a manylinux wheel with the native interpreter `python`, and return its path."""
-    builder = create_venv(f"build-{version}", python, *BUILD_REQUIREMENTS)
+    builder = create_venv(f"build-{version}", python, BUILD_LOCK_FILE)
     raw = build("wheel", builder, {"ACCORD_COMPILE": "1", **architecture.compiler_environment(version)})
     tools, directory = WORK / "tools/bin", WORK / "repaired"
     path = {"PATH": f"{tools}:{os.environ['PATH']}"}
@@ -215,8 +223,9 @@ def check_image(image: Path, architecture: Architecture) -> str:
 
 def check_wheel(python: Path, wheel: Path, architecture: Architecture) -> str:
     """Install a wheel in a clean environment with the tested versions, and smoke-test it."""
-    requirements = ("--constraint", ROOT / "requirements/run.txt", wheel)  # uv verifies its hashes.
-    created = create_venv("smoke-test", python, *requirements, architecture=architecture)
+    created = create_venv("smoke-test", python, ROOT / "requirements/run.txt", architecture)
+    # `--exact` removes the packages that the wheel does not declare, so the test fails if it needs one.
+    install_wheel(created, wheel, "--exact", runner=architecture.runner)
     return smoke_test([created.parent / "lb"], architecture, http3=False)
 
 

@@ -17,6 +17,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 OUT = ROOT / "out/release"
 WORK = ROOT / "out/release-work"
+UV = Path(sys.executable).with_name("uv")
+UV_OPTIONS = ("--link-mode", "copy", "--no-installer-metadata")
 FILE_OWNERS = {"var/lib/lb": 900}  # UIDs in the image; root owns everything else.
 
 
@@ -39,11 +41,22 @@ def run(
     return result.stdout
 
 
-def install(python: Path, *requirements: str | Path, runner: Sequence[str | Path] = ()) -> None:
-    """Install wheels into the environment of `python`. `runner` is the emulator that it needs."""
-    uv = (Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", "--python", python)
-    options = ("--only-binary", ":all:", "--link-mode", "copy", "--no-installer-metadata")
-    run(*runner, *uv, *options, *requirements)
+def install_locked(
+    python: Path, lock_file: Path, *options: str | Path, runner: Sequence[str | Path] = ()
+) -> None:
+    """
+    Install the wheels that `lock_file` pins into the environment of `python`. Exit if it is incomplete.
+
+    `options` go to uv, and `runner` is the emulator that `python` needs.
+    """
+    script = (ROOT / "packaging/install_locked.sh", lock_file, UV, "pip", "install", "--python", python)
+    run(*runner, *script, *UV_OPTIONS, *options, environ={"ALLOW_SOURCE_BUILDS": "0"})
+
+
+def install_wheel(python: Path, wheel: Path, *options: str | Path, runner: Sequence[str | Path] = ()) -> None:
+    """Install one wheel after `install_locked`, with the same arguments. Exit if it lacks a dependency."""
+    command = (UV, "pip", "install", "--quiet", "--no-index", "--python", python)
+    run(*runner, *command, *UV_OPTIONS, *options, wheel)
 
 
 @cache

@@ -49,7 +49,7 @@ lock-oldest: $(BIN)/uv
 
 $(AUDIT)/.installed: $(REQUIREMENTS)/audit.txt $(VENV)/pyvenv.cfg
 	@$(PYTHON) -m venv --clear $(AUDIT)
-	@$(AUDIT)/bin/pip install --quiet --require-hashes --requirement $<
+	@$(INSTALL_LOCKED) $< $(AUDIT)/bin/pip install
 	@touch $@
 
 compat-list: $(VENV)/.installed-dev ## Add new interfaces to the list of those that must stay compatible
@@ -91,6 +91,7 @@ day: $(VENV)/.installed-dev day-packages $(TOOLS)/.installed $(DJANGO)/.installe
 	  --new $(or $(NEW),out/release/accord-lb-*-linux-$$(uname -m).tar.gz) $(if $(OLD),--old $(OLD)) \
 	  --gunicorn $(DJANGO)/bin/gunicorn $(OPTIONS)
 
+# The example has version ranges instead of a lock file, and gets the newest releases as its readers do.
 $(DJANGO)/.installed: examples/django/requirements.txt $(VENV)/pyvenv.cfg
 	@$(PYTHON) -m venv --clear $(DJANGO)
 	@$(DJANGO)/bin/pip install --quiet --requirement $< 'psycopg[binary]>=3.2'

@@ -38,11 +38,11 @@ fi
 # Create an environment for Debian's Python, to be relocated to its installation path.
 "$python" -m venv --without-pip --symlinks "$root$home"
 # Use uv, because pip takes half a minute to read the index. Copy files so that they can be stripped.
-install="$venv/bin/uv pip install --quiet --python $root$home/bin/python --no-deps"
-install="$install --link-mode copy --no-installer-metadata ${WHEEL_PLATFORM:+--python-platform $WHEEL_PLATFORM}"
+options="--python $root$home/bin/python --link-mode copy --no-installer-metadata"
+options="$options ${WHEEL_PLATFORM:+--python-platform $WHEEL_PLATFORM}"
 awk -f packaging/bundled_requirements.awk requirements/run.txt requirements/dev.txt >"$stage/bundled.txt"
-$install --require-hashes --requirement "$stage/bundled.txt"
-$install --no-index "$WHEEL"
+packaging/install_locked.sh "$stage/bundled.txt" "$venv/bin/uv" pip install $options
+"$venv/bin/uv" pip install --quiet --no-index $options "$WHEEL"
 net=$root$home/lib/$target_python/site-packages/lb/net
 [ -z "${HTTP3_BINDING:-}" ] || cp -r "$HTTP3_BINDING" "$(dirname "$HTTP3_BINDING")/quic.libs" "$net/"
 depends="$target_python, adduser, libc6 (>= 2.36), libstdc++6"
