@@ -148,11 +148,10 @@ clean: ## Remove the virtual environment, caches and build output
 	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis $(BINDING) lb/net/quic.libs
 
 # An editable install: edits take effect immediately, and only changed dependencies cause a reinstall.
-# It has no index, so it fails if run.txt lacks a dependency that pyproject.toml declares.
 $(VENV)/.installed: pyproject.toml $(REQUIREMENTS)/run.txt $(VENV)/pyvenv.cfg
 	@echo "Installing Accord's dependencies (only once; about 30 seconds)" >&2
 	@$(INSTALL_LOCKED) $(REQUIREMENTS)/run.txt $(BIN)/pip install
-	@$(BIN)/pip install --quiet --no-index --no-build-isolation --editable .
+	@$(BIN)/pip install --quiet --no-deps --no-index --no-build-isolation --editable .
 	@touch $@
 
 $(VENV)/.installed-dev: $(VENV)/.installed $(REQUIREMENTS)/dev.txt

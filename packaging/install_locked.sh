@@ -23,7 +23,7 @@ only_wheels=--only-binary=:all:
 
 "$@" --no-deps $only_wheels || fail \
   "The packages in $lock_file could not be installed, because of the error above." \
-  "If one of them has no wheel for this system, set ALLOW_SOURCE_BUILDS=1 to build it from source."
+  ${only_wheels:+"If one of them has no wheel for this system, set ALLOW_SOURCE_BUILDS=1 to build it from source."}
 
 # Without an index, only the installed packages can satisfy the dependencies. `pip check` cannot
 # replace this step, because it ignores the dependencies of extras, such as python-socketio[client].

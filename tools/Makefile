@@ -30,11 +30,12 @@ newest: ## Run `make test` with the latest dependency versions, in a separate en
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
 
 # The lowest typing-extensions requires an old anyio, whose unused pytest plugin does not load.
+# Some of the lowest versions have no wheel for Python 3.13 or later.
 oldest: lock-oldest ## Run `make test` with the lowest allowed dependency versions, in a separate environment
 	rm -rf $(OLDEST)/venv
 	$(LOCK) pyproject.toml --all-extras --group test --group lint --constraint $(OLDEST)/run.txt --output-file $(OLDEST)/dev.txt
 	cp $(REQUIREMENTS)/tools.txt $(OLDEST)
-	PYTEST_ADDOPTS="-p no:anyio $$PYTEST_ADDOPTS" $(MAKE) test REQUIREMENTS=$(OLDEST) VENV=$(OLDEST)/venv
+	PYTEST_ADDOPTS="-p no:anyio $$PYTEST_ADDOPTS" $(MAKE) test REQUIREMENTS=$(OLDEST) VENV=$(OLDEST)/venv ALLOW_SOURCE_BUILDS=1
 
 # dev.txt has the pins of the optional libraries that the release files include.
 audit: $(AUDIT)/.installed lock-oldest ## Check the pinned and the lowest allowed dependency versions for known vulnerabilities

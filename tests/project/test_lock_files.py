@@ -31,18 +31,18 @@ SCRIPT = "packaging/install_locked.sh"
 UV = f"{sys.prefix}/bin/uv"
 # The patterns of the files that can install packages for a build, a test run or a release.
 BUILD_FILES = (
-    *("Makefile", "*/Makefile", "hatch_build.py", ".ci/*", ".github/workflows/*"),
-    *("packaging/**/*.sh", "packaging/**/*.py", "packaging/*file", "packaging/*.yaml", "tools/**/*.py"),
+    *("Makefile", "*/Makefile", "hatch_build.py", ".ci/*", ".github/workflows/*", "tools/**/*.py"),
+    *("packaging/**/*.sh", "packaging/**/*.py", "packaging/*file", "packaging/*.yaml"),
 )
-# An install command of pip, uv or npm, in a shell or as a Python tuple, or an option that names a lock file.
-INSTALL = re.compile(
-    r"\b(pip3?|npm)\b.*\b(install|sync)\b|\bpnpm\b.*\binstall\b|--requirement\b|--constraint\b"
-)
-# The lines that match `INSTALL` but cannot resolve a lock file's packages, or that install nothing.
-HARMLESS = re.compile(
-    r"install_locked\.sh|INSTALL_LOCKED|--no-index|--frozen-lockfile|^#|\$\(LOCK\)|pip-audit .*--disable-pip"
-)
-# The other lines that match, and why each one is not an install from a lock file.
+# An install command of pip, uv, npm or pnpm, in a shell or as a Python tuple.
+INSTALL = re.compile(r"\b(pip3?|p?npm)\b.*\b(install|sync)\b", re.IGNORECASE)
+# The options that keep such a command from choosing versions in an index.
+NO_INDEX = re.compile(r"--no-index|--frozen-lockfile")
+# An option that passes a requirements file to any command.
+FILE_OPTION = re.compile(r'--(with-)?(requirement|constraint)s?\b|\binstall\b.* -[rc] |"-r"')
+# A comment, a call of the script, or a command that only writes or reads lock files.
+HARMLESS = re.compile(r"^#|install_locked\.sh|INSTALL_LOCKED|\$\(LOCK\)|pip-audit .*--disable-pip")
+# The lines that may resolve, and why each one is not an install from a lock file.
 EXCEPTIONS = {
     '"$directory/bin/pip" install --quiet "$@"': "it installs other projects' programs by name",
     '"$directory/bin/pip" install --quiet --no-compile "$@"': "it installs other projects' programs by name",
@@ -52,7 +52,8 @@ EXCEPTIONS = {
 
 def can_resolve(line: str) -> bool:
     """Return whether a line may install packages that an index chooses."""
-    return bool(INSTALL.search(line)) and not HARMLESS.search(line)
+    uses_index = INSTALL.search(line) and not NO_INDEX.search(line)
+    return bool(uses_index or FILE_OPTION.search(line)) and not HARMLESS.search(line)
 
 
 def test_every_install_from_a_lock_file_uses_the_script() -> None:
@@ -68,7 +69,11 @@ def test_every_install_from_a_lock_file_uses_the_script() -> None:
         "@$(BIN)/pip install --quiet --require-hashes --requirement $<",
         "@$(BIN)/pip --python $(BUILDER)/bin/python install -r $<",
         "RUN pip3 install --no-deps -r requirements/run.txt",
+        "$(PIP) install -r requirements/run.txt",
+        "pip install --no-index --find-links wheels -r requirements/run.txt",
         "uv pip sync requirements/run.txt",
+        "uv run --with-requirements requirements/tools.txt locust",
+        '*("-r", lock_file),',
         'run(UV, "pip", "install", "-r", lock_file)',
         'options = ("--constraint", ROOT / "requirements/run.txt")',
         'npm install --prefix "out/$1"',
@@ -219,7 +224,7 @@ def test_lock_file_without_hashes_fails(environment: Environment, index: Index) 
     result = environment.install("library==1.0")
 
     assert result.returncode == 1
-    assert "hash" in result.stderr
+    assert "--require-hashes" in result.stderr
     assert environment.installed() == set()
 
 
@@ -235,8 +240,9 @@ def test_build_tools_are_resolved_only_if_source_builds_are_allowed(
     assert "ALLOW_SOURCE_BUILDS=1" in result.stderr
     assert index.requested == {"library"}
 
-    environment.install(pin, ALLOW_SOURCE_BUILDS="1")
+    result = environment.install(pin, ALLOW_SOURCE_BUILDS="1")
 
+    assert "ALLOW_SOURCE_BUILDS" not in result.stderr
     assert index.requested == {"library", "backend"}
 
 
