@@ -84,7 +84,7 @@ def test_direct_install_is_recognised(line: str) -> None:
 
 
 class Index(ThreadingHTTPServer):
-    """A package index (PEP 503) that records which projects it is asked for."""
+    """A package index (PEP 503) that records the projects that an installer requests."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(("127.0.0.1", 0), partial(IndexHandler, directory=str(directory)))
