@@ -63,6 +63,8 @@ _ROLES: Final = {
     b"origin": _ORIGIN,
 }
 _KEYED_PREFIXES: Final = (b"x-inertia", b"x-pjax", b"x-up")  # Inertia, PJAX, Unpoly
+# These only look like credentials. npm and Apple's media players send them for anonymous users too.
+_NOT_CREDENTIALS: Final = frozenset({b"npm-auth-type", b"x-playback-session-id"})
 _roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_CACHED_MAX.
 
 _CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
@@ -200,7 +202,7 @@ def _header_cache_flags(name: bytes) -> int:
         role = _IF_MATCH if name.lower() == b"if-match" else _ROLES.get(plain, 0)
         if plain.startswith(_KEYED_PREFIXES) or is_url_override_header(plain):
             role |= _KEYED
-        if is_user_identity_header(plain) or is_credential_header(plain):
+        if is_user_identity_header(plain) or (is_credential_header(plain) and plain not in _NOT_CREDENTIALS):
             role |= _IDENTIFIES
         memoise_by_name(_roles_by_name, name, role)
     return role
