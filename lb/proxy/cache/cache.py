@@ -559,7 +559,8 @@ class RouteCacheView:
     def _can_follow(self, exchange: FilterExchange, entry: CacheEntry, now: float) -> bool:
         """Whether a request may be served from an entry of `_find_growing`."""
         head, disk = exchange.outgoing_head, self.shared.disk
-        if not _is_usable(exchange, entry, now):
+        # A long fill can outlast the response's lifetime.
+        if not _is_usable(exchange, entry, now) and not entry.is_usable_while_revalidating(now):
             return False
         # The rest of the body could not be requested without the client's authenticated connection.
         if exchange.has_connection_auth or head.fields.auth_scheme:

@@ -33,6 +33,7 @@ RESUMPTIONS_MAX: Final = 4  # Consecutive requests for the rest of a body that m
 RESUMED_BYTES_MIN: Final = 64 * 1024
 RESUMPTION_PAUSE_S: Final = 0.25  # The pause before the next request grows by this much with each failure.
 
+_ACCESS_DENIED: Final = (401, 403)
 _LOST: Final = Reply(502, "backend_reset", "neither the cache nor the backend has the rest of this version")
 
 
@@ -77,6 +78,7 @@ class FillReader:
         self._resumed_at = 0
         self._failures = 0
         self._needs_source = False  # A backend lacks this version, so only the fill's own may have it.
+        self._keeps_request = False  # A backend has denied a changed request, whose range may be signed.
         disk.hold_growing(self._address, growing)
         exchange.worker.deadlines.watch(self)
 
@@ -200,7 +202,9 @@ class FillReader:
             exchange.end_early(_LOST)
             return
         head, validator = exchange.outgoing_head, strong_validator(self._entry.lines)
-        lines = request_lines_for_rest(head.fields.forwarded, validator, self.at, self._end)
+        lines = head.fields.forwarded
+        if not self._keeps_request:
+            lines = request_lines_for_rest(lines, validator, self.at, self._end)
         fork = exchange.fork(with_headers(head, lines))
         if self._needs_source:
             fork.prefer_endpoint(self._entry.source, now)
@@ -214,7 +218,10 @@ class FillReader:
     def _on_resumption_end(self) -> None:
         del self._disk.resumptions[self]
         resumption, self._resumption = self._resumption, None
-        if resumption is not None and resumption.is_refused:
+        refusal = 0 if resumption is None else resumption.refusal
+        if refusal in _ACCESS_DENIED and not self._keeps_request:
+            self._keeps_request = True
+        elif refusal:
             self._needs_source = not self._needs_source  # The source may have replaced it first.
         self._failures = 0 if self.at - self._resumed_at >= RESUMED_BYTES_MIN else self._failures + 1
         self._schedule()  # The file may have grown meanwhile.
@@ -235,7 +242,7 @@ class _Resumption(ResponseFilter):
         self._exchange: FilterExchange | None = exchange
         self._entry = entry
         self._start = start
-        self.is_refused = False  # The backend has responded, but not with this version.
+        self.refusal = 0  # the status of a response that is not this version
         self._unwanted = 0  # the bytes that have yet to arrive before `start`
         self._on_data: Callable[[bytes], None] | None = on_data
         self._on_end: Callable[[], None] | None = on_end
@@ -263,7 +270,7 @@ class _Resumption(ResponseFilter):
         if 0 <= offset <= self._start and not fields.accel_redirect:
             self._unwanted = self._start - offset
         else:
-            self.is_refused = True
+            self.refusal = head.status
             self.abandon()
         self.next_filter.send_head(head, body, b"", now)  # From now on, a failure causes no retry.
         self.send_data(payload)

@@ -20,7 +20,7 @@ import pytest
 
 from harness.wire.cache import MediaScript, age_cache, ask, body, disconnect, install_builtin, purge
 from harness.wire.plugin import install
-from harness.wire.proxy import DEADLINE_S, Connection, Origin, Proxy, read_all, until
+from harness.wire.proxy import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
 from http2.harness import connect
 from lb.http.caching.fetch_allowance import DEBT_BYTES_MAX
 from lb.model import Buffer, Drain, Endpoint, Upstream
@@ -236,6 +236,47 @@ def test_follower_is_cut_rather_than_given_another_version(tmp_path: Path, ignor
         received = body(read_all(follower))
         assert len(received) <= HELD_AT
         assert old.startswith(received)
+
+
+class SignedMedia(HeldMedia):
+    """Rejects a request whose Authorization header does not repeat its range, as S3 does with a signature."""
+
+    def _respond(self, request: bytes) -> bytes:
+        signed = re.search(rb"Authorization: Signed (\S+)", request)
+        if signed and b"\nRange: %b\r" % signed[1] not in request:
+            return response(b"wrong signature", status=b"403 Forbidden")
+        return super()._respond(request).replace(b"\r\nETag", b"\r\nAccept-Ranges: bytes\r\nETag", 1)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_follower_with_a_signed_range_repeats_its_own_request(tmp_path: Path, is_replaced: bool) -> None:
+    media = SignedMedia()
+    wanted = media.content[100:]
+    with held_fill(tmp_path, media) as (one, other, stack):
+        start_fill(one, stack)
+        follower = stack.enter_context(other.connect_slowly())
+        follower.sendall(
+            b"GET / HTTP/1.0\r\nHost: a\r\nRange: bytes=100-\r\nAuthorization: Signed bytes=100-\r\n\r\n"
+        )
+        follower.recv(1, socket.MSG_PEEK)
+        if is_replaced:
+            media.replace()
+        media.cut()
+        reply = read_all(follower)
+        assert b"; collapsed" in reply[:500]
+        assert wanted.startswith(body(reply))
+        assert (len(body(reply)) == len(wanted)) is not is_replaced
+
+
+@pytest.mark.parametrize("stale", [0.0, 9000.0])
+def test_fill_that_has_expired_is_followed_only_while_it_may_be_stale(tmp_path: Path, stale: float) -> None:
+    media = HeldMedia()
+    with held_fill(tmp_path, media, stale=stale) as (one, other, stack):
+        start_fill(one, stack)
+        one.call(lambda: age_cache(one))
+        late = stall(other, stack, "/")
+        media.release.set()
+        assert (body(read_all(late)) == media.content, media.gets) == (True, 1 if stale else 2)
 
 
 def test_follower_continues_from_a_backend_that_shortens_ranges(tmp_path: Path) -> None:
