@@ -152,6 +152,8 @@ class Takeover:
     def _on_cache(self, message: handover.Cache, fd: int) -> None:
         if message.format == CACHE_FORMAT:
             self._instance.cache, fd = fd, self._instance.cache
+            if os.fstat(self._instance.cache).st_size:  # It is empty unless a route has used the cache.
+                log.info("upgrade: taking over the cache")
         else:
             log.info("upgrade: this version has another cache format, so the cache starts empty")
         os.close(fd)

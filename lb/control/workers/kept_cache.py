@@ -106,7 +106,11 @@ class KeptCache:
             count = await self._restore_entries(deps, directory, index)
             log.info("cache: restored %d responses from before the stop", count)
         except (FileNotFoundError, NotADirectoryError):
-            pass  # The last stop has saved nothing.
+            if stamp is not None:  # Otherwise this is the first start, or not a start at all.
+                log.info(
+                    "cache: starting empty, because the last run did not save it: it crashed, was stopped"
+                    " immediately or during an upgrade, or had no cache.disk"
+                )
         except kept_index.UnusableIndexError as error:
             log.info("cache: discarding the responses from before the stop, because %s", error)
         except OSError as error:

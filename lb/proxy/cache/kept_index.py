@@ -196,7 +196,7 @@ def verify_index(directory: str, start: Clocks, memory: int, lock_stamp: tuple[i
         clocks, *rest = marshal.load(file)
         state, offset = StopState(Clocks(*clocks), *rest), file.tell()
     if state.lock_stamp != lock_stamp:
-        raise UnusableIndexError("another process has used the data directory since it was saved")
+        raise UnusableIndexError("the data directory has been copied, or used by another process")
     if state.memory != memory:
         raise UnusableIndexError("cache.memory has changed")
     stopped_s = seconds_stopped(state.clocks, start)

@@ -198,6 +198,8 @@ def test_any_doubt_empties_the_cache(daemon: Make, site: Site, tmp_path: Path, d
 
     until(lambda: not body_files(instance.directory), "the removal of the file")
     assert versions(instance, *PAGES) == [2, 2]
+    is_unsaved = doubt in ("crash", "immediate stop")
+    until(lambda: ("the last run did not save it" in instance.log()) is is_unsaved, instance.log)
 
 
 def test_changed_file_and_changed_route_are_not_served(daemon: Make, site: Site) -> None:

@@ -105,6 +105,7 @@ def test_upgrade_keeps_all_but_the_purged_and_changed_responses(daemon: Make, si
     purge(instance, "/later")
 
     assert versions(instance, *PAGES, "/purged", "/local", "/changed", "/later") == [1, 1, 2, 2, 2, 2]
+    assert "upgrade: taking over the cache" in instance.log()
 
 
 def test_cluster_member_keeps_its_cache_in_an_upgrade(group: MakeGroup, site: Site) -> None:
