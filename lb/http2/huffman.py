@@ -2,7 +2,7 @@
 Decoders for HPACK's Huffman code (RFC 7541 5.2, appendix B).
 
 A client chooses how much there is to decode, so each build needs the decoder that is faster in it:
-`decode_with_tables` if it is compiled, and `decode_with_objects` otherwise. In both builds,
+`decode_with_tables` if it is compiled, and `decode_with_objects` otherwise. In pure Python,
 `decode_with_zlib` is faster still for long strings of ordinary text.
 """
 
@@ -11,6 +11,8 @@ from __future__ import annotations
 import zlib
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final
+
+from librt.strings import BytesWriter, read_u32_be
 
 from lb.http1.fast_parser import COMPILED
 
@@ -65,10 +67,7 @@ def _build_tree() -> list[tuple[int, int]]:
 _TREE: Final = _build_tree()
 # A string is padded with up to seven 1 bits, so it may end at these nodes.
 _FINAL_NODES: Final = bytes(accumulate(range(7), lambda node, _: _TREE[node][1], initial=0))
-# Most strings are decoded into this buffer. A process decodes in only one thread.
-_SCRATCH_BYTES: Final = 1024
-_SCRATCH: Final = bytearray(_SCRATCH_BYTES)
-_ZLIB_BYTES_MIN: Final = 384 if COMPILED else 48  # For less, calling zlib takes longer than it saves.
+_ZLIB_BYTES_MIN: Final = 48  # For less, calling zlib takes longer than it saves.
 _DEFLATE_CODE_BITS: Final = 15  # The length of DEFLATE's longest code.
 _REVERSED_BITS: Final = bytes(int(f"{octet:08b}"[::-1], 2) for octet in range(256))
 
@@ -108,41 +107,69 @@ _CODE_BITS_MAX: Final = 30
 _CODES_PER_LENGTH: Final = bytes(len(_BY_LENGTH.get(bits, b"")) for bits in range(_CODE_BITS_MAX + 1))
 
 
+def _build_pair_lengths() -> bytes:
+    """
+    Return the total length of the first two codes by the first 12 bits, or 0 unless both have at most 7 bits.
+
+    Five bits determine the length of such a code. A table of the symbols themselves would save instructions,
+    but its 64 KiB do not stay in the CPU's cache between requests, so it was slower than no table.
+    """
+    lengths = _SHORT_CODES[0][::8]  # By the first five bits.
+    totals = []
+    for window in range(1 << 12):
+        first = lengths[window >> 7]
+        second = lengths[window >> 7 - first & 31] if first < 8 else first
+        totals.append(first + second if second < 8 else 0)
+    return bytes(totals)
+
+
+_PAIR_LENGTHS: Final = _build_pair_lengths()
+
+
 def decode(data: bytes) -> bytes | None:
     """Return the decoded string, or None if the encoding is invalid."""
+    if COMPILED:
+        return decode_with_tables(data)
     if len(data) >= _ZLIB_BYTES_MIN and (text := decode_with_zlib(data)) is not None:
         return text
-    return decode_with_tables(data) if COMPILED else decode_with_objects(data)
+    return decode_with_objects(data)
 
 
 def decode_with_tables(data: bytes) -> bytes | None:
-    """Decode a symbol per step, using only integers."""
+    """Decode up to two symbols per step. The compiler inlines librt's reads and writes."""
     lengths, symbols = _SHORT_CODES
+    pair_lengths, text = _PAIR_LENGTHS, BytesWriter()
     end: i64 = len(data)
-    size_max = end * 8 // 5 + 1  # The last code of an invalid string may overrun it.
-    text = _SCRATCH if size_max <= _SCRATCH_BYTES else bytearray(size_max)
-    size: i64 = 0
     at: i64 = 0
     bits: i64 = 0
     unread: i64 = 0  # So many of the lowest `bits` have not been decoded.
     while True:
         if unread < _CODE_BITS_MAX:
-            bits = (bits & 0x3FFFFFFF) << 32 | _read_word(data, at)
+            bits = (bits & 0x3FFFFFFF) << 32
+            if at < end - 3:  # A conditional expression would create an object for the number.
+                bits |= int(read_u32_be(data, at))
+            else:
+                bits |= _read_last_word(data, at)
             at += 4
             unread += 32
-        octet: i64 = bits >> (unread - 8 & 63) & 255  # The 63 saves a range check in compiled code.
-        if octet < _LONG_CODE_START:
-            length: i64 = lengths[octet]
-            symbol: i64 = symbols[octet]
+        window: i64 = bits >> (unread - 16 & 63)  # The 63 saves a range check in compiled code.
+        octet: i64 = window >> 8 & 255
+        length: i64 = pair_lengths[window >> 4 & 0xFFF]
+        if length:
+            first_length: i64 = lengths[octet]
+            text.append(symbols[octet])
+            text.append(symbols[window >> (8 - first_length & 63) & 255])
+        elif octet < _LONG_CODE_START:
+            length = lengths[octet]
+            text.append(symbols[octet])
         elif (rest := (end - at) * 8 + unread) < 8:  # Up to seven 1 bits are valid padding.
-            return b"" + text[:size] if rest >= 0 else None  # When compiled, `bytes` would be slower.
+            return text.getvalue() if rest >= 0 else None
         else:
             length, symbol = _read_long_code(bits, unread)
             if not length:
                 return None
+            text.append(int(symbol))
         unread -= length
-        text[size & 0xFFFFFFFF] = symbol & 255  # The masks save checks for overflow.
-        size += 1
 
 
 def _read_long_code(bits: i64, unread: i64) -> tuple[i64, i64]:
@@ -161,12 +188,9 @@ def _read_long_code(bits: i64, unread: i64) -> tuple[i64, i64]:
     return 0, 0
 
 
-def _read_word(data: bytes, at: i64) -> i64:
+def _read_last_word(data: bytes, at: i64) -> i64:
     """Return the 32 bits from the byte `at` onwards, as if 1 bits followed the data."""
     end: i64 = len(data)
-    if 0 <= at < end - 3:
-        first: i64 = data[at]
-        return ((first << 8 | data[at + 1]) << 8 | data[at + 2]) << 8 | data[at + 3]
     word: i64 = 0
     for each in range(at, at + 4):
         word = word << 8 | (data[each] if each < end else 255)

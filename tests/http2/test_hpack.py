@@ -171,9 +171,10 @@ def test_a_repeated_literal_name_is_decoded_like_a_new_one(use_huffman: bool) ->
             Decoder(4096, 10).decode(block[:-3])
 
 
-def test_the_longest_text_of_each_size_fits_into_the_buffer() -> None:
-    for size in range(630, 650):
-        assert huffman.decode_with_objects(bytes(size)) == huffman.decode_with_tables(bytes(size))
+def test_every_pair_of_printable_symbols_is_decoded() -> None:
+    for first, second in product(range(0x20, 0x7F), repeat=2):
+        for text in (bytes([first, second]), bytes([first, second, first])):
+            assert huffman.decode_with_tables(CODE.encode(text)) == text
 
 
 @pytest.mark.parametrize("decode", [huffman.decode, huffman.decode_with_tables, huffman.decode_with_objects])

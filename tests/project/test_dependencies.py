@@ -48,6 +48,7 @@ LOWEST = {
     "httptools": ("0.8", "older versions refuse a tab next to the value of Content-Length"),
     "isal": ("1.7", UNTESTED),
     "kazoo": ("2.10", UNTESTED),
+    "librt": ("0.17", "code that mypy 2.5 has compiled needs it"),
     "orjson": ("3.11.6", "older versions have a security advisory"),
     "prometheus-client": ("0.21", UNTESTED),
     "pydantic": ("2.12", "an upgrade needs the `extra` argument of model_validate"),
