@@ -148,10 +148,10 @@ class Row:
 ROWS = {
     "browsers": Row("Browsers with 1 KB of cookies, 1 KiB", None, PLAIN, "/items"),
     "production-cdn": Row(
-        "The same behind a CDN, with limits", 2.5, PRODUCTION, "/items", is_behind_cdn=True
+        "The same behind a CDN, with limits", 1.85, PRODUCTION, "/items", is_behind_cdn=True
     ),
-    "auth-url": Row("forward_auth with url", 4.5, AUTH_URL, "/account"),
-    "auth-upstream": Row("forward_auth with upstream", 4.5, AUTH_UPSTREAM, "/account"),
+    "auth-url": Row("forward_auth with url", 2.5, AUTH_URL, "/account"),
+    "auth-upstream": Row("forward_auth with upstream", 2.9, AUTH_UPSTREAM, "/account"),
     "static-files": Row("Static site, one of 10,000 images", 4.5, STATIC, "/images", 10_000),
     "wordpress-assets": Row("WordPress, one of 200 assets", 2, WORDPRESS, "/wp-content/uploads/2026", 200),
     "drupal-files": Row(

@@ -42,7 +42,7 @@ from lb.http.paths import normalise_path
 from lb.http.reply import Reply
 from lb.net.address_lists import AddressList
 from lb.plugin.identity import AccessRule, Identity
-from lb.plugin.message_state import RequestState, ResponseState, canonical_host, readings_of
+from lb.plugin.message_state import RequestState, ResponseState, canonical_host, identity_of, readings_of
 from lb.plugin.protocols import Transform, Watcher
 from lb.support.wall_clock import wall_time
 
@@ -231,13 +231,13 @@ class Request(RequestState):
     @property
     def identity(self) -> Identity | None:
         """The user that an authentication plugin has verified, or None. Such a plugin assigns it."""
-        return self._identity
+        return identity_of(self)
 
     @identity.setter
     def identity(self, value: Identity | None) -> None:
         if value is not None and not isinstance(value, Identity):
             raise TypeError(f"an identity must be an Identity, not {type(value).__name__}")
-        self._identity = value
+        self._identity, self._lazy_identity = value, None
         self.touched = True
 
     @property

@@ -53,6 +53,14 @@ def _normal_path(head: RequestHead, new_target: bytes | None) -> str:
     return normalise_path(path) if path[:1] == "/" else "/"
 
 
+class LazyIdentity:
+    """An identity that `build` creates when it is first read. Most requests need only `user`, for the log."""
+
+    def __init__(self, user: str, build: Callable[[], Identity]) -> None:
+        self.user = user
+        self.build = build
+
+
 @mypyc_attr(allow_interpreted_subclasses=True)
 class RequestState:
     """The plugin state of one request."""
@@ -63,6 +71,7 @@ class RequestState:
     _state: dict[str, Any] | None = None
     _id: str | None = None
     _identity: Identity | None = None
+    _lazy_identity: LazyIdentity | None = None  # It stands in for `_identity` while that is None.
     route_rules: tuple[AccessRule, ...] = ()  # The access rules of all plugins of the route.
     front_controller: str = ""  # The PHP fallback, as `paths_to_check` needs it, or else "".
     upgrade_lines: bytes = b""  # Headers for a 101 response, which skips `on_response`. Each follows a CRLF.
@@ -228,6 +237,15 @@ def readings_of(req: RequestState) -> tuple[str, ...]:
             return (path,)
     with head.work_budget():
         return path_readings(_normal_path(head, req.new_target))
+
+
+def identity_of(req: RequestState) -> Identity | None:
+    """Return `req.identity`."""
+    lazy = req._lazy_identity
+    if lazy is not None and req._identity is None:
+        build = lazy.build
+        req._identity = build()
+    return req._identity
 
 
 def query_of(req: RequestState) -> str:

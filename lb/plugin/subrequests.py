@@ -7,9 +7,8 @@ retries, limits and TLS settings all apply. They have no body, and do not appear
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from collections.abc import Callable
+from typing import Protocol
 
 from lb.http.client_info import ClientInfo
 from lb.http.message import RequestHead
@@ -17,10 +16,9 @@ from lb.http.message import RequestHead
 Fields = list[tuple[str, str]]  # Header names and values, in Latin-1.
 
 
-@dataclass(slots=True)  # A frozen class would take five times as long to create.
 class Subrequest:
     """
-    A request for an upstream.
+    A request for an upstream. This is not a dataclass, whose constructor would be interpreted.
 
     Attributes:
         listener: The listener whose metrics the request belongs to.
@@ -28,25 +26,37 @@ class Subrequest:
         headers: The headers other than those that every proxied request gets from `client`.
         via: The first entry of the Via header.
         original: The client's request, from which `hash_by` takes its key.
-        timeout: The time limit for all attempts together, in seconds.
         body_max: The number of bytes of the response body after which the request is abandoned.
     """
 
-    upstream: str
-    listener: str
-    method: str
-    target: str
-    host: str
-    headers: Fields
-    via: str
-    client: ClientInfo
-    request_id: str
-    original: RequestHead
-    timeout: float
-    body_max: int
+    def __init__(  # noqa: PLR0913
+        self,
+        *,
+        upstream: str,
+        listener: str,
+        method: str,
+        target: str,
+        host: str,
+        headers: Fields,
+        via: str,
+        client: ClientInfo,
+        request_id: str,
+        original: RequestHead,
+        body_max: int,
+    ) -> None:
+        self.upstream = upstream
+        self.listener = listener
+        self.method = method
+        self.target = target
+        self.host = host
+        self.headers = headers
+        self.via = via
+        self.client = client
+        self.request_id = request_id
+        self.original = original
+        self.body_max = body_max
 
 
-@dataclass(slots=True)
 class SubrequestResult:
     """
     The response to a `Subrequest`, or the reason why there is none.
@@ -57,16 +67,29 @@ class SubrequestResult:
         detail: A description of the failure.
     """
 
-    status: int
-    headers: Fields
-    body: bytes | None
-    detail: str
+    def __init__(self, status: int, headers: Fields, body: bytes | None, detail: str) -> None:
+        self.status = status
+        self.headers = headers
+        self.body = body
+        self.detail = detail
 
 
-@runtime_checkable
-class SubrequestSender(Protocol):
-    """The context of a plugin in a worker. The contexts of tests and dry runs have no upstreams."""
+class Call(Protocol):
+    """A request in progress. It has no timeout of its own. Neither method has an effect after its end."""
 
-    def send_subrequest(self, request: Subrequest) -> Awaitable[SubrequestResult]:
-        """Send a request. Cancelling the result abandons it."""
+    def time_out(self, reason: str) -> None:
+        """End the request now, and report its failure with this reason."""
         ...
+
+    def cancel(self) -> None:
+        """End the request now, and report nothing."""
+        ...
+
+
+ResultCallback = Callable[[SubrequestResult], None]
+SendSubrequest = Callable[[Subrequest, ResultCallback], "Call | None"]
+"""
+Sends a request, and calls back once with its result, unless the request is cancelled.
+
+If the request fails at once, the callback comes before the function returns, perhaps with None.
+"""

@@ -6,18 +6,21 @@ import asyncio
 import http.client
 import io
 import ssl
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trustme
 
 from harness.waiting import async_until
 from lb.http.client_info import direct_client
-from lb.plugin import Request, auth_connections
+from lb.plugin import Request
+from lb.plugin.builtin import auth_connections
 from lb.plugin.builtin.auth_messages import AnswerReader, Check, encode_check
 from lb.testing import FakeRequestSource, call_async, make, request_head
 from plugins.test_forward_auth import PLUGIN, AuthServer
@@ -51,7 +54,7 @@ class ScriptedService:
 
 
 @asynccontextmanager
-async def scripted(*responses: bytes | None, **config: str) -> AsyncIterator[ScriptedService]:
+async def scripted(*responses: bytes | None, **config: object) -> AsyncIterator[ScriptedService]:
     service = ScriptedService(list(responses))
     async with await asyncio.start_server(service.serve, "127.0.0.1", 0) as server:
         url = f"http://localhost:{server.sockets[0].getsockname()[1]}"
@@ -99,6 +102,41 @@ async def test_a_cancelled_check_closes_its_connection() -> None:
         await service.wait_until_disconnected()
 
 
+async def test_a_check_on_an_open_connection_needs_no_task_and_no_timer() -> None:
+    async with scripted(ALLOW, ALLOW) as service:
+        await service.status()
+        loop = asyncio.get_running_loop()
+        with (
+            patch.object(loop, "create_task", wraps=loop.create_task) as tasks,
+            patch.object(loop, "call_later", wraps=loop.call_later) as timers,
+        ):
+            assert await service.status() == 200
+        assert (tasks.call_count, timers.call_count) == (0, 0)
+
+
+async def test_each_check_has_its_whole_timeout_although_they_share_a_timer() -> None:
+    async def seconds_until_refused() -> float:
+        start = time.monotonic()
+        assert await service.status() == 503
+        return time.monotonic() - start
+
+    async with scripted(*[SILENCE] * 20, timeout="200ms") as service:
+        checks = []
+        for _ in range(20):
+            checks.append(asyncio.ensure_future(seconds_until_refused()))
+            await async_until(lambda: len(service.connections) >= len(checks) or checks[-1].done())
+        checks.pop(10).cancel()
+        async with asyncio.timeout(20):
+            assert min(await asyncio.gather(*checks)) >= 0.2
+
+
+async def test_a_fault_while_an_answer_is_judged_fails_the_hook_and_frees_the_slot() -> None:
+    async with scripted(ALLOW, DENY, concurrent_max=1) as service:
+        with patch.object(service.plugin, "record_answered", side_effect=KeyError), pytest.raises(KeyError):
+            await service.status()
+        assert await service.status() == 403
+
+
 async def test_a_login_for_a_whole_connection_is_not_shared() -> None:
     async with scripted(ALLOW, DENY) as service:
         await service.status("GET /\nAuthorization: Negotiate YWJj")
@@ -117,7 +155,7 @@ async def test_an_idempotent_check_is_repeated_once_after_a_stale_connection(
 
 
 async def test_idle_connections_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth_connections, "KEEPALIVE_S", 0.01)
+    monkeypatch.setattr(auth_connections, "IDLE_S", 0.01)
     async with scripted(ALLOW) as service:
         assert await service.status() == 200
         await service.wait_until_disconnected()

@@ -62,6 +62,9 @@ LONG_FUNCTIONS: dict[str, str] = {}
 COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
 AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
+    "lb/plugin/builtin/auth_check.py _Authorization.on_answer": "becomes a failure of the hook",
+    "lb/plugin/builtin/auth_check.py _Authorization._ask_about_next_path": "becomes a failure of the hook",
+    "lb/plugin/builtin/auth_connections.py ServiceCall._connect_and_send": "becomes a 503, which is logged",
     "lb/proxy/sockets/quic_transport.py QuicTransport.receive": "ends the connection and logs the error",
     "lb/proxy/sockets/quic_transport.py QuicTransport.process": "ends the connection and logs the error",
     "lb/proxy/sockets/quic_transport.py QuicTransport.flush": "ends the connection and logs the error",

@@ -170,7 +170,7 @@ def _call_request_hook(plugin: Any, req: Request) -> tuple[str, int | None]:
     """Describe what a plugin does with a request. The status is that of its reply, if it has one."""
     if not hasattr(plugin, "on_request"):
         return "does not inspect requests", None
-    if is_async_hook(plugin.on_request):
+    if is_async_hook(plugin.on_request) or plugin.name == "forward_auth":  # Its hook returns a future.
         return "not evaluated, because it may call an external service", None
     try:
         reply = plugin.on_request(req)

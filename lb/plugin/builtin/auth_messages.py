@@ -34,6 +34,15 @@ _INVALID_HEAD: Final = (
 )
 
 
+class ServiceError(Exception):
+    """A check has no usable response. The message quotes nothing from the request or the response."""
+
+
+def unusable_response(status: int, reason: str) -> ServiceError:
+    """Return the error for a response that has begun. `status` is 0 if its headers are incomplete."""
+    return ServiceError(f"its {status} response is unusable: {reason}" if status else reason)
+
+
 class Check:
     """A request to the service about `req`."""
 
@@ -54,6 +63,18 @@ class Answer:
         self.status = status
         self.headers = headers
         self.body = body
+
+
+class AnswerReceiver:
+    """Gets the outcome of a check. Neither method raises an exception."""
+
+    def on_answer(self, answer: Answer) -> None:
+        """Handle the service's response."""
+        raise NotImplementedError
+
+    def on_service_error(self, error: ServiceError) -> None:
+        """Handle the lack of a usable response."""
+        raise NotImplementedError
 
 
 def paths_to_check(req: RequestState) -> tuple[str, ...]:
@@ -116,11 +137,21 @@ def claims_from_headers(fields: Fields, separator: str) -> dict[str, list[str]]:
     """Return the values of response headers by their lower-case names, with lists split at `separator`."""
     claims: dict[str, list[str]] = {}
     for key, value in fields:
-        name, text = key.lower(), value.encode("latin-1").decode("utf-8", "replace")
+        name, text = key.lower(), _as_text(value)
         values = claims.setdefault(name, [])
         for each in text.split(separator) if name.endswith(_LIST_SUFFIXES) else [text]:
             values.append(each.strip(" \t"))
     return claims
+
+
+def user_from_headers(fields: Fields, name: str) -> str:
+    """Return the last value of the header with a lower-case name, or "" if there is none."""
+    values = values_named(fields, name)
+    return _as_text(values[-1]) if values else ""
+
+
+def _as_text(value: str) -> str:
+    return value if value.isascii() else value.encode("latin-1").decode("utf-8", "replace")
 
 
 def choose_display_name(claims: dict[str, list[str]]) -> str:

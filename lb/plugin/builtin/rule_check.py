@@ -8,7 +8,7 @@ from lb.http.reply import Reply
 from lb.plugin.api import Request
 from lb.plugin.claims import ClaimPath, first_unmet
 from lb.plugin.identity import AccessRule
-from lb.plugin.message_state import RequestState
+from lb.plugin.message_state import identity_of
 
 
 class RuleCheck:
@@ -20,8 +20,7 @@ class RuleCheck:
 
     def on_request(self, req: Request) -> Reply | None:
         """Return the denial, or None if the request is allowed."""
-        state: RequestState = req  # The same object, typed for faster attribute access.
-        identity = state._identity
+        identity = identity_of(req)
         if identity is not None and first_unmet(identity.claims, self._conditions) < 0:
             return None
         deny = self._deny

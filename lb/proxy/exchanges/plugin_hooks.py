@@ -41,6 +41,7 @@ from lb.proxy.interfaces.filters import HookFilter
 from lb.proxy.plugins.chain import HookResult, LoadedPlugin, PluginChain
 from lb.proxy.plugins.private_filter import PrivateResponseFilter
 from lb.proxy.plugins.transforms import TransformFilter, transform_chunk, transform_last_chunk
+from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.worker_state import BufferHolder
 from lb.telemetry.request_record import delays_of
 from lb.telemetry.request_timing import DELAY_MIN_S
@@ -203,9 +204,7 @@ class PluginHooks(HookFilter):
     _replacement: Reply | None = None
     _discarded = 0  # Bytes of the discarded response that have been read.
     _response_hooked = False  # The `on_response` hooks have run or are running.
-    _pending: asyncio.Future[Reply | None] | None = None
-    _hook_timer: asyncio.TimerHandle | None = None
-    _pending_call: tuple[str, str, float] | None = None  # Its plugin, its hook and its start time.
+    _pending: _HookCall | None = None
 
     def __init__(self, exchange: Exchange, chain: PluginChain, req: Request) -> None:
         self._exchange = exchange
@@ -303,8 +302,10 @@ class PluginHooks(HookFilter):
 
     @property
     def verified_user(self) -> str:
-        identity = self._state._identity
-        return "" if identity is None else identity.user
+        identity, lazy = self._state._identity, self._state._lazy_identity
+        if identity is not None:
+            return identity.user
+        return "" if lazy is None else lazy.user
 
     def modify_upgrade(self, head: ResponseHead) -> ResponseHead:
         for hook in self._state.upgrade_hooks:
@@ -464,8 +465,7 @@ class PluginHooks(HookFilter):
 
     def cancel_pending_hook(self) -> None:
         self._take_early_body()
-        if self._hook_timer is not None:
-            self._cancel_hook()
+        self._cancel_hook()
         plugin_id = self._state._id
         if plugin_id is not None:
             # Log it even if the request was not forwarded.
@@ -549,37 +549,25 @@ class PluginHooks(HookFilter):
     def _start_async_hook(
         self, hook: str, at: int, work: Awaitable[Reply | None], on_done: ReplyCallback
     ) -> None:
-        """Run an async hook as a task. `on_done` receives its reply, an error reply, or None."""
-        if self._hook_timer is not None:
-            self._cancel_hook()  # The pending hook is obsolete, because a local reply took over.
-        loop = self._exchange.worker.loop
-        loaded = self._chain.plugins[at]
+        """Wait for an async hook. `on_done` receives its reply, an error reply, or None."""
+        self._cancel_hook()  # A pending hook is obsolete, because a local reply took over.
         if hook == "on_request" and self._early_body is None:
             self._early_body = []
         if hook == "on_response":
             self._deferred = [] if self._deferred is None else self._deferred
             self._exchange.pause_backend()
-        future = loop.create_task(await_catching_system_exit(work))
-        self._pending = future
-        self._pending_call = loaded.name, hook, monotonic()
-        self._hook_timer = loop.call_later(HOOK_TIMEOUT_S, future.cancel)
+        worker = self._exchange.worker
+        call = self._pending = _HookCall(self, self._chain.plugins[at], hook, work, worker.loop, on_done)
+        worker.deadlines.watch(call)
 
-        def on_task_done(done: asyncio.Future[Any]) -> None:
-            if done.cancelled() and isinstance(work, Coroutine):
-                work.close()  # Avoid a "never awaited" warning if the task has not started.
-            self._on_hook_done(done, hook, loaded, on_done)
-
-        future.add_done_callback(on_task_done)
-
-    def _on_hook_done(
-        self, done: asyncio.Future[Any], hook: str, loaded: LoadedPlugin, on_done: ReplyCallback
-    ) -> None:
-        if self._pending is not done:
+    def on_hook_done(self, call: _HookCall, done: asyncio.Future[Any]) -> None:
+        """Continue with the result of an async hook."""
+        if self._pending is not call:
             if not done.cancelled():
                 done.exception()  # The result is obsolete. Mark any exception as retrieved.
             return
-        self._pending = None
-        self._end_hook_call()
+        self._end_hook_call(call)
+        loaded, hook, on_done = call.loaded, call.hook, call.on_done
         error: BaseException | None
         if done.cancelled():
             error = TimeoutError(f"the hook did not return within {HOOK_TIMEOUT_S:g} s")
@@ -602,14 +590,12 @@ class PluginHooks(HookFilter):
         if deferred is not None and not self._exchange.is_finished:
             self._resume_response()
 
-    def _end_hook_call(self) -> None:
+    def _end_hook_call(self, call: _HookCall) -> None:
         """Stop the timeout of the async hook that has just ended, and add its duration to the delays."""
-        if self._hook_timer is not None:
-            self._hook_timer.cancel()
-            self._hook_timer = None
-        call, self._pending_call = self._pending_call, None
-        if call is not None and (seconds := monotonic() - call[2]) >= DELAY_MIN_S:
-            delays_of(self._exchange).add_hook(call[0], call[1], seconds)
+        self._pending = None
+        self._exchange.worker.deadlines.unwatch(call)
+        if (seconds := monotonic() - call.started) >= DELAY_MIN_S:
+            delays_of(self._exchange).add_hook(call.loaded.name, call.hook, seconds)
 
     def _resume_response(self) -> None:
         """Resume the response unless another hook is pending, so that `_deferred` stays bounded."""
@@ -635,10 +621,45 @@ class PluginHooks(HookFilter):
         self._transform_failed("on_response", error)
 
     def _cancel_hook(self) -> None:
-        self._end_hook_call()
-        pending, self._pending = self._pending, None
-        if pending is not None:
-            pending.cancel()
+        call = self._pending
+        if call is not None:
+            self._end_hook_call(call)
+            call.future.cancel()
+
+
+class _HookCall:
+    """An async hook in progress, which is cancelled after `HOOK_TIMEOUT_S`."""
+
+    def __init__(
+        self,
+        hooks: PluginHooks,
+        loaded: LoadedPlugin,
+        hook: str,
+        work: Awaitable[Reply | None],
+        loop: asyncio.AbstractEventLoop,
+        on_done: ReplyCallback,
+    ) -> None:
+        self._hooks = hooks
+        self.loaded = loaded
+        self.hook = hook
+        self._work = work
+        self.on_done = on_done
+        self.started = monotonic()
+        self.deadline = self.started + HOOK_TIMEOUT_S
+        # A plain future runs no code of the plugin, so it needs no task.
+        self.future: asyncio.Future[Any] = (
+            work if type(work) is asyncio.Future else loop.create_task(await_catching_system_exit(work))
+        )
+        self.future.add_done_callback(self._on_future_done)
+
+    def on_deadline(self, now: float) -> None:
+        self.deadline = NEVER
+        self.future.cancel()
+
+    def _on_future_done(self, done: asyncio.Future[Any]) -> None:
+        if done.cancelled() and isinstance(self._work, Coroutine):
+            self._work.close()  # Avoid a "never awaited" warning if the task has not started.
+        self._hooks.on_hook_done(self, done)
 
 
 def _apply_request_changes(head: RequestHead, req: RequestState) -> RequestHead:

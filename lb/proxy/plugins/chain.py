@@ -10,6 +10,7 @@ disables a plugin that fails repeatedly.
 from __future__ import annotations
 
 import traceback
+from asyncio import Future
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -150,7 +151,7 @@ class LoadedPlugin:
 
     def validate_result(self, hook: str, outcome: Any, req: Request) -> HookResult:
         """Return a hook's result if its type is valid, and otherwise treat it as a failure."""
-        if outcome is None or isinstance(outcome, Reply) or isawaitable(outcome):
+        if outcome is None or isinstance(outcome, (Reply, Future)) or isawaitable(outcome):
             return outcome
         return self.reject_result(hook, outcome, req)
 
@@ -280,7 +281,7 @@ class PluginChain:
         state: RequestState = req  # The same object, typed for faster attribute access.
         on_request = self._request_hooks
         if after >= 0:
-            on_request = tuple(each for each in on_request if each[2] > after)
+            on_request = tuple([each for each in on_request if each[2] > after])
         if self.sampling:
             self.sampling = False
             state.sampled = True

@@ -12,7 +12,7 @@ import gc
 import json
 import logging
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
 from typing import Any, Final, cast
@@ -41,7 +41,7 @@ from lb.plugin.loader import (
     unload_unused_plugin_modules,
 )
 from lb.plugin.protocols import RequestSource
-from lb.plugin.subrequests import Subrequest, SubrequestResult
+from lb.plugin.subrequests import Call, ResultCallback, SendSubrequest, Subrequest
 from lb.proxy.interfaces.filters import FilterExchange
 from lb.proxy.plugins.chain import (
     DISABLED_S,
@@ -129,9 +129,9 @@ class WorkerContext:
 
     now = staticmethod(monotonic)  # All processes on a machine share this clock.
 
-    def send_subrequest(self, request: Subrequest) -> Awaitable[SubrequestResult]:
+    def send_subrequest(self, request: Subrequest, on_result: ResultCallback) -> Call | None:
         """Send a request to an upstream. See `lb.plugin.subrequests`."""
-        return self._host.send_subrequest(request)
+        return self._host.send_subrequest(request, on_result)
 
     def count(self, event: str) -> Count:
         """Return a function that increments a counter. Raise ValueError beyond `EVENTS_MAX`."""
@@ -201,7 +201,7 @@ class WorkerContext:
 class PluginHost:
     """Owns a worker's plugin instances, and builds their chains from the active config."""
 
-    send_subrequest: Callable[[Subrequest], Awaitable[SubrequestResult]]  # The server sets it.
+    send_subrequest: SendSubrequest  # The server sets it.
 
     def __init__(self, worker: WorkerState, table: Callable[[str], Table]) -> None:
         self.loop = worker.loop

@@ -32,7 +32,7 @@ from lb.model import Listener, Route
 from lb.net.ip import UNIX, client_key, client_network, subscriber_network
 from lb.net.request_queue import anonymous_key, is_anonymous
 from lb.plugin import Table
-from lb.plugin.subrequests import Subrequest, SubrequestResult
+from lb.plugin.subrequests import Call, ResultCallback, Subrequest
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer_store import BufferBudget
 from lb.proxy.clients.blocklist import BLOCKED_REPLY
@@ -557,8 +557,8 @@ class ProxyServer(AdmissionServer):
             if AUTH_CHECK_HEADER.encode() not in trusted_headers:
                 raise ClientError(508, "a check of forward_auth must not pass through a listener")
 
-    def _send_subrequest(self, request: Subrequest) -> asyncio.Future[SubrequestResult]:
-        return start_subrequest(self.worker, self.config, self.balancer_key, request)
+    def _send_subrequest(self, request: Subrequest, on_result: ResultCallback) -> Call | None:
+        return start_subrequest(self.worker, self.config, self.balancer_key, request, on_result)
 
     def balancer_key(
         self, upstream: LiveUpstream | None, info: ClientInfo, target: bytes, fields: RequestFields

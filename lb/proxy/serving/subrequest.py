@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import lru_cache
 from time import monotonic
@@ -17,7 +16,7 @@ from lb.http1.fast_parser import parse_request
 from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http1.parser import with_headers
 from lb.model import Listener
-from lb.plugin.subrequests import Subrequest, SubrequestResult
+from lb.plugin.subrequests import Call, ResultCallback, Subrequest, SubrequestResult
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.clients.null_client import BackgroundClient
 from lb.proxy.exchanges.exchange import BackgroundExchange
@@ -26,29 +25,35 @@ from lb.proxy.serving.live_config import LiveConfig
 from lb.proxy.worker_state import WorkerState
 
 LISTENERS_CACHED_MAX: Final = 64
+HEADS_CACHED_MAX: Final = 256
 _FIXED_FIELDS_MAX: Final = 3  # Host, Via and Content-Length
+_INCOMPLETE: Final = Reply(502, "backend_bad_response", "the body is incomplete or too large")
 
 KeyFunction = Callable[[LiveUpstream, ClientInfo, bytes, RequestFields], BalancerKey]
 
 
 def start_subrequest(
-    worker: WorkerState, config: LiveConfig, balancer_key: KeyFunction, request: Subrequest
-) -> asyncio.Future[SubrequestResult]:
-    """Send a request, and return the future of its result. Cancelling the future abandons the request."""
-    result: asyncio.Future[SubrequestResult] = worker.loop.create_future()
+    worker: WorkerState,
+    config: LiveConfig,
+    balancer_key: KeyFunction,
+    request: Subrequest,
+    on_result: ResultCallback,
+) -> Call | None:
+    """Send a request, as `SendSubrequest` describes."""
     upstream = config.upstreams.get(request.upstream)
     if upstream is None:
-        result.set_result(SubrequestResult(0, [], None, "a reload has removed the upstream"))
-        return result
+        on_result(SubrequestResult(0, [], None, "a reload has removed the upstream"))
+        return None
     head, now = _head_of(request), monotonic()
     client = BackgroundClient(_listener_named(request.listener), {})
     context = config.route_context(request.listener, None, request.upstream)
     exchange = BackgroundExchange(worker, context, upstream, client, request.client, head, now)
     exchange.claimed, exchange.request_id = (), request.request_id.encode()
-    exchange.set_filters(_ResponseCollector(exchange, client, request, result))
+    collector = _ResponseCollector(exchange, client, request.body_max, on_result)
+    exchange.set_filters(collector)
     original = request.original
     exchange.dispatch(balancer_key(upstream, request.client, original.target, original.fields), None, (), now)
-    return result
+    return collector
 
 
 @lru_cache(maxsize=LISTENERS_CACHED_MAX)
@@ -57,36 +62,35 @@ def _listener_named(name: str) -> Listener:
 
 
 def _head_of(request: Subrequest) -> RequestHead:
-    length = "Content-Length: 0\r\n" if request.method in ("POST", "PUT", "PATCH") else ""
-    fixed = f"Host: {request.host}\r\nVia: {request.via}\r\n{length}"
-    raw = f"{request.method} {request.target} HTTP/1.1\r\n{fixed}\r\n".encode("latin-1")
     # The parser would remove headers such as X-Forwarded-Uri, which clients must not send.
     lines = "".join([f"\r\n{name}: {value}" for name, value in request.headers])
-    return with_headers(parse_request(raw, None, len(raw), _FIXED_FIELDS_MAX), lines.encode("latin-1"))
+    fixed = _fixed_head(request.method, request.target, request.host, request.via)
+    return with_headers(fixed, lines.encode("latin-1"))
+
+
+@lru_cache(maxsize=HEADS_CACHED_MAX)
+def _fixed_head(method: str, target: str, host: str, via: str) -> RequestHead:
+    """Return the part of a request that is the same for all clients of a site. It must not be changed."""
+    length = "Content-Length: 0\r\n" if method in ("POST", "PUT", "PATCH") else ""
+    raw = f"{method} {target} HTTP/1.1\r\nHost: {host}\r\nVia: {via}\r\n{length}\r\n".encode("latin-1")
+    return parse_request(raw, None, len(raw), _FIXED_FIELDS_MAX)
 
 
 class _ResponseCollector(ResponseFilter):
-    """Collects the response in memory, and resolves the future when the exchange ends."""
+    """Collects the response in memory, and reports it when the exchange ends."""
 
     def __init__(
-        self,
-        exchange: BackgroundExchange,
-        client: BackgroundClient,
-        request: Subrequest,
-        result: asyncio.Future[SubrequestResult],
+        self, exchange: BackgroundExchange, client: BackgroundClient, body_max: int, on_result: ResultCallback
     ) -> None:
         self._exchange: BackgroundExchange | None = exchange
         self._client = client
-        self._result = result
+        self._on_result: ResultCallback | None = on_result
         self._loop = exchange.worker.loop
-        self._timeout_s: float = request.timeout
-        self._bytes_left: int = request.body_max
+        self._bytes_left = body_max
         self._head: ResponseHead | None = None
         self._pieces: list[bytes] = []
         self._is_complete = False
-        self._reply = Reply(502, "backend_bad_response", "the body is incomplete or too large")
-        self._timer: asyncio.TimerHandle | None = self._loop.call_later(self._timeout_s, self._time_out)
-        result.add_done_callback(self._abandon)
+        self._reply = _INCOMPLETE
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         self._head = head
@@ -98,7 +102,7 @@ class _ResponseCollector(ResponseFilter):
             return
         self._bytes_left -= len(payload)
         if self._bytes_left < 0:
-            self._loop.call_soon(self._abandon, self._result)  # The backend connection is still reading.
+            self._loop.call_soon(self._abandon)  # The backend connection is still reading.
         else:
             self._pieces.append(as_bytes(payload))
 
@@ -112,14 +116,13 @@ class _ResponseCollector(ResponseFilter):
 
     def close(self) -> None:
         exchange, self._exchange = self._exchange, None
-        timer, self._timer = self._timer, None
-        if exchange is None or timer is None:
+        on_result, self._on_result = self._on_result, None
+        if exchange is None:
             return
-        timer.cancel()
         if self._client.pinned is not None:  # No later request may use a connection with this user's login.
             self._client.pinned.close()
-        if not self._result.done():
-            self._result.set_result(self._build_result())
+        if on_result is not None:
+            on_result(self._build_result())
 
     def _build_result(self) -> SubrequestResult:
         head, reply = self._head, self._reply
@@ -130,15 +133,18 @@ class _ResponseCollector(ResponseFilter):
             return SubrequestResult(head.status, headers, b"".join(self._pieces), "")
         return SubrequestResult(head.status, headers, None, reply.detail)
 
-    def _time_out(self) -> None:
+    def time_out(self, reason: str) -> None:
         exchange = self._exchange
         if exchange is not None:
             # The service is not to blame after time in the upstream's queue, which a client can cause.
             has_waited = exchange.delays is not None and exchange.delays.queued_at > 0
             outcome = "queue_timeout" if has_waited else "backend_timeout"
-            reply = Reply(504, outcome, f"timed out after {self._timeout_s:g} s")
-            exchange.end_early(reply, timed_out=not has_waited)
+            exchange.end_early(Reply(504, outcome, reason), timed_out=not has_waited)
 
-    def _abandon(self, result: object) -> None:
+    def cancel(self) -> None:
+        self._on_result = None
+        self._abandon()
+
+    def _abandon(self) -> None:
         if self._exchange is not None:
             self._exchange.on_client_disconnect()

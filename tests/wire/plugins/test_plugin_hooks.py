@@ -404,9 +404,16 @@ def test_client_disconnect_cancels_an_async_request_hook() -> None:
         assert not origin.requests
 
 
-def test_async_hook_timeout_is_a_plugin_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+RETURNS_FUTURE = """
+def on_request(self, req):
+    return asyncio.get_running_loop().create_future()
+"""
+
+
+@pytest.mark.parametrize("hooks", [WAITS, RETURNS_FUTURE], ids=["coroutine", "future"])
+def test_async_hook_timeout_is_a_plugin_failure(hooks: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.proxy.exchanges.plugin_hooks.HOOK_TIMEOUT_S", 0.05)
-    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": WAITS}) as proxy:
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": hooks}) as proxy:
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
         assert not origin.requests
 

@@ -1,0 +1,287 @@
+"""
+The HTTP/1.1 connections of `forward_auth` to a service that is given by its URL.
+
+Every request of a protected site causes a check, and aiohttp needs more CPU time for one than Accord needs
+to proxy the request. These connections use the parser for backends instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from time import monotonic
+from typing import Any, Final, cast
+
+from lb.http1.forwarding import IDEMPOTENT
+from lb.net.tls import client_context
+from lb.plugin.builtin.auth_messages import (
+    Answer,
+    AnswerReader,
+    AnswerReceiver,
+    ServiceError,
+    unusable_response,
+)
+from lb.plugin.external import KEEPALIVE_S, Shared, library
+from lb.support.waiters import Waiters
+
+IDLE_S = KEEPALIVE_S  # Not Final: tests patch it.
+NEXT_ADDRESS_DELAY_S: Final = 0.25  # RFC 8305 5
+
+
+class _ServiceConnection:
+    """An asyncio protocol that carries one check at a time."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, pool: ServicePool) -> None:
+        self._pool = pool
+        self.idle_until = 0.0
+        self.call: ServiceCall | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+        self._pool.count_open(1)
+
+    def data_received(self, data: bytes) -> None:
+        if self.call is None:  # This data must not become the verdict on another client's request.
+            self.transport.abort()
+        else:
+            self.call.on_data(data)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._pool.count_open(-1)
+        if self.call is not None:
+            self.call.on_disconnect(is_clean=error is None)
+
+    def eof_received(self) -> bool:
+        return False
+
+    def pause_writing(self) -> None:
+        """Do nothing, because a check is written at once."""
+
+    def resume_writing(self) -> None:
+        """Do nothing, because a check is written at once."""
+
+
+class ServiceCall:
+    """
+    One check, as a `Call`. It reports to `receiver` once, unless it is cancelled.
+
+    `request` has no body. Unless `is_shared` is set, it has a connection to itself.
+    """
+
+    def __init__(
+        self, pool: ServicePool, request: bytes, receiver: AnswerReceiver, *, is_shared: bool
+    ) -> None:
+        self._pool = pool
+        self._request = request
+        self._receiver: AnswerReceiver | None = receiver
+        self._is_shared = is_shared
+        self._method = request[: request.index(b" ")]
+        self._reader = AnswerReader(self._method)
+        self._connection: _ServiceConnection | None = None
+        self._connecting: asyncio.Task[None] | None = None
+        self._was_idle = False  # The connection has carried an earlier check.
+
+    def start(self) -> None:
+        """Send the check on an idle connection, or else on the first one that becomes available."""
+        idle = self._pool.take_idle() if self._is_shared else None
+        if idle is None:
+            self._start_connecting(may_reuse=self._is_shared)
+        else:
+            self._send(idle, was_idle=True)
+
+    def time_out(self, reason: str) -> None:
+        """Fail with this reason."""
+        self._fail(self._error_for(reason))
+
+    def cancel(self) -> None:
+        """Close the connection, on which a late response could otherwise pass for that to another check."""
+        self._receiver = None
+        connecting, self._connecting = self._connecting, None
+        if connecting is not None:
+            connecting.cancel()
+        self._release_connection(may_keep=False)
+
+    def on_data(self, data: bytes) -> None:
+        """Handle a part of the response."""
+        try:
+            answer = self._reader.feed(data)
+        except ValueError as error:
+            self._fail(unusable_response(self._reader.status, str(error)))
+            return
+        if answer is not None:
+            self._succeed(answer)
+
+    def on_disconnect(self, *, is_clean: bool) -> None:
+        """Handle the end of the connection, which completes a response without a length if it `is_clean`."""
+        answer = self._reader.feed_eof() if is_clean else None
+        if answer is not None:
+            self._succeed(answer)
+        elif self._was_idle and not self._reader.has_data and self._method in IDEMPOTENT:
+            # The service may have closed the idle connection just then (RFC 9112 9.3.1).
+            self._release_connection(may_keep=False)
+            self._start_connecting(may_reuse=False)
+        else:
+            self._fail(self._error_for("the connection closed without a complete response"))
+
+    def _start_connecting(self, *, may_reuse: bool) -> None:
+        self._connecting = asyncio.get_running_loop().create_task(self._connect_and_send(may_reuse))
+
+    async def _connect_and_send(self, may_reuse: bool) -> None:
+        try:
+            idle = await self._pool.resolve(may_reuse=may_reuse)
+            connection = idle or await self._pool.connect()
+        except Exception as error:  # No caller awaits this task, so only the receiver can report a fault.
+            self._connecting = None
+            self._fail(ServiceError(f"cannot connect: {error}"))
+            return
+        self._connecting = None
+        self._send(connection, was_idle=idle is not None)
+
+    def _send(self, connection: _ServiceConnection, *, was_idle: bool) -> None:
+        self._connection, self._was_idle, connection.call = connection, was_idle, self
+        if connection.transport.is_closing():
+            self.on_disconnect(is_clean=False)
+        else:
+            connection.transport.write(self._request)
+
+    def _error_for(self, reason: str) -> ServiceError:
+        reader = self._reader
+        return unusable_response(reader.status, reason) if reader.has_data else ServiceError(reason)
+
+    def _succeed(self, answer: Answer) -> None:
+        receiver, self._receiver = self._receiver, None
+        self._release_connection(may_keep=self._is_shared and self._reader.is_reusable)
+        if receiver is not None:
+            receiver.on_answer(answer)
+
+    def _fail(self, error: ServiceError) -> None:
+        receiver = self._receiver
+        self.cancel()
+        if receiver is not None:
+            receiver.on_service_error(error)
+
+    def _release_connection(self, *, may_keep: bool) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.call = None
+            if not (may_keep and self._pool.keep_idle(connection)):
+                connection.transport.abort()
+
+
+class ServicePool:
+    """
+    The connections to one service.
+
+    At most `idle_max` connections are idle, and the caller limits the number and the duration of checks.
+    """
+
+    def __init__(self, host: str, port: int, *, tls: bool, idle_max: int) -> None:
+        self._host = host
+        self._port = port
+        self._uses_tls = tls
+        self._idle_max = idle_max
+        self._connector = library("aiohappyeyeballs")
+        self._context: ssl.SSLContext | None = None
+        self._addresses: list[Any] = []
+        self._turn = -1  # The index of the address that the latest connection tried first.
+        self._preparation = Shared(self._prepare)
+        self._idle: list[_ServiceConnection] = []  # The one that was used last is at the end.
+        self._expiry: asyncio.TimerHandle | None = None
+        self._open_count = 0
+        self._unresolved = Waiters()  # The checks that wait for either a DNS answer or an idle connection.
+
+    def close(self) -> None:
+        """Close the idle connections now, and the others when their checks end."""
+        self._idle_max = 0
+        self._preparation.close()
+        if self._expiry is not None:
+            self._expiry.cancel()
+        while self._idle:
+            self._idle.pop().transport.abort()
+
+    def take_idle(self) -> _ServiceConnection | None:
+        """Return the idle connection that was used last, if there is one."""
+        while self._idle:
+            connection = self._idle.pop()
+            if not connection.transport.is_closing():
+                return connection
+        return None
+
+    def keep_idle(self, connection: _ServiceConnection) -> bool:
+        """Keep a connection for a later check. Return False if there is no room for it."""
+        if len(self._idle) >= self._idle_max:
+            return False
+        connection.idle_until = monotonic() + IDLE_S
+        self._idle.append(connection)
+        self._unresolved.notify()
+        if self._expiry is None:
+            self._expiry = asyncio.get_running_loop().call_later(IDLE_S, self._close_expired)
+        return True
+
+    def _close_expired(self) -> None:
+        self._expiry, now = None, monotonic()
+        while self._idle and self._idle[0].idle_until <= now:
+            self._idle.pop(0).transport.abort()
+        if self._idle:
+            delay = self._idle[0].idle_until - now
+            self._expiry = asyncio.get_running_loop().call_later(delay, self._close_expired)
+
+    async def _prepare(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._uses_tls and self._context is None:
+            self._context = await asyncio.to_thread(client_context)  # Loading the CAs would block the loop.
+        try:
+            self._addresses = await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+        except socket.gaierror:
+            # Without a free file descriptor, glibc can report an unknown name. This raises the real error.
+            socket.socket().close()
+            raise
+
+    def count_open(self, change: int) -> None:
+        """Record that a connection has opened (1) or closed (-1)."""
+        self._open_count += change
+        self._unresolved.notify()
+
+    async def resolve(self, *, may_reuse: bool) -> _ServiceConnection | None:
+        """
+        Look up the service's addresses, or return a connection that becomes idle while there is no answer.
+
+        A previous address may belong to another container, which would then decide who is let in.
+
+        Raises:
+            OSError: The lookup has failed.
+        """
+        lookup = asyncio.get_running_loop().create_task(self._preparation.result())
+        lookup.add_done_callback(lambda _: self._unresolved.notify())
+
+        def is_settled() -> bool:
+            return not self._open_count or (
+                lookup.done() and not lookup.cancelled() and not lookup.exception()
+            )
+
+        try:
+            while may_reuse and not is_settled():
+                if (idle := self.take_idle()) is not None:
+                    return idle
+                await self._unresolved.wait_until(lambda: is_settled() or bool(self._idle), None)
+            await lookup
+        finally:
+            lookup.cancel()
+        return None
+
+    async def connect(self) -> _ServiceConnection:
+        """Open a connection to one of the addresses that `resolve` has found. May raise OSError."""
+        self._turn = (self._turn + 1) % len(self._addresses)  # A name's replicas take turns.
+        addresses = self._addresses[self._turn :] + self._addresses[: self._turn]
+        sock = await self._connector.start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_DELAY_S)
+        connection: Any = _ServiceConnection(self)  # A compiled class cannot inherit from `asyncio.Protocol`.
+        await asyncio.get_running_loop().create_connection(
+            lambda: connection,
+            sock=sock,
+            ssl=self._context,
+            server_hostname=self._host.rstrip(".") if self._uses_tls else None,
+        )
+        return cast("_ServiceConnection", connection)
