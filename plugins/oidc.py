@@ -27,7 +27,9 @@ from urllib.parse import urlencode
 
 from lb.http.header_lists import CookieFilter
 from lb.http.headers import PrivateCookies
+from lb.http.local_reply import RETRY_AFTER_S
 from lb.http.paths import percent_decode
+from lb.http.retry_after import outage_start, retry_after_s
 from lb.http.routes.host_patterns import is_in_domain
 from lb.plugin import (
     AccessRule,
@@ -82,7 +84,7 @@ from lb.plugin.oidc_cookies import (
     delete_session_cookies,
     encode_base64,
 )
-from lb.plugin.oidc_provider import Claims, ClientSettings, Endpoints, Provider
+from lb.plugin.oidc_provider import Claims, ClientSettings, Endpoints, Provider, RefusedError
 from lb.plugin.rule_enforcer import RuleEnforcer
 from lb.support.host_port import split_host_port
 from lb.support.log_throttle import LogThrottle
@@ -280,6 +282,9 @@ class Oidc(Plugin["Oidc.Config"]):
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._logins = self.ctx.count("logins")
         self._failed = self.ctx.count("failed")
+        self._outage_key = config.issuer.encode()
+        self._outage_since = self.ctx.table("outage_since")
+        self._outage_seen_at = self.ctx.table("outage_seen_at")
         self._is_discovering = False
         self._discover_in_background()
         self.ctx.every(DISCOVERY_INTERVAL_S, self._discover_in_background)
@@ -509,6 +514,7 @@ class Oidc(Plugin["Oidc.Config"]):
             claims, id_token = await self._provider.exchange_code(grant, nonce, is_complete)
         finally:
             self._slots.release(client)
+        self._outage_since.put(self._outage_key, 0.0)
         token = signer.sign_json(SESSION, self._new_session(claims, login), wall_time() + login["ttl"])
         if len(token) > SESSION_CHARS_MAX:
             self.ctx.log.error(
@@ -545,7 +551,19 @@ class Oidc(Plugin["Oidc.Config"]):
             self._failed()
             self._log_failure(error)
             message = "The login provider is unavailable or returned an invalid response."
-            return _page(502, message, self._return_url(req), "Try again")
+            retry_after = ("Retry-After", str(self._record_outage(error)))
+            return _page(502, message, self._return_url(req), "Try again", [retry_after])
+
+    def _record_outage(self, error: Exception) -> int:
+        """Note that a request to the provider has failed, and return the Retry-After, in seconds."""
+        key, now = self._outage_key, self.ctx.now()
+        if isinstance(error, RefusedError) and error.code == "invalid_grant":
+            self._outage_since.put(key, 0.0)  # The provider works, and anyone can send an invented code.
+            return RETRY_AFTER_S
+        started = outage_start(self._outage_since.get(key), self._outage_seen_at.get(key), now)
+        self._outage_since.put(key, started)
+        self._outage_seen_at.put(key, now)
+        return retry_after_s(started, now)
 
     def _return_url(self, req: Request) -> str:
         """Return the URL that the browser returns to after login."""
@@ -646,12 +664,12 @@ def _redirect(req: Request, location: str, cookies: Iterable[Header] = ()) -> Re
 
 
 def _page(
-    status: int, message: str, link: str, label: str, cookies: Iterable[Header] = (), *, refresh: bool = False
+    status: int, message: str, link: str, label: str, headers: Iterable[Header] = (), *, refresh: bool = False
 ) -> Reply:
     """Return a page with one link. With `refresh`, a browser that shows the page follows the link."""
     head = f'<meta http-equiv="refresh" content="0; url={escape(link)}">' if refresh else ""
     body = f'<!doctype html>{head}<p>{escape(message)}</p><p><a href="{escape(link)}">{label}</a></p>\n'
-    return reply(status, [("Content-Type", "text/html; charset=utf-8"), *cookies, _NO_STORE], body)
+    return reply(status, [("Content-Type", "text/html; charset=utf-8"), *headers, _NO_STORE], body)
 
 
 def _with_query(url: str, query: dict[str, str]) -> str:
