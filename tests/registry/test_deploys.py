@@ -441,3 +441,16 @@ def test_a_restore_ends_a_deploy_unless_it_has_taken_over_in_the_backup_too() ->
     for current, saved in ((draining, waiting), (waiting, draining), (next_one, draining)):
         assert stage_after_restore(current, saved) is DeployStage.ABORTED
     assert stage_after_restore(succeeded, waiting) is DeployStage.SUCCEEDED
+
+
+def test_a_restore_that_undoes_a_deploy_gives_the_cache_a_new_version() -> None:
+    before = with_backends(A)
+    deployed = advance(apply_accepted(before, start(B)), *TO_SUCCESS)
+    restore = Restore(content=to_dict(before), by=BY, at=2_000.0)
+
+    undone = apply_accepted(deployed, restore)
+
+    assert undone.deploys["app"].version == undone.revision
+    assert apply_accepted(undone, restore).deploys == undone.deploys
+    drained = apply_accepted(deployed, put(C), patch(B, DRAINED))
+    assert apply_accepted(drained, replace(restore, content=to_dict(deployed))).deploys == deployed.deploys
