@@ -72,7 +72,7 @@ def save(store: CacheStore, directory: Path, seconds: float = 60.0) -> int:
     assert store.ring is not None
     with closing(Invalidations(fd, 1)) as invalidations:
         os.close(fd)
-        state = StopState(STOP, MEMORY, STAMP, "cluster", 1, b"")
+        state = StopState(STOP, MEMORY, STAMP, "cluster", 1, b"", {})
         return save_index(str(directory), store.ring, invalidations, state, monotonic() + seconds)
 
 
@@ -152,6 +152,6 @@ def test_more_missed_purges_than_are_retained_cover_everything(count: int, is_lo
     else:
         history.update({each.key: each for each in purges}, 1.0)
 
-    log.replace(history.rows_after_stop(b"", STOP.monotonic))
+    log.replace(history.rows_after_stop(b"", {}, STOP.monotonic))
 
     assert log.covers(entry_for(b"/")) is (count == PURGES_MAX)

@@ -135,7 +135,7 @@ class KeptCache:
             raise kept_index.UnusableIndexError("the registry has been replaced")
         # Every purge that the history learns of later is newer than this, so the workers apply it.
         missed, checked_at = purges.PurgeLog(), time.monotonic()
-        missed.replace(deps.purges.rows_after_stop(state.purges, state.clocks.monotonic))
+        missed.replace(deps.purges.rows_after_stop(state.purges, state.cached, state.clocks.monotonic))
         count = 0
         batches = iter(()) if ring is None else kept_index.read_entries(directory, index, ring, missed)
         while True:
@@ -173,7 +173,7 @@ class KeptCache:
                 return
             clocks = stop_time.Clocks(*_read_clocks())
             state = kept_index.StopState(
-                clocks, memory, stamp, registry.id, registry.revision, deps.purges.body
+                clocks, memory, stamp, registry.id, registry.revision, deps.purges.body, deps.purges.cached
             )
             count = kept_index.save_index(directory, ring, deps.invalidations, state, deadline)
             log.info("cache: saved %d responses for the next start", count)

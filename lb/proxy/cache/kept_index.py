@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 from lb.http.caching.cache_policy import invalidation_key
 from lb.ipc.cache_format import CACHE_FORMAT
 from lb.ipc.invalidations import Invalidations
+from lb.ipc.purge_history import CachedScopes
 from lb.proxy.cache.disk_files import INDEX_FILE, create_directory, with_key_digest
 from lb.proxy.cache.entry import CacheEntry, CacheSlot, decode_entry, decode_metadata, key_of
 from lb.proxy.cache.purges import PurgeLog
@@ -53,6 +54,7 @@ class StopState(NamedTuple):
         memory: `cache.memory`, in bytes.
         lock_stamp: Changes whenever a process locks the data directory.
         purges: `PurgeHistory.body`.
+        cached: `PurgeHistory.cached`.
     """
 
     clocks: Clocks
@@ -61,6 +63,7 @@ class StopState(NamedTuple):
     cluster_id: str
     revision: int
     purges: bytes
+    cached: CachedScopes
 
 
 class KeptIndex(NamedTuple):
