@@ -359,7 +359,6 @@ def run_trial(workdir: Path, rng: Random, rounds: list[Round]) -> None:
     assert not visitors.problems
 
 
-@pytest.mark.heavy
 def test_each_fault_with_one_operation(tmp_path: Path) -> None:
     rounds = [
         Round("dead voter", "restart", is_same_member=False),
