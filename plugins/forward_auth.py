@@ -21,7 +21,6 @@ from lb.http.header_lists import remove_cookies
 from lb.http.headers import is_valid_header
 from lb.http.local_reply import RETRY_AFTER_S
 from lb.http.paths import normalise_path
-from lb.http.retry_after import outage_start, retry_after_s
 from lb.plugin import (
     Duration,
     HeaderName,
@@ -44,6 +43,7 @@ from lb.plugin.builtin.auth_messages import (
     claims_from_headers,
 )
 from lb.plugin.builtin.auth_service import UpstreamService, UrlService
+from lb.plugin.builtin.outages import OutageRecord
 from lb.plugin.external import (
     check_readable_header,
     check_url,
@@ -224,11 +224,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
-        # The workers share these times, because a client's next request may reach any of them.
-        self._service_key = (config.url or config.upstream).encode()
-        self._outage_since = self.ctx.table("outage_since")
-        self._outage_seen_at = self.ctx.table("outage_seen_at")
-        self._check = AuthCheck(self, self._service, config)
+        self._check = AuthCheck(
+            self, self._service, OutageRecord(self.ctx, config.url or config.upstream), config
+        )
         self.on_request = self._check_unless_exempt if config.exempt else self._check.on_request
         self.on_response = self._check.on_response
 
@@ -306,19 +304,6 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             other = claims_from_headers(fields, self.config.group_separator)
             claims = {name: sorted({*each} & {*other.get(name, ())}) for name, each in claims.items()}
         return Identity(user, HeaderClaims(claims), shown, self.config.logout_url)
-
-    def record_answered(self) -> None:
-        """Note that the service has answered a check, which ends an outage."""
-        if self._outage_since.get(self._service_key):
-            self._outage_since.put(self._service_key, 0.0)
-
-    def record_unanswered(self) -> int:
-        """Note that the service has not answered a check, and return the Retry-After, in seconds."""
-        key, now = self._service_key, self.ctx.now()
-        started = outage_start(self._outage_since.get(key), self._outage_seen_at.get(key), now)
-        self._outage_since.put(key, started)
-        self._outage_seen_at.put(key, now)
-        return retry_after_s(started, now)
 
     def refuse(self, req: Request, reason: str, wait_s: int = RETRY_AFTER_S) -> Reply:
         """Return the reply to a request without a decision. `wait_s` is for Retry-After."""

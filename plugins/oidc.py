@@ -29,7 +29,6 @@ from lb.http.header_lists import CookieFilter
 from lb.http.headers import PrivateCookies
 from lb.http.local_reply import RETRY_AFTER_S
 from lb.http.paths import percent_decode
-from lb.http.retry_after import outage_start, retry_after_s
 from lb.http.routes.host_patterns import is_in_domain
 from lb.plugin import (
     AccessRule,
@@ -50,6 +49,7 @@ from lb.plugin import (
     option,
     reply,
 )
+from lb.plugin.builtin.outages import OutageRecord
 from lb.plugin.builtin.session_check import SessionCheck, ValidSession, join_session
 from lb.plugin.builtin.token_check import VerifiedUser
 from lb.plugin.external import (
@@ -282,9 +282,7 @@ class Oidc(Plugin["Oidc.Config"]):
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._logins = self.ctx.count("logins")
         self._failed = self.ctx.count("failed")
-        self._outage_key = config.issuer.encode()
-        self._outage_since = self.ctx.table("outage_since")
-        self._outage_seen_at = self.ctx.table("outage_seen_at")
+        self._outages = OutageRecord(self.ctx, config.issuer)
         self._is_discovering = False
         self._discover_in_background()
         self.ctx.every(DISCOVERY_INTERVAL_S, self._discover_in_background)
@@ -514,7 +512,7 @@ class Oidc(Plugin["Oidc.Config"]):
             claims, id_token = await self._provider.exchange_code(grant, nonce, is_complete)
         finally:
             self._slots.release(client)
-        self._outage_since.put(self._outage_key, 0.0)
+        self._outages.record_answered()
         token = signer.sign_json(SESSION, self._new_session(claims, login), wall_time() + login["ttl"])
         if len(token) > SESSION_CHARS_MAX:
             self.ctx.log.error(
@@ -556,14 +554,10 @@ class Oidc(Plugin["Oidc.Config"]):
 
     def _record_outage(self, error: Exception) -> int:
         """Note that a request to the provider has failed, and return the Retry-After, in seconds."""
-        key, now = self._outage_key, self.ctx.now()
         if isinstance(error, RefusedError) and error.code == "invalid_grant":
-            self._outage_since.put(key, 0.0)  # The provider works, and anyone can send an invented code.
+            self._outages.record_answered()  # The provider works, and anyone can send an invented code.
             return RETRY_AFTER_S
-        started = outage_start(self._outage_since.get(key), self._outage_seen_at.get(key), now)
-        self._outage_since.put(key, started)
-        self._outage_seen_at.put(key, now)
-        return retry_after_s(started, now)
+        return self._outages.record_unanswered()
 
     def _return_url(self, req: Request) -> str:
         """Return the URL that the browser returns to after login."""

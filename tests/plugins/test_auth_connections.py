@@ -131,8 +131,8 @@ async def test_each_check_has_its_whole_timeout_although_they_share_a_timer() ->
 
 
 async def test_a_fault_while_an_answer_is_judged_fails_the_hook_and_frees_the_slot() -> None:
-    async with scripted(ALLOW, DENY, concurrent_max=1) as service:
-        with patch.object(service.plugin, "record_answered", side_effect=KeyError), pytest.raises(KeyError):
+    async with scripted(DENY, DENY, concurrent_max=1) as service:
+        with patch.object(service.plugin, "deny", side_effect=KeyError), pytest.raises(KeyError):
             await service.status()
         assert await service.status() == 403
 

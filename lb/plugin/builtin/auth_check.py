@@ -30,6 +30,7 @@ from lb.plugin.builtin.auth_messages import (
     values_named,
 )
 from lb.plugin.builtin.auth_service import Service
+from lb.plugin.builtin.outages import OutageRecord
 from lb.plugin.identity import Identity
 from lb.plugin.message_state import LazyIdentity, RequestState, headers_of_request, query_of
 from lb.plugin.subrequests import Call, Fields
@@ -69,8 +70,6 @@ class AuthPlugin(Protocol):
 
     def deny(self, req: Request, answer: Answer) -> Reply: ...
     def refuse(self, req: Request, reason: str, wait_s: int = RETRY_AFTER_S) -> Reply: ...
-    def record_answered(self) -> None: ...
-    def record_unanswered(self) -> int: ...
     def build_identity(self, user: str, approvals: list[Fields]) -> Identity: ...
     def keep_cookies(self, req: Request, values: list[str]) -> None: ...
     def renewed_cookies(self, req: Request) -> str: ...
@@ -80,9 +79,12 @@ class AuthPlugin(Protocol):
 class AuthCheck:
     """Allows the requests that `service` approves."""
 
-    def __init__(self, plugin: AuthPlugin, service: Service, settings: AuthSettings) -> None:
+    def __init__(
+        self, plugin: AuthPlugin, service: Service, outages: OutageRecord, settings: AuthSettings
+    ) -> None:
         self.plugin = plugin
         self.service = service
+        self.outages = outages
         self.slots = ClientSlots(settings.concurrent_max)
         self.timeouts = _CallTimeouts(settings.timeout)
         self._method = settings.method
@@ -182,8 +184,8 @@ class _Authorization(AnswerReceiver):
     def on_service_error(self, error: ServiceError) -> None:
         self._end_call()
         if not self._verdict.done():
-            plugin = self._check.plugin
-            self._decide(plugin.refuse(self._req, str(error), plugin.record_unanswered()))
+            wait_s = self._check.outages.record_unanswered()
+            self._decide(self._check.plugin.refuse(self._req, str(error), wait_s))
 
     def time_out_call(self, reason: str) -> None:
         """Make the call in progress fail."""
@@ -206,7 +208,7 @@ class _Authorization(AnswerReceiver):
     def _judge(self, answer: Answer) -> Reply | None:
         """Return the reply that ends the request, or record the approval."""
         plugin = self._check.plugin
-        plugin.record_answered()
+        self._check.outages.record_answered()
         try:
             if not 200 <= answer.status < 300:
                 return plugin.deny(self._req, answer)

@@ -8,13 +8,11 @@ to proxy the request. These connections use the parser for backends instead.
 from __future__ import annotations
 
 import asyncio
-import socket
-import ssl
 from time import monotonic
-from typing import Any, Final, cast
+from typing import Any
 
 from lb.http1.forwarding import IDEMPOTENT
-from lb.net.tls import client_context
+from lb.plugin.auth_connector import Connector
 from lb.plugin.builtin.auth_messages import (
     Answer,
     AnswerReader,
@@ -22,26 +20,24 @@ from lb.plugin.builtin.auth_messages import (
     ServiceError,
     unusable_response,
 )
-from lb.plugin.external import KEEPALIVE_S, Shared, library
-from lb.support.waiters import Waiters
+from lb.plugin.external import KEEPALIVE_S
 
 IDLE_S = KEEPALIVE_S  # Not Final: tests patch it.
-NEXT_ADDRESS_DELAY_S: Final = 0.25  # RFC 8305 5
 
 
 class _ServiceConnection:
-    """An asyncio protocol that carries one check at a time."""
+    """Carries one check at a time. As a compiled class, it cannot inherit from `asyncio.Protocol`."""
 
     transport: asyncio.Transport
 
-    def __init__(self, pool: ServicePool) -> None:
-        self._pool = pool
+    def __init__(self, connector: Connector[_ServiceConnection]) -> None:
+        self._connector = connector
         self.idle_until = 0.0
         self.call: ServiceCall | None = None
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
-        self._pool.count_open(1)
+        self._connector.count_open(1)
 
     def data_received(self, data: bytes) -> None:
         if self.call is None:  # This data must not become the verdict on another client's request.
@@ -50,7 +46,7 @@ class _ServiceConnection:
             self.call.on_data(data)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._pool.count_open(-1)
+        self._connector.count_open(-1)
         if self.call is not None:
             self.call.on_disconnect(is_clean=error is None)
 
@@ -90,7 +86,7 @@ class ServiceCall:
         if idle is None:
             self._start_connecting(may_reuse=self._is_shared)
         else:
-            self._send(idle, was_idle=True)
+            self._send(idle, True)
 
     def time_out(self, reason: str) -> None:
         """Fail with this reason."""
@@ -127,20 +123,15 @@ class ServiceCall:
             self._fail(self._error_for("the connection closed without a complete response"))
 
     def _start_connecting(self, *, may_reuse: bool) -> None:
-        self._connecting = asyncio.get_running_loop().create_task(self._connect_and_send(may_reuse))
+        pool = self._pool
+        self._connecting = pool.connector.start(pool, self._send, self._fail_to_connect, may_reuse=may_reuse)
 
-    async def _connect_and_send(self, may_reuse: bool) -> None:
-        try:
-            idle = await self._pool.resolve(may_reuse=may_reuse)
-            connection = idle or await self._pool.connect()
-        except Exception as error:  # No caller awaits this task, so only the receiver can report a fault.
-            self._connecting = None
-            self._fail(ServiceError(f"cannot connect: {error}"))
-            return
+    def _fail_to_connect(self, error: Exception) -> None:
         self._connecting = None
-        self._send(connection, was_idle=idle is not None)
+        self._fail(ServiceError(f"cannot connect: {error}"))
 
-    def _send(self, connection: _ServiceConnection, *, was_idle: bool) -> None:
+    def _send(self, connection: _ServiceConnection, was_idle: bool) -> None:
+        self._connecting = None
         self._connection, self._was_idle, connection.call = connection, was_idle, self
         if connection.transport.is_closing():
             self.on_disconnect(is_clean=False)
@@ -179,28 +170,27 @@ class ServicePool:
     """
 
     def __init__(self, host: str, port: int, *, tls: bool, idle_max: int) -> None:
-        self._host = host
-        self._port = port
-        self._uses_tls = tls
+        self.connector: Connector[_ServiceConnection] = Connector(host, port, tls=tls)
         self._idle_max = idle_max
-        self._connector = library("aiohappyeyeballs")
-        self._context: ssl.SSLContext | None = None
-        self._addresses: list[Any] = []
-        self._turn = -1  # The index of the address that the latest connection tried first.
-        self._preparation = Shared(self._prepare)
         self._idle: list[_ServiceConnection] = []  # The one that was used last is at the end.
         self._expiry: asyncio.TimerHandle | None = None
-        self._open_count = 0
-        self._unresolved = Waiters()  # The checks that wait for either a DNS answer or an idle connection.
 
     def close(self) -> None:
         """Close the idle connections now, and the others when their checks end."""
         self._idle_max = 0
-        self._preparation.close()
+        self.connector.close()
         if self._expiry is not None:
             self._expiry.cancel()
         while self._idle:
             self._idle.pop().transport.abort()
+
+    def create_connection(self) -> _ServiceConnection:
+        """Return the protocol for a new socket."""
+        return _ServiceConnection(self.connector)
+
+    def has_idle(self) -> bool:
+        """Whether `take_idle` may return a connection."""
+        return bool(self._idle)
 
     def take_idle(self) -> _ServiceConnection | None:
         """Return the idle connection that was used last, if there is one."""
@@ -216,7 +206,7 @@ class ServicePool:
             return False
         connection.idle_until = monotonic() + IDLE_S
         self._idle.append(connection)
-        self._unresolved.notify()
+        self.connector.unresolved.notify()
         if self._expiry is None:
             self._expiry = asyncio.get_running_loop().call_later(IDLE_S, self._close_expired)
         return True
@@ -228,60 +218,3 @@ class ServicePool:
         if self._idle:
             delay = self._idle[0].idle_until - now
             self._expiry = asyncio.get_running_loop().call_later(delay, self._close_expired)
-
-    async def _prepare(self) -> None:
-        loop = asyncio.get_running_loop()
-        if self._uses_tls and self._context is None:
-            self._context = await asyncio.to_thread(client_context)  # Loading the CAs would block the loop.
-        try:
-            self._addresses = await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
-        except socket.gaierror:
-            # Without a free file descriptor, glibc can report an unknown name. This raises the real error.
-            socket.socket().close()
-            raise
-
-    def count_open(self, change: int) -> None:
-        """Record that a connection has opened (1) or closed (-1)."""
-        self._open_count += change
-        self._unresolved.notify()
-
-    async def resolve(self, *, may_reuse: bool) -> _ServiceConnection | None:
-        """
-        Look up the service's addresses, or return a connection that becomes idle while there is no answer.
-
-        A previous address may belong to another container, which would then decide who is let in.
-
-        Raises:
-            OSError: The lookup has failed.
-        """
-        lookup = asyncio.get_running_loop().create_task(self._preparation.result())
-        lookup.add_done_callback(lambda _: self._unresolved.notify())
-
-        def is_settled() -> bool:
-            return not self._open_count or (
-                lookup.done() and not lookup.cancelled() and not lookup.exception()
-            )
-
-        try:
-            while may_reuse and not is_settled():
-                if (idle := self.take_idle()) is not None:
-                    return idle
-                await self._unresolved.wait_until(lambda: is_settled() or bool(self._idle), None)
-            await lookup
-        finally:
-            lookup.cancel()
-        return None
-
-    async def connect(self) -> _ServiceConnection:
-        """Open a connection to one of the addresses that `resolve` has found. May raise OSError."""
-        self._turn = (self._turn + 1) % len(self._addresses)  # A name's replicas take turns.
-        addresses = self._addresses[self._turn :] + self._addresses[: self._turn]
-        sock = await self._connector.start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_DELAY_S)
-        connection: Any = _ServiceConnection(self)  # A compiled class cannot inherit from `asyncio.Protocol`.
-        await asyncio.get_running_loop().create_connection(
-            lambda: connection,
-            sock=sock,
-            ssl=self._context,
-            server_hostname=self._host.rstrip(".") if self._uses_tls else None,
-        )
-        return cast("_ServiceConnection", connection)
