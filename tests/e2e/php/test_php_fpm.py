@@ -139,11 +139,9 @@ def test_a_rule_holds_however_the_script_is_reached(
     targets += ["/fallback/a", "/remote/private.php/a", "/remote/admin/index.php"]
 
     assert [each for each in targets if daemon.ask(each).status not in (400, 403, 404)] == []
-    assert [
-        each
-        for each in targets
-        if explain(daemon, each)[0] == "forward" and "guard" not in explain(daemon, each)[1]
-    ] == []
+    explained = {each: explain(daemon, each) for each in targets}
+    forwarded = {each: reason for each, (action, reason) in explained.items() if action == "forward"}
+    assert [each for each, reason in forwarded.items() if "guard" not in reason] == []
     for prefix in "", "/app", "/remote", "/r":
         assert daemon.ask(f"{prefix}/api.php/a").json()["PATH_INFO"] == "/a"
 

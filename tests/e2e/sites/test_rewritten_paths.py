@@ -88,7 +88,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
             made.end()
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("host", "target", "status"),
     [

@@ -27,6 +27,7 @@ from pathlib import Path
 
 import lb.cli
 from harness.crash_watcher import WATCHER
+from harness.daemons.dry_runs import fork_dry_runs
 from harness.tested_build import IMPORT_PATH
 from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor.fork_server import _double_fork
@@ -36,6 +37,9 @@ ROOT = Path(__file__).resolve().parents[3]
 IMPORTED = (
     *("lb.supervisor", "lb.control.__main__", "lb.control.lifecycle", "lb.proxy.worker"),
     "cryptography.x509",  # Each config parser process imports it when it starts.
+    # Each member of a cluster imports these when it starts.
+    *("lb.cluster.limit_sharing.service", "lb.cluster.load_sharing.service", "lb.control.credentials.acme"),
+    "lb.admin.api_types.dashboard",
 )
 WORDS_BYTES_MAX = 128 * 1024
 ROOM = "-" * 1024  # Space for the command line that `ps` shows for a fork.
@@ -125,7 +129,8 @@ _servers: list[ForkServer] = []
 
 def fork_server() -> ForkServer:
     """Return this process's fork server, replacing it if the package has changed on disk."""
-    written = last_written(str(IMPORT_PATH / "lb"))
+    # Only a checkout is edited while the tests run, and the search costs 5 ms for each command.
+    written = last_written(str(IMPORT_PATH / "lb")) if IMPORT_PATH == ROOT else 0
     if _servers and _servers[0].written != written:
         _servers.pop().end()
     if not _servers:
@@ -156,11 +161,14 @@ def belongings() -> set[str]:
 
 def serve(way: socket.socket) -> None:
     """Serve fork requests until the client disconnects."""
+    gc.disable()  # Imports create little garbage.
     commands = {each.name for each in pkgutil.walk_packages(lb.cli.__path__, "lb.cli.")}
     for name in (*IMPORTED, *commands - {"lb.cli.__main__"}):  # `__main__` is the entry point.
         import_module(name)
+    fork_dry_runs()
     gc.collect()
     gc.freeze()
+    gc.enable()
     while data := (received := socket.recv_fds(way, WORDS_BYTES_MAX, 4))[0]:
         words, directory, environ = json.loads(data)
         way.send(_double_fork(partial(become, words, directory, environ, received[1])))
