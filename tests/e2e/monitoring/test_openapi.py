@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 import pytest
@@ -89,8 +90,10 @@ def furnish(instance: Daemon) -> None:
         assert instance.admin(f"/v1/{path}", "PUT", body=body).status == 201
 
 
-def hold_to(instance: Daemon, label: str) -> None:
-    """Send a deterministic series of requests for one operation."""
+@cache  # Generating the requests costs more than sending them.
+def requests_for(label: str) -> list[schemathesis.Case[Any]]:
+    """Return a deterministic series of requests for one operation."""
+    generated = []
     operation = OPERATIONS[label]
     requests = st.one_of([operation.as_strategy(generation_mode=mode) for mode in GenerationMode])
 
@@ -105,11 +108,18 @@ def hold_to(instance: Daemon, label: str) -> None:
         request.path_parameters.update(
             {name: text for name, text in there.items() if text and name in request.path_parameters}
         )
-        response = request.call(base_url=f"http://127.0.0.1:{instance.admin_port}", timeout=WAIT_TIMEOUT_S)
-        assert response.status_code != 500, response.text
-        request.validate_response(response, checks=CHECKS)
+        generated.append(request)
 
     each()
+    return generated
+
+
+def hold_to(instance: Daemon, label: str) -> None:
+    """Send the requests for one operation, and check each response."""
+    for request in requests_for(label):
+        response = request.call(base_url=f"http://127.0.0.1:{instance.admin_port}", timeout=WAIT_TIMEOUT_S)
+        assert response.status_code != 500, f"{request.as_curl_command()}\n{response.text}"
+        request.validate_response(response, checks=CHECKS)
 
 
 def test_every_path_parameter_is_documented() -> None:
