@@ -121,7 +121,7 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     one = AcmeManager(member, certificates, lambda: config, lambda: True, wall_time)
     running = asyncio.create_task(one.run())
     try:
-        await asyncio.wait_for(async_until(lambda: bool(certificates.failed)), WAIT_TIMEOUT_S)
+        await async_until(lambda: bool(certificates.failed), WAIT_TIMEOUT_S, 0.01)
     finally:
         running.cancel()
         await asyncio.wait([running])

@@ -36,7 +36,7 @@ async def process_with_stalled_order(
     ca.overrides["/order"] = stall
     stalled = asyncio.create_task(orders.run(order_request(ca)))
     try:
-        await async_until(lambda: "/order" not in ca.overrides, 60)
+        await async_until(lambda: "/order" not in ca.overrides, 60, 0.01)
         yield orders, stalled
     finally:
         released.set()

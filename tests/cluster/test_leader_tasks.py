@@ -287,7 +287,7 @@ async def test_pending_membership_change_does_not_delay_leases() -> None:
     learner(fake_leader)
     async with leader_tasks(fake_leader, lambda: {"b": MemberReport(True, 1)}):
         await fake_leader.changing.wait()  # The change never commits.
-        await async_until(lambda: bool(fake_leader.proposed))
+        await async_until(lambda: bool(fake_leader.proposed), step_s=0.01)
         assert isinstance(fake_leader.proposed[0], ExpireLeases)
 
 
@@ -404,7 +404,8 @@ async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None
     fake_leader = FakeLeader(replace(leased(ttl=0.1), migrated_to="etcd://10.0.0.9"))
     async with leader_tasks(fake_leader) as (made, clock):
         await async_until(
-            lambda: min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time()
+            lambda: min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time(),
+            step_s=0.01,
         )
         assert not fake_leader.proposed
         fake_leader.registry = replace(fake_leader.registry, migrated_to="")

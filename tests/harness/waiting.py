@@ -45,7 +45,12 @@ def until(
 async def async_until(
     condition: Callable[[], object], timeout_s: float = TIMEOUT_S, step_s: float = 0
 ) -> None:
-    """Like `until`, on the event loop's clock. By default, it polls on every turn of the loop."""
+    """
+    Like `until`, on the event loop's clock.
+
+    By default, it polls on every turn of the loop, which occupies a core. Set `step_s` to wait for a
+    timer or another process.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     while not condition():
