@@ -140,9 +140,9 @@ def open_resources(*, with_orphans: bool = False) -> set[str]:
     for name in set(os.listdir("/proc/self/fd")) - {str(fd) for pipe in pipes for fd in pipe}:
         with suppress(OSError):  # The descriptor used for the listing is already closed.
             found.add(f"descriptor {name} of {os.readlink(f'/proc/self/fd/{name}')}")
-    for path in Path("/proc/self/task").glob("*/children"):
-        with suppress(OSError):  # The thread may have exited.
-            found.update(f"process {pid}" for pid in path.read_text().split())
+    for thread in os.listdir("/proc/self/task"):  # This runs after each test, and `Path.glob` is slow.
+        with suppress(OSError), open(f"/proc/self/task/{thread}/children", "rb", 0) as file:  # It may exit.
+            found.update(f"process {int(pid)}" for pid in file.read().split())
     starter = sys.modules.get("harness.daemons.fork_server")
     return found - starter.belongings() if starter else found
 
@@ -259,15 +259,18 @@ _file = LeakTracker()
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Put files that take long first."""
 
-    def rank(item: pytest.Item) -> int:
-        top = item.path.relative_to(HERE).parts[0]
+    @cache
+    def rank(path: Path) -> int:
+        top = path.relative_to(HERE).parts[0]
         return LONG.index(top) if top in LONG else len(LONG)
 
-    items.sort(key=rank)
+    items.sort(key=lambda item: rank(item.path))
 
 
-def area_of(path: Path) -> str:
-    """Return the area of the test file at `path`."""
+@cache
+def area_of(file: str) -> str:
+    """Return the area of a test file, given its path from the project's root."""
+    path = HERE.parent / file
     for part in path.relative_to(HERE).parts:
         if part in AREAS:
             return AREAS[part]
@@ -281,7 +284,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     seconds: Counter[str] = Counter()
     for outcome in ("passed", "failed", "error", "skipped", "xfailed"):
         for report in terminalreporter.stats.get(outcome, ()):
-            area = area_of(HERE.parent / report.nodeid.partition("::")[0])
+            area = area_of(report.nodeid.partition("::")[0])
             failed[area] += outcome in ("failed", "error")
             tests[area] += 1
     report_leaks(terminalreporter)
@@ -289,7 +292,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         for report in reports:
             # Setup and teardown each have their own report.
             if isinstance(report, pytest.TestReport):
-                area = area_of(HERE.parent / report.nodeid.partition("::")[0])
+                area = area_of(report.nodeid.partition("::")[0])
                 seconds[area] += report.duration  # type: ignore[assignment]  # Counter of floats.
     if not tests:
         return

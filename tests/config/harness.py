@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 from textwrap import dedent
 
@@ -13,7 +14,6 @@ import pytest
 from lb.config.display.key_docs import json_schema
 from lb.config.load import ConfigErrors, LoadedConfig, Problem, load
 
-SCHEMA = jsonschema_rs.validator_for(json_schema())
 SMALLEST = """
 [listener.web]
 address = "0.0.0.0:8080"
@@ -22,6 +22,12 @@ upstream = "app"
 [upstream.app]
 backends = ["127.0.0.1:9001", "127.0.0.1:9002"]
 """
+
+
+@cache  # Every test process imports this module, but few need the schema.
+def schema_validator() -> jsonschema_rs.Validator:
+    """Return a validator for the JSON Schema of the config."""
+    return jsonschema_rs.validator_for(json_schema())
 
 
 class ConfigDir:
@@ -39,7 +45,7 @@ class ConfigDir:
     def load(self, text: str, environ: Mapping[str, str] | None = None) -> LoadedConfig:
         """Load a valid config, and check that it also matches the schema that editors use."""
         loaded = load(self.write(text), environ or {})
-        SCHEMA.validate(tomllib.loads((self.path / "lb.toml").read_text()))
+        schema_validator().validate(tomllib.loads((self.path / "lb.toml").read_text()))
         return loaded
 
     def errors(self, text: str | bytes, environ: Mapping[str, str] | None = None) -> tuple[Problem, ...]:

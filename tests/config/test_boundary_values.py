@@ -24,7 +24,7 @@ import trustme
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
-from config.harness import SCHEMA
+from config.harness import schema_validator
 from harness.registries import new_registry
 from harness.wire.proxy import DEADLINE_S, Proxy
 from lb.config.display import toml_writer
@@ -393,7 +393,7 @@ def test_accepted_plugin_settings_work(name: str) -> None:
             accepted += 1
             dry_run_plugin(plugin, orjson.loads(orjson.dumps(values)), name)
             if value != "0":  # The schema requires a number where the parser also takes digits.
-                SCHEMA.validate({"plugins": {"use": {"use": name, **settings}}})
+                schema_validator().validate({"plugins": {"use": {"use": name, **settings}}})
             if name not in CONNECTING_PLUGINS and key != "endpoint":
                 request = "GET /a?b\nOrigin: https://a\nAccept-Encoding: gzip\nX-Fault: 1\nA: a.lb-a"
                 call(plugin, request, config=settings, response="200 OK\nContent-Type: text/css\nA: a")

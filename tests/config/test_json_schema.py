@@ -15,7 +15,7 @@ from pathlib import Path
 import jsonschema_rs
 import pytest
 
-from config.harness import SCHEMA, SMALLEST
+from config.harness import SMALLEST, schema_validator
 from lb.config.display.key_docs import json_schema
 from lb.config.plugins.discovery import discover_plugins
 from lb.plugin.loader import load_plugin_class
@@ -24,7 +24,7 @@ CONF = Path(__file__).parents[2] / "conf"
 
 
 def is_valid(text: str) -> bool:
-    return SCHEMA.is_valid(tomllib.loads(text))
+    return schema_validator().is_valid(tomllib.loads(text))
 
 
 def test_the_schema_is_a_valid_json_schema() -> None:

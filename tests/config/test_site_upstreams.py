@@ -6,7 +6,7 @@ import tomllib
 
 import pytest
 
-from config.harness import SCHEMA, ConfigDir
+from config.harness import ConfigDir, schema_validator
 from lb.config.display import toml_writer
 from lb.config.display.diff import diff
 from lb.config.display.key_docs import describe_key, dump_without_secrets
@@ -126,7 +126,8 @@ def test_new_health_check_is_reported_without_its_defaults(workdir: ConfigDir) -
 
 def test_schema_and_documentation() -> None:
     for table in (SITE, SITE + ROUTE):
-        assert not SCHEMA.is_valid(tomllib.loads(f'listener.w.address = ":1"\n{table}balance = "fastest"'))
+        text = f'listener.w.address = ":1"\n{table}balance = "fastest"'
+        assert not schema_validator().is_valid(tomllib.loads(text))
     assert "default: 2" in describe_key("site.route.retries.attempts")
     assert render_page().count("balance) |") == 1
 

@@ -64,7 +64,13 @@ def is_in_suite(suite: str, markers: Collection[str], *, is_integration: bool) -
 def is_in_short_run(path: Path, markers: Collection[str]) -> bool:
     """Return whether `--short` keeps a test with these markers in the file at `path`."""
     is_unit = is_in_suite("unit", markers, is_integration=has_integration_tests(path))
-    return "heavy" not in markers and not (is_unit and path.relative_to(HERE).parts[0] in NOT_COMPILED)
+    return "heavy" not in markers and not (is_unit and is_for_uncompiled_package(path))
+
+
+@cache
+def is_for_uncompiled_package(path: Path) -> bool:
+    """Return whether a file tests a package that has no compiled module."""
+    return path.relative_to(HERE).parts[0] in NOT_COMPILED
 
 
 def may_be_heavy(path: Path, markers: Collection[str]) -> bool:

@@ -10,20 +10,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
-import jsonschema_rs
 import pytest
 import trustme
 
+from config.harness import schema_validator
 from harness.for_each import for_each
 from lb.cli.root import lb
-from lb.config.display.key_docs import json_schema
 from lb.config.load import load
 from reference import decisions
 
 pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 
 ROOT = Path(__file__).resolve().parents[2]
-SCHEMA = jsonschema_rs.validator_for(json_schema())
 DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples", "packaging")
 PAGES = sorted([*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))])
 PAGES = [page for page in PAGES if ".venv" not in page.relative_to(ROOT).parts]  # Examples create these.
@@ -78,7 +76,7 @@ def test_example_configs_are_valid_as_written(
             example = named_there / "lb.toml"
             example.write_text(completed(text))
             load(str(example), {"DEPLOY_TOKEN": "d" * 32})
-            SCHEMA.validate(tomllib.loads(text))
+            schema_validator().validate(tomllib.loads(text))
 
 
 def completed(text: str) -> str:
