@@ -10,8 +10,8 @@ REQUIREMENTS := requirements
 INSTALL_LOCKED := packaging/install_locked.sh
 # Timeout per test, in seconds, for the long-running tests.
 TIMEOUT := 7200
-# Six processes even on two cores: tests often wait, and four left 25% idle. Each file runs in one process.
-PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
+# Eight processes even on two cores, because the tests mostly wait. Each file runs in one process.
+PARALLEL := --numprocesses 8 --dist loadfile --no-loadscope-reorder
 QUICK_PARALLEL := --numprocesses 4 --dist loadfile --no-loadscope-reorder
 # With STRICT=1, on the command line or in the environment, a test that needs its rerun fails the run.
 STRICT ?= 0
