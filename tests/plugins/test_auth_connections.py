@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import http.client
 import io
 import ssl
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+import tracemalloc
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,9 +21,10 @@ import trustme
 
 from harness.waiting import async_until
 from lb.http.client_info import direct_client
-from lb.plugin import Request
+from lb.plugin import Request, reply
 from lb.plugin.builtin import auth_connections
 from lb.plugin.builtin.auth_messages import AnswerReader, Check, encode_check
+from lb.support.gc_control import gc_paused
 from lb.testing import FakeRequestSource, call_async, make, request_head
 from plugins.test_forward_auth import PLUGIN, AuthServer
 from plugins.web_harness import serving
@@ -135,6 +138,46 @@ async def test_a_fault_while_an_answer_is_judged_fails_the_hook_and_frees_the_sl
         with patch.object(service.plugin, "deny", side_effect=KeyError), pytest.raises(KeyError):
             await service.status()
         assert await service.status() == 403
+
+
+async def test_a_fault_after_a_timeout_does_not_stop_the_timeouts_of_other_checks() -> None:
+    async with scripted(SILENCE, SILENCE, timeout="50ms") as service:
+        with patch.object(service.plugin, "refuse", side_effect=[KeyError(), reply(503)]):
+            async with asyncio.timeout(10):
+                first, second = await asyncio.gather(
+                    service.status(), service.status(), return_exceptions=True
+                )
+        assert (type(first), second) == (KeyError, 503)
+
+
+async def test_a_new_connection_leaves_no_task_for_the_garbage_collector() -> None:
+    def finished_tasks() -> int:
+        return sum(type(each) is asyncio.Task and each.done() for each in gc.get_objects())
+
+    async with scripted(*[b"HTTP/1.0 204 No Content\r\n\r\n"] * 20) as service:
+        with gc_paused():
+            before = finished_tasks()
+            assert [await service.status() for _ in range(20)] == [200] * 20
+            await service.wait_until_disconnected()
+            assert finished_tasks() - before < 10
+
+
+@contextmanager
+def retaining_less_than(size: int) -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < size
+    finally:
+        tracemalloc.stop()
+
+
+async def test_long_hosts_are_not_retained() -> None:
+    async with scripted() as service:
+        with retaining_less_than(500_000):
+            for number in range(50):
+                assert await service.status(f"GET /\nHost: {'a' * 30_000}{number}") == 400
 
 
 async def test_a_login_for_a_whole_connection_is_not_shared() -> None:

@@ -64,6 +64,7 @@ AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
     "lb/plugin/builtin/auth_check.py _Authorization.on_answer": "becomes a failure of the hook",
     "lb/plugin/builtin/auth_check.py _Authorization._ask_about_next_path": "becomes a failure of the hook",
+    "lb/plugin/builtin/auth_check.py _Authorization._refuse": "becomes a failure of the hook",
     "lb/plugin/auth_connector.py Connector._obtain": "becomes a 503, which is logged",
     "lb/proxy/sockets/quic_transport.py QuicTransport.receive": "ends the connection and logs the error",
     "lb/proxy/sockets/quic_transport.py QuicTransport.process": "ends the connection and logs the error",

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from lb.http.local_reply import RETRY_AFTER_S
 from lb.http.reply import Reply
-from lb.http.routes.host_readings import other_host_readings
+from lb.http.routes.host_readings import HOST_LENGTH_MAX, other_host_readings
 from lb.net.client_slots import ClientSlots
 from lb.plugin.api import Request, Response, reply
 from lb.plugin.builtin.auth_messages import (
@@ -96,7 +96,8 @@ class AuthCheck:
 
     def on_request(self, req: Request) -> Reply | asyncio.Future[Reply | None]:
         """Check each reading of the path, because a backend may serve any of them."""
-        if _is_ambiguous_host(req.host):
+        host = req.host
+        if _is_ambiguous_short_host(host) if len(host) <= HOST_LENGTH_MAX else _is_ambiguous_host(host):
             return _AMBIGUOUS_HOST  # The service may have different rules for the hosts of one site.
         if len(headers_of_request(req).all("authorization")) > 1:
             return _DUPLICATE_AUTHORIZATION  # The service and the backend might read different ones.
@@ -183,9 +184,7 @@ class _Authorization(AnswerReceiver):
 
     def on_service_error(self, error: ServiceError) -> None:
         self._end_call()
-        if not self._verdict.done():
-            wait_s = self._check.outages.record_unanswered()
-            self._decide(self._check.plugin.refuse(self._req, str(error), wait_s))
+        self._refuse(str(error), is_outage=True)
 
     def time_out_call(self, reason: str) -> None:
         """Make the call in progress fail."""
@@ -228,9 +227,16 @@ class _Authorization(AnswerReceiver):
         return None
 
     def _give_up(self) -> None:
-        if not self._verdict.done():
-            reason = f"the checks for this request took over {CHECKS_MAX_S:g} s"
-            self._decide(self._check.plugin.refuse(self._req, reason))
+        self._refuse(f"the checks for this request took over {CHECKS_MAX_S:g} s", is_outage=False)
+
+    def _refuse(self, reason: str, *, is_outage: bool) -> None:
+        if self._verdict.done():
+            return
+        try:
+            wait_s = self._check.outages.record_unanswered() if is_outage else RETRY_AFTER_S
+            self._decide(self._check.plugin.refuse(self._req, reason, wait_s))
+        except Exception as error:  # Otherwise, the other calls that share the timer would never time out.
+            self._fail(error)
 
     def _decide(self, verdict: Reply | None) -> None:
         self._end()
@@ -301,6 +307,11 @@ def _has_new_cookies(req: RequestState) -> bool:
 
 
 @lru_cache(maxsize=HOSTS_CACHED_MAX)
+def _is_ambiguous_short_host(host: str) -> bool:
+    """Cache the result for a short host. Clients could fill the cache with megabytes of long ones."""
+    return _is_ambiguous_host(host)
+
+
 def _is_ambiguous_host(host: str) -> bool:
     """Whether a backend could take a `Request.host`, which has lost one final dot, for another name."""
     name = split_host_port(host)[0]
