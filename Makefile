@@ -12,7 +12,7 @@ INSTALL_LOCKED := packaging/install_locked.sh
 TIMEOUT := 7200
 # Eight processes even on two cores, because the tests mostly wait. Each file runs in one process.
 PARALLEL := --numprocesses 8 --dist loadfile --no-loadscope-reorder
-QUICK_PARALLEL := --numprocesses 4 --dist loadfile --no-loadscope-reorder
+QUICK_PARALLEL := --numprocesses 5 --dist loadfile --no-loadscope-reorder
 # With STRICT=1, on the command line or in the environment, a test that needs its rerun fails the run.
 STRICT ?= 0
 refuse_rerun = && { echo "These tests failed and then passed, which STRICT=1 does not allow. Fix their races." >&2; false; }

@@ -76,7 +76,6 @@ LONG = (
     "cluster",
     "control",
     "certificates",
-    "wire",
 )
 
 
@@ -257,14 +256,21 @@ _file = LeakTracker()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put files that take long first."""
+    """
+    Put files that take long first.
 
-    @cache
-    def rank(path: Path) -> int:
-        top = path.relative_to(HERE).parts[0]
-        return LONG.index(top) if top in LONG else len(LONG)
-
-    items.sort(key=lambda item: rank(item.path))
+    The files of `wire` mostly wait for timeouts, and those of `e2e` keep the cores busy, so the former are
+    spread evenly among the latter.
+    """
+    directories: dict[str, list[Path]] = {}
+    for path in dict.fromkeys(item.path for item in items):
+        directories.setdefault(path.relative_to(HERE).parts[0], []).append(path)
+    ranks: dict[Path, tuple[float, str]] = {}
+    for name, paths in directories.items():
+        group = "e2e" if name == "wire" else name
+        for index, path in enumerate(paths):
+            ranks[path] = LONG.index(group) + index / len(paths) if group in LONG else len(LONG), name
+    items.sort(key=lambda item: ranks[item.path])
 
 
 @cache
