@@ -24,7 +24,7 @@ from typing import Any, Final
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 # Only tested mypy versions: a new type error in a later one would prevent compiling.
-COMPILER_REQUIREMENTS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
+COMPILER_REQUIREMENTS: Final = ("mypy>=2.5,<2.6", "setuptools>=65")
 HTTP3_REQUIREMENTS: Final = ("cython>=3.1,<4",)
 COMPILER_FLAGS: Final = (
     "-Wno-error",  # Warnings vary by compiler.
