@@ -36,7 +36,7 @@ def test_metrics_show_loop_lag_open_connections_and_checks(daemon: Make, backend
     seen = samples(one)
 
     assert 0 <= seen[lag, "0"] < 5
-    assert seen["lb_connections", "web"] == 0
+    until(lambda: samples(one)["lb_connections", "web"] == 0, "the closed connection is no longer counted")
     assert seen["lb_connections_total", "web"] == 1
     assert seen["lb_health_checks_total", backends[0].address, "ok", "app"] >= 1
     assert seen["lb_health_checks_total", backends[0].address, "failed", "app"] == 0
