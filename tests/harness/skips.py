@@ -45,6 +45,11 @@ ALLOWED = (
         "Debian 12's Pebble is older than ACME profiles. Other tests check them with a stand-in.",
     ),
     AllowedSkip(
+        "tests/e2e/backends/test_container_engines.py::test_compose_recipe_replaces_a_container",
+        "the recipe is for Docker",
+        "Each test of that file gets both engines, but the guide offers this recipe only for Docker.",
+    ),
+    AllowedSkip(
         "tests/e2e/faults/test_faults_processes.py::test_privileged_port_without_permission_is_an_error",
         "allows any user to bind low ports",
         "Container engines change this kernel setting, and the error then cannot occur.",

@@ -293,8 +293,10 @@ def test_a_stopping_container_is_removed_before_it_exits(host: ContainerHost) ->
 
 def test_compose_recipe_replaces_a_container_without_a_failed_request(host: ContainerHost) -> None:
     compose = ROOT / "out/compose/bin/docker-compose"
-    if host.engine != "docker" or not compose.exists():
-        pytest.skip("the recipe needs Docker and Compose; run `packaging/install_packages.sh integration`")
+    if host.engine != "docker":
+        pytest.skip("the recipe is for Docker")
+    if not compose.exists():
+        pytest.skip("Compose is not installed; run `packaging/install_packages.sh integration`")
     page = (ROOT / "docs/guides/containers.md").read_text()
     [recipe] = re.findall(r"^```bash\n(old=.*?)^```", page, re.MULTILINE | re.DOTALL)
     recipe = recipe.replace(" apps ", " shop ")  # The name of the upstream.
