@@ -115,17 +115,20 @@ def load_partially(
 
 def find_secret_values(path: str, environ: Mapping[str, str]) -> list[str]:
     """Return the values of the variables that the config at `path` uses, and whose names suggest a secret."""
-    references = {
-        name: f"${{{name}}}"
-        for name, value in environ.items()
-        if _SECRET_VARIABLE.search(name) and not value.startswith("/")  # That is the name of a file.
-    }
+    references = {name: f"${{{name}}}" for name in environ if _SECRET_VARIABLE.search(name)}
     if not references:
         return []
     files = ConfigFiles({**environ, **references})
     files.read(path)
-    used = {each for _, text in non_empty_strings(files.tree) for each in VARIABLE_REFERENCE.findall(text)}
-    return [environ[name] for name, reference in references.items() if reference in used]
+    values = {reference: environ[name] for name, reference in references.items()}
+    used = (
+        values[reference]
+        for key_path, text in non_empty_strings(files.tree)
+        for reference in VARIABLE_REFERENCE.findall(text)
+        # The name of a file is no secret, but a secret in Base64 can start with a slash too.
+        if reference in values and not (values[reference].startswith("/") and _names_file(key_path))
+    )
+    return list(dict.fromkeys(used))
 
 
 def _placeholders(path: str, environ: Mapping[str, str]) -> dict[str, str]:

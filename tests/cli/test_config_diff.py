@@ -196,3 +196,16 @@ def test_a_secret_from_the_environment_is_not_printed(
     assert result.exit_code == status, result.output
     assert "***" in result.output
     assert "0123456789" not in result.output
+
+
+def output_with_secret(admin_api: AdminHarness, old: str, new: str, secret: str) -> str:
+    path = admin_api.instance.path.with_name("edited.toml")
+    path.write_text(admin_api.instance.path.read_text().replace(old, new))
+    return run("config", "diff", "-c", str(path), admin_api=admin_api, LB_TOKEN=TOKEN, API_KEY=secret).output
+
+
+def test_a_secret_that_starts_with_a_slash_is_masked_unless_it_names_a_file(admin_api: AdminHarness) -> None:
+    secret = "/9j4AAQSkZJRgABAQ"
+
+    assert '"/health?v=***"' in output_with_secret(admin_api, "/health", "/health?v=${API_KEY}", secret)
+    assert secret in output_with_secret(admin_api, '"users"', '"${API_KEY}"', secret)
