@@ -209,3 +209,21 @@ def test_a_secret_that_starts_with_a_slash_is_masked_unless_it_names_a_file(admi
 
     assert '"/health?v=***"' in output_with_secret(admin_api, "/health", "/health?v=${API_KEY}", secret)
     assert secret in output_with_secret(admin_api, '"users"', '"${API_KEY}"', secret)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "secret", "expected"),
+    [
+        ("/health", "/health?v=${API_KEY}", f"{TOKEN[:10]}-and-the-rest", '"/health?v=***"'),
+        ("/health", "/health?v=${API_KEY}", 'a"quote-and-the-rest', '"/health?v=***"'),
+        ("10/s", "${API_KEY}", "backslash\\and-the-rest", '"***" is not a rate'),
+        ("shop.test", "${API_KEY}.test", "lower-case-AND-THE-REST", "***.test"),
+    ],
+)
+def test_no_part_of_a_secret_is_printed(
+    admin_api: AdminHarness, old: str, new: str, secret: str, expected: str
+) -> None:
+    output = output_with_secret(admin_api, old, new, secret)
+
+    assert expected in output
+    assert "the-rest" not in output

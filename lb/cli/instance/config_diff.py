@@ -19,10 +19,12 @@ from lb.cli.toolkit.options import api_options, get_option
 from lb.cli.toolkit.output import echo, echo_err, print_result
 from lb.config.display.diff import diff as compare
 from lb.config.display.drift import find_backend_drift
+from lb.config.display.toml_writer import format_value
 from lb.config.partial_load import PartialConfig, find_secret_values, load_partially
 from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import ConfigErrors
-from lb.config.values.secrets import ALLOW_REDACTED, redact_text
+from lb.config.values.secrets import ALLOW_REDACTED, MATCH_CHARS_MIN, redact_text
+from lb.config.values.value_types import REDACTED
 from lb.edits.preview import Baseline, Preview, inheriting_routes, preview_reload
 from lb.errors import AccordError, ExitCode, MissingError, OperatorError, error_reason
 from lb.registry.describe import summarize_changes
@@ -52,10 +54,11 @@ def diff() -> None:
       lb config diff
       lb config diff -c new.toml --admin https://lb-1.internal:9900
     """
-    secrets = [os.environ.get("LB_TOKEN", "")]
+    token = os.environ.get("LB_TOKEN", "")
+    secrets = _printed_forms([token])
     try:
         if given := get_option("config"):  # CI systems keep the output, and many people can read it.
-            secrets += find_secret_values(given, os.environ)
+            secrets = _printed_forms([token, *find_secret_values(given, os.environ)])
         data, status = _predict_reload()
     except ConfigErrors as error:
         problems = [
@@ -84,9 +87,24 @@ def _mask(value: Any, secrets: Sequence[str]) -> Any:
     if isinstance(value, (list, tuple)):
         return [_mask(each, secrets) for each in value]
     if isinstance(value, str):
-        for secret in map(str.strip, secrets):  # Host and header names are printed in lower case.
-            value = redact_text(redact_text(value, secret), secret.lower())
+        # Whole secrets come first, or a prefix that two share would be masked, and the rest would remain.
+        for secret in secrets:
+            value = value.replace(secret, REDACTED)
+        for secret in secrets:
+            value = redact_text(value, secret)
     return value
+
+
+def _printed_forms(secrets: Iterable[str]) -> list[str]:
+    """Return each way in which the secrets can appear in the output, the longest first."""
+    forms = {
+        form
+        for secret in map(str.strip, secrets)
+        # Host and header names are printed in lower case, and changed values as TOML strings.
+        for form in (secret, secret.lower(), format_value(secret)[1:-1])
+        if len(form) >= MATCH_CHARS_MIN
+    }
+    return sorted(forms, key=lambda each: (-len(each), each))
 
 
 def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
