@@ -133,6 +133,24 @@ def test_rejected_unblock_ends_no_lockout(admin_api: AdminHarness, query: str, k
     assert (reply.status, admin_api.instance.locked_out) == (400, {"192.0.2.9"})
 
 
+def test_retry_of_an_unblock_gets_the_same_response_and_ends_no_new_lockout(admin_api: AdminHarness) -> None:
+    def unblock(client: str, key: str) -> tuple[int, Any]:
+        reply = admin_api.ask("DELETE", f"/v1/clients/{client}/block", Idempotency_Key=key)
+        return reply.status, reply.plain
+
+    admin_api.instance.locked_out = {"192.0.2.9"}
+    first = unblock("192.0.2.9", "first")
+    assert first[0] == 200
+    assert unblock("192.0.2.9", "first") == first
+
+    admin_api.instance.locked_out = {"192.0.2.9", "192.0.2.10"}
+    assert unblock("192.0.2.9", "first") == first
+    unblock("192.0.2.10", "first")
+    assert admin_api.instance.locked_out == {"192.0.2.9"}
+    assert unblock("192.0.2.9", "second")[0] == 200
+    assert unblock("192.0.2.9", "third")[0] == 404
+
+
 def test_end_of_a_lockout_names_a_block_that_still_applies(admin_api: AdminHarness) -> None:
     admin_api.instance.locked_out = {"192.0.2.9", "198.51.100.9"}
     run(admin_api, "block", "192.0.2.0/24")

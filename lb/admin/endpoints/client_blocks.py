@@ -16,9 +16,10 @@ from pydantic import Field
 
 from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import BadRequest
+from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_network, parse_seconds, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.writes import WriteHandlers
+from lb.admin.writes import RegistryWriter, WriteHandlers
 from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import ClientsQuery, ForgiveQuery, LockoutsQuery
 from lb.ipc.worker_reports import LOCKOUTS_MAX
@@ -30,6 +31,7 @@ from lb.support.wall_clock import wall_time
 
 ROWS_MAX: Final = 100
 DEFAULT_BLOCK_S: Final = 3_600.0  # Default duration of a block.
+FORGIVEN_MAX: Final = 1_000  # The latest ends of lockouts whose responses are kept for a retry.
 
 log = logging.getLogger("lb.audit")
 
@@ -81,6 +83,11 @@ class ForgiveClient(Call[Forgiven], method="forgive_client"):
 
 class ClientHandlers(WriteHandlers):
     """Handlers that list, block and unblock clients, and the peer calls behind them."""
+
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
+        super().__init__(instance, writes)
+        # The end of a lockout is no command, so the registry has no record of its idempotency key.
+        self._forgiven: dict[tuple[str, str, str], api.WriteResult] = {}  # By token name, key and client.
 
     @Operation("GET", "/v1/clients", Permission.READ)
     async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
@@ -143,8 +150,12 @@ class ClientHandlers(WriteHandlers):
         """Unblock a client, and end its lockout by `login_limit`. Ending a lockout needs no quorum."""
         client, instance = parse_client_network(request.match_info["client"]), self._instance
         # An invalid request must fail before it has an effect, or the audit log would miss that.
-        by = self._writes.common_command_fields(request)["by"]
+        common = self._writes.common_command_fields(request)
         self._writes.check_wait(request)
+        by = common["by"]
+        attempt = by.token, common["idempotency_key"], client
+        if attempt in self._forgiven:
+            return respond(self._forgiven[attempt])
         call = ForgiveClient(client)
         replies = await instance.cluster.member.ask_all(call, self.local_forgive(call))
         if not any(each.had_charges for each in replies.received.values()):
@@ -170,6 +181,9 @@ class ClientHandlers(WriteHandlers):
         data: api.WriteResult = {"revision": registry.revision, "routed": True}
         if warnings:
             data["warnings"] = warnings
+        self._forgiven[attempt] = data
+        if len(self._forgiven) > FORGIVEN_MAX:
+            del self._forgiven[next(iter(self._forgiven))]
         return respond(data)
 
     async def _propose_block(
