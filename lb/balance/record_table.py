@@ -30,7 +30,7 @@ RECORD_WORDS: Final = 40
 COUNTS: Final = 2
 LEASE_S: Final = 30.0  # The supervisor replaces a paused worker well before its records can be reused.
 RENEW_S: Final = 10.0
-ABSENT_S: Final = 3.0  # A worker's counts are ignored if it has not called `mark_present` for this long.
+ABSENT_S: Final = 3.0  # A worker's counts are ignored this long after its last call of `mark_present`.
 WARN_EVERY_S: Final = 600.0
 SALT_BYTES: Final = 64
 _WORD_BYTES: Final = 8
@@ -80,7 +80,12 @@ class RecordTable:
         """Show that this worker is running, and find out which others are. Call this on every tick."""
         self._seen_at[self.worker] = now
         self._header[_TICKED_AT] = now
-        self.present = [each for each in range(self.workers) if now - self._seen_at[each] < ABSENT_S]
+        # A worker serves requests before its first tick, and until then its time is 0.
+        self.present = [
+            each
+            for each in range(self.workers)
+            if not self._seen_at[each] or now - self._seen_at[each] < ABSENT_S
+        ]
 
     def unattended_s(self, now: float) -> float:
         """Return the seconds since any worker's last tick. Only a running worker corrects the totals."""

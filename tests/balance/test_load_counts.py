@@ -17,7 +17,7 @@ from lb.balance.load import (
     UpstreamLoad,
 )
 from lb.balance.load_figures import endpoint_record_name, upstream_record_name
-from lb.balance.record_table import LEASE_S, RecordTable, table_bytes
+from lb.balance.record_table import ABSENT_S, LEASE_S, RecordTable, table_bytes
 
 
 def counts(load: EndpointLoad) -> tuple[float, float]:
@@ -57,9 +57,21 @@ def test_recount_includes_the_latest_counts_of_every_worker() -> None:
     first.publish_counts()
     assert counts(first) == (2, 1)
 
-    first.table.mark_present(NOW)  # The others have never ticked, so they are now absent.
+    for load in others:
+        load.table.mark_present(NOW)
+    first.table.mark_present(NOW + ABSENT_S)
     first.publish_counts()
     assert counts(first) == (0, 0)
+
+
+def test_recount_includes_a_worker_that_has_not_ticked_yet() -> None:
+    first, second = in_workers(0, 1)
+    open_request_and_stream(second)
+
+    first.table.mark_present(NOW)
+    first.publish_counts()
+
+    assert counts(first) == (1, 1)
 
 
 def test_updates_between_recounts_grow_with_the_workers() -> None:
