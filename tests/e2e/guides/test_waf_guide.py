@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.long("needs ModSecurity"), pytest.mark.needs("nginx", 
 
 PAGE = (ROOT / "docs/guides/waf.md").read_text()
 EXAMPLES = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
+[GIT_ROUTE] = re.findall(r"`(route\.git = .*?)`", PAGE)
 MODULE = "/usr/lib/nginx/modules/ngx_http_modsecurity_module.so"
 HOST = "shop.localhost"  # Accord signs the certificate of this name itself.
 CLIENT = "127.0.0.7"
@@ -33,6 +34,7 @@ class Shop:
     accord: Daemon
     firewall: Server
     backend: Backend
+    git_route: str  # The guide's route that skips the firewall, with a second backend.
 
     def send(self, path: str, *options: str, body: bytes | None = None) -> Reply:
         """Send a request from `CLIENT` over HTTPS. `options` are those of curl."""
@@ -77,8 +79,9 @@ def shop(daemon: Make, backends: list[Backend], tmp_path: Path) -> Iterator[Shop
     for old, new in replacements.items():
         config = config.replace(old, new)
     firewall = firewall_in(tmp_path, port, inspected)
+    git_route = GIT_ROUTE.replace("10.0.0.13:3000", backends[1].address)
     with serving(firewall):
-        yield Shop(daemon(config, workers=1).start(), firewall, backends[0])
+        yield Shop(daemon(config, workers=1).start(), firewall, backends[0], git_route)
 
 
 def test_ordinary_requests_pass_with_the_address_and_scheme_of_the_client(shop: Shop) -> None:
@@ -111,16 +114,19 @@ def test_refused_requests_do_not_reach_the_backend_and_are_logged_with_their_cli
     until(lambda: CLIENT in (shop.firewall.directory / "audit.log").read_text(), "the client is logged")
 
 
-def test_only_routes_that_skip_the_firewall_work_without_it(shop: Shop) -> None:
-    assert shop.send("/repo.git/", "-X", "PROPFIND").text == "a"
+def test_no_path_reaches_the_shop_without_the_firewall(shop: Shop) -> None:
+    assert shop.send("/repo.git/", "-X", "PROPFIND").status == 403
 
+    shop.edit("[site.waf]", shop.git_route)
     shop.firewall.kill()
 
     assert shop.send("/").status == 502
-    assert shop.send("/repo.git/info/refs").text == "a"
+    assert shop.send("/repo.git/info/refs").text == "b"
+    assert shop.backend.requests == 0
 
 
 def test_a_login_covers_all_routes_and_its_user_needs_a_trusted_header(shop: Shop) -> None:
+    shop.edit("[site.waf]", shop.git_route)
     (shop.accord.directory / "shop.htpasswd").write_text(f"ada:{PasswordHasher().hash('secret')}\n")
     shop.edit(
         "[site.waf]", 'plugins = { use = "basic_auth", file = "shop.htpasswd", user_header = "X-User" }'
