@@ -84,6 +84,14 @@ def shop(daemon: Make, backends: list[Backend], tmp_path: Path) -> Iterator[Shop
         yield Shop(daemon(config, workers=1).start(), firewall, backends[0], git_route)
 
 
+def test_the_rules_load_the_same_files_as_debian_does() -> None:
+    """Otherwise, an exclusion in one of Debian's files would have no effect."""
+    include = re.compile(r"^Include\w* (\S*crs\S*)", re.MULTILINE)
+    debian = Path("/usr/share/modsecurity-crs/owasp-crs.load").read_text()
+
+    assert include.findall(EXAMPLES["apache"]) == include.findall(debian)
+
+
 def test_ordinary_requests_pass_with_the_address_and_scheme_of_the_client(shop: Shop) -> None:
     json = ("-H", "Content-Type: application/json")
 
