@@ -18,7 +18,7 @@ import pytest
 
 from control.site_cluster import SiteCluster, SiteMember, backends, load_text, route, site, upstream
 from control.test_file_histories import address_of, quick_retries
-from control.test_late_commits import LETTERS
+from control.test_late_commits import LETTERS, playing
 from lb.control.reload.edit_guard import UndoesCommandsError
 from lb.http.routes.routing import Router
 from lb.ipc.worker_config import build_route, route_inputs
@@ -282,14 +282,8 @@ async def test_no_edit_undoes_a_command_in_silence_or_gives_an_upstream_a_foreig
     counts = Counter[str]()
     for seed in range(batch * HISTORIES, (batch + 1) * HISTORIES):
         team = Team(Random(seed))
-        try:
+        async with playing(team.cluster, seed):
             await team.play()
-        except AssertionError as error:
-            error.add_note(f"seed {seed}")
-            raise
-        finally:
-            for member in team.cluster.members:
-                await member.stop()
         counts += team.counts
 
     assert min(counts["refused"], counts["applied"]) > HISTORIES

@@ -8,6 +8,8 @@ order. `Team` has its own idea of which addresses are retired or drained, and ch
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
@@ -115,6 +117,19 @@ class DeployCluster(Cluster):
         rollout = self.registry.rollout(id_)
         assert rollout is not None
         return rollout
+
+
+@asynccontextmanager
+async def playing(cluster: DeployCluster, seed: int) -> AsyncIterator[None]:
+    """Name the seed of a history that fails, and stop the members at its end."""
+    try:
+        yield
+    except AssertionError as error:
+        error.add_note(f"seed {seed}")
+        raise
+    finally:
+        for member in cluster.members:
+            await member.stop()
 
 
 class Team:
@@ -228,15 +243,9 @@ async def test_no_late_commit_returns_traffic_to_a_retired_or_drained_address(me
     counts = Counter[str]()
     for seed in range(HISTORIES):
         team = Team(Random(seed), members)
-        try:
+        async with playing(team.cluster, seed):
             await team.play()
             await team.revert()
-        except AssertionError as error:
-            error.add_note(f"seed {seed}")
-            raise
-        finally:
-            for member in team.cluster.members:
-                await member.stop()
         counts += team.counts
 
     assert counts["retired"] > HISTORIES / 2
