@@ -22,9 +22,10 @@ import signal
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -37,6 +38,8 @@ from proxying.edge_traffic.cpu import NO_PLUGINS, WORKLOADS, measure_cpu, measur
 from proxying.edge_traffic.testbed import LOAD_CORE, PEERS, Samples, Testbed
 
 CERTIFICATE_ROUNDS_MAX = 3  # Each round starts every proxy again.
+
+AnyRow = TypeVar("AnyRow")
 
 
 @dataclass(frozen=True)
@@ -162,6 +165,42 @@ def running_testbed(arguments: argparse.Namespace) -> Iterator[tuple[Testbed, co
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # The exit stops the servers.
     with tempfile.TemporaryDirectory(prefix="edge-") as directory, contextlib.ExitStack() as stack:
         yield Testbed(Path(directory), selected_builds(arguments), stack), stack
+
+
+def print_rows(
+    description: str,
+    rows: Mapping[str, AnyRow],
+    start_backend: Callable[[Path, contextlib.ExitStack], int],
+    measure_row: Callable[[Testbed, AnyRow, int, int], Samples],
+    format_samples: Callable[[str, Samples, list[str]], str],
+    *,
+    protocols: str,
+    rounds: int,
+) -> None:
+    """
+    Run the rows that the command line selects from a benchmark with one backend, and print its table.
+
+    Args:
+        description: The script's docstring, whose first line is shown by `--help`.
+        rows: All rows, by name.
+        start_backend: Starts the backend in a directory, and returns its port.
+        measure_row: Takes the testbed, a row, the backend's port and the number of rounds.
+        format_samples: Takes a row's name, its samples and the builds, and returns a Markdown row.
+        protocols: What the clients speak, for the table's header.
+        rounds: The default number of rounds.
+    """
+    parser = argparse.ArgumentParser(description=description.strip().partition("\n")[0])
+    parser.add_argument("--rows", type=comma_list(tuple(rows)), default=list(rows), metavar="A,B")
+    parser.add_argument("--rounds", type=int, default=rounds)
+    add_build_arguments(parser)
+    arguments = parser.parse_args()
+    with running_testbed(arguments) as (testbed, stack):
+        port, builds = start_backend(testbed.directory, stack), list(testbed.builds)
+        notes = f"{protocols}, access logs on. Medians of {arguments.rounds} rounds, with quartiles."
+        print(table_header(arguments.lb, builds, notes, "{} / peer"), flush=True)
+        for name in arguments.rows:
+            samples = measure_row(testbed, rows[name], port, arguments.rounds)
+            print(format_samples(name, samples, builds), flush=True)
 
 
 def main() -> int:

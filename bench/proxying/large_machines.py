@@ -9,7 +9,6 @@ The fixtures are those of `edge.py`, but the clients use plain HTTP/1.1. bench/R
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import itertools
 import random
@@ -25,11 +24,11 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common.proxy_configs import BenchError, add_build_arguments, program, run_script
+from common.proxy_configs import BenchError, program, run_script
 from common.raw_client import answer_in
 
-from proxying.compare import HEADERS, comma_list, family
-from proxying.edge import compare_builds, format_ratio, running_testbed, table_header
+from proxying.compare import HEADERS, family
+from proxying.edge import compare_builds, format_ratio, print_rows
 from proxying.edge_traffic import configs
 from proxying.edge_traffic.testbed import LOAD_CORE, PEERS, PROXY_CORE, Samples, Server, Testbed
 
@@ -271,17 +270,7 @@ def format_row(name: str, samples: Samples, builds: list[str]) -> str:
 
 def main() -> int:
     """Run the benchmark, and print each row when it is complete."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").strip().splitlines()[0])
-    parser.add_argument("--rows", type=comma_list(tuple(ROWS)), default=list(ROWS), metavar="A,B")
-    parser.add_argument("--rounds", type=int, default=3)
-    add_build_arguments(parser)
-    arguments = parser.parse_args()
-    with running_testbed(arguments) as (testbed, stack):
-        port, builds = start_backend(testbed.directory, stack), list(testbed.builds)
-        notes = f"HTTP/1.1, access logs on. Medians of {arguments.rounds} rounds, with quartiles."
-        print(table_header(arguments.lb, builds, notes, "{} / peer"), flush=True)
-        for name in arguments.rows:
-            print(format_row(name, measure(testbed, ROWS[name], port, arguments.rounds), builds), flush=True)
+    print_rows(__doc__ or "", ROWS, start_backend, measure, format_row, protocols="HTTP/1.1", rounds=3)
     return 0
 
 

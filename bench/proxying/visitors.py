@@ -9,7 +9,6 @@ The setup and the client are those of `edge.py`. bench/README.md explains the ro
 
 from __future__ import annotations
 
-import argparse
 import base64
 import contextlib
 import operator
@@ -23,10 +22,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common.proxy_configs import BenchError, add_build_arguments, program, run_script
+from common.proxy_configs import BenchError, program, run_script
 
-from proxying.compare import comma_list
-from proxying.edge import compare_builds, format_ratio, running_testbed, table_header
+from proxying.edge import compare_builds, format_ratio, print_rows
 from proxying.edge_traffic import configs
 from proxying.edge_traffic.browser import HOST, Header, Script, http2_script, visit
 from proxying.edge_traffic.client import close, connect, run_scripts
@@ -291,19 +289,9 @@ def format_row(name: str, samples: Samples, builds: list[str]) -> str:
 
 def main() -> int:
     """Run the benchmark, and print each row when it is complete."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").strip().splitlines()[0])
-    parser.add_argument("--rows", type=comma_list(tuple(ROWS)), default=list(ROWS), metavar="A,B")
-    parser.add_argument("--rounds", type=int, default=21)
-    add_build_arguments(parser)
-    arguments = parser.parse_args()
-    with running_testbed(arguments) as (testbed, stack):
-        backend, builds = start_backend(testbed.directory, stack), list(testbed.builds)
-        notes = f"TLS 1.3, HTTP/2, access logs on. Medians of {arguments.rounds} rounds, with quartiles."
-        print(table_header(arguments.lb, builds, notes, "{} / peer"), flush=True)
-        for name in arguments.rows:
-            print(
-                format_row(name, measure(testbed, ROWS[name], backend, arguments.rounds), builds), flush=True
-            )
+    print_rows(
+        __doc__ or "", ROWS, start_backend, measure, format_row, protocols="TLS 1.3, HTTP/2", rounds=21
+    )
     return 0
 
 
