@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
@@ -18,6 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.pure_only("replaces the connection p
 SECONDS = 40
 POLL_ROW_SECONDS = {"pollpile": 80, "pollsjoin": 40}  # Long polls need this time to build up.
 SEEDS = (1, 2, 3)
+P99_SEEDS = range(1, 13)  # The 99th percentile of one run varies by a factor of more than two.
 SIMULATED = ROWS | HARM_ROWS
 CASES = [
     *(
@@ -32,10 +34,10 @@ CASES = [
 ]
 
 
-def measure(row: Row, policy: Upstream, seconds: float = SECONDS) -> Figures:
+def measure(row: Row, policy: Upstream, seconds: float = SECONDS, seeds: Sequence[int] = SEEDS) -> Figures:
     workers = 2 if row.limit else 8  # Each worker polls while it has a queue, which is slow to simulate.
     return mean_figures(
-        [simulate(row, workload(row, seconds, seed), policy, workers, seconds, seed) for seed in SEEDS]
+        [simulate(row, workload(row, seconds, seed), policy, workers, seconds, seed) for seed in seeds]
     )
 
 
@@ -63,7 +65,7 @@ def test_defaults_are_no_worse_than_round_robin(name: str) -> None:
 
 @pytest.mark.parametrize("name", P99_MS_LIMITS)
 def test_backend_whose_assets_slow_down_too_is_relieved(name: str) -> None:
-    assert measure(SIMULATED[name], DEFAULTS)["p99"] <= P99_MS_LIMITS[name]
+    assert measure(SIMULATED[name], DEFAULTS, seeds=P99_SEEDS)["p99"] <= P99_MS_LIMITS[name]
 
 
 def test_a_pool_far_larger_than_the_window_is_balanced() -> None:
