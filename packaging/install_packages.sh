@@ -44,6 +44,14 @@ need_php_applications() {
   [ -z "$applications" ] || missing="$missing php php-fpm nginx-light dbconfig-no-thanks php-mysql$applications"
 }
 
+# ARM64 files are cross-compiled on x86-64, and tested under emulation.
+need_arm64_tools() {
+  if [ "$(uname -m)" = x86_64 ]; then
+    need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu libc6-dev-arm64-cross libstdc++6-arm64-cross
+    need qemu-aarch64-static qemu-user-static
+  fi
+}
+
 need_test_programs() {
   need caddy caddy
   need chromium chromium
@@ -280,6 +288,7 @@ case ${1-} in
     need_integration_programs
     need_recipe_programs
     need_php_applications
+    need_arm64_tools
     install_missing
     install_frameworks
     install_login_servers
@@ -359,11 +368,7 @@ case ${1-} in
     need mmdebstrap mmdebstrap
     need podman podman
     need runc runc
-    # ARM64 files are cross-compiled on x86-64, and tested under emulation.
-    if [ "$(uname -m)" = x86_64 ]; then
-      need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu libc6-dev-arm64-cross libstdc++6-arm64-cross
-      need qemu-aarch64-static qemu-user-static
-    fi
+    need_arm64_tools
     install_missing
     ;;
   apt)

@@ -86,7 +86,7 @@ def test_image_uses_the_release_bundle_and_compiles_nothing() -> None:
 @pytest.mark.long("needs a cross compiler and QEMU")
 @pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("qemu-aarch64-static") or not shutil.which("aarch64-linux-gnu-gcc"),
-    reason="needs root and the tools that `make -f packaging/Makefile release` installs",
+    reason="needs root and the tools that `make test-integration` installs",
 )
 def test_emulated_program_can_execute_another_one(tmp_path: Path) -> None:
     """The supervisor executes its children, which QEMU alone does not support."""
