@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 
 from harness.daemons import other_version
-from harness.daemons.systemd_machine import build_debian_package, cgroups, install_tested_build, machine
+from harness.daemons.systemd_machine import (
+    BUILD_SECONDS_MAX,
+    build_debian_package,
+    cgroups,
+    install_tested_build,
+    machine,
+)
 
 CONFIG = """\
 [[admin.tokens]]
@@ -103,9 +109,10 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
         assert left.count("No such file") == 4
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(BUILD_SECONDS_MAX + 600)
 def test_lintian_finds_no_error(tmp_path: Path) -> None:
-    command = ["lintian", "--allow-root", "--fail-on", "error", str(build_debian_package(tmp_path))]
+    package = build_debian_package(tmp_path, from_source=True)  # Lintian also checks how it was linked.
+    command = ["lintian", "--allow-root", "--fail-on", "error", str(package)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
 
     assert result.returncode == 0, result.stdout + result.stderr
@@ -118,7 +125,7 @@ def test_the_sandbox_of_the_service_allows_http3(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("ACCORD_COMPILE", "0")
     monkeypatch.setenv("ACCORD_HTTP3", "1")
     (tmp_path / "machine").mkdir()
-    package = build_debian_package(tmp_path)
+    package = build_debian_package(tmp_path, from_source=True)
     config = CONFIG.replace('"127.0.0.1:443"', '"0.0.0.0:443"\nhttp3 = true')
     ask = f"{sys.executable} /ask.py"
     with machine(tmp_path / "machine") as debian:

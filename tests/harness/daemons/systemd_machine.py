@@ -6,13 +6,15 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, until
-from harness.tested_build import IMPORT_PATH
+from harness.tested_build import IMPORT_PATH, installed_wheel
 
+BUILD_SECONDS_MAX = 1800  # For compiling on a slow machine, while other tests run.
 CLEAN = ("env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "TERM=dumb")
 # $1 is a directory that receives the written files.
 BOOT = r"""
@@ -162,12 +164,21 @@ def install_tested_build(inside: Machine) -> None:
     )
 
 
-def build_debian_package(directory: Path) -> Path:
-    """Build the Debian package in `directory` and return its path, or use the file in $DEB_FILE."""
+def build_debian_package(directory: Path, *, from_source: bool = False) -> Path:
+    """
+    Build the Debian package in `directory` and return its path, or use the file in $DEB_FILE.
+
+    Compiling takes minutes, so the package gets the wheel under test, if that fits Debian's Python.
+    With `from_source`, it always gets a new wheel.
+    """
     if existing := os.environ.get("DEB_FILE"):
         return Path(existing).resolve()
     environ = {**os.environ, "DEB_LEVEL": "0", "DEB_MAINTAINER": "A Tester <tester@example.com>"}
     command = ["make", "-f", "packaging/Makefile", "deb", f"DEB={directory}"]
-    subprocess.run(command, cwd=ROOT, env=environ, check=True, timeout=900)
+    debian_python = Path("/usr/bin/python3").resolve().name
+    fits_debian = debian_python == f"python{sysconfig.get_python_version()}"
+    if (wheel := installed_wheel()) and fits_debian and not from_source:
+        command.append(f"WHEEL={wheel}")
+    subprocess.run(command, cwd=ROOT, env=environ, check=True, timeout=BUILD_SECONDS_MAX)
     [package] = directory.glob("accord-lb_*.deb")
     return package
