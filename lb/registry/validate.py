@@ -68,7 +68,7 @@ _HTTPS = "https://"
 
 def check_command(command: Command) -> None:
     """Validate the fields that all commands have, and the commands that change backends."""
-    _check_common(command)
+    check_common_fields(command)
     match command:
         case PutBackend():
             _check_edit(command.key, command.fields)
@@ -195,7 +195,8 @@ def _is_host_port(address: str) -> bool:
     return True
 
 
-def _check_common(command: Command) -> None:
+def check_common_fields(command: Command) -> None:
+    """Raise InvalidCommandError if a field that all commands have is malformed, such as the note."""
     key = command.idempotency_key
     if not isinstance(command, UpstreamCommand) and not command.edits_row_of_upstream:
         if command.upstream:

@@ -124,7 +124,11 @@ def test_longest_lockout_on_any_member_is_listed(admin_api: AdminHarness) -> Non
     assert line.endswith(" for 1m 35s by site.a.plugins")
 
 
-@pytest.mark.parametrize(("query", "key"), [("?wait=some", "key"), ("", f"{'0' * 64}-0")])
+@pytest.mark.parametrize(
+    ("query", "key"),
+    [("?wait=some", "key"), ("", f"{'0' * 64}-0"), ("", "k" * 256), (f"?note={'n' * 1001}", "key")],
+    ids=["wait", "reserved key", "long key", "long note"],
+)
 def test_rejected_unblock_ends_no_lockout(admin_api: AdminHarness, query: str, key: str) -> None:
     admin_api.instance.locked_out = {"192.0.2.9"}
 
@@ -149,6 +153,20 @@ def test_retry_of_an_unblock_gets_the_same_response_and_ends_no_new_lockout(admi
     assert admin_api.instance.locked_out == {"192.0.2.9"}
     assert unblock("192.0.2.9", "second")[0] == 200
     assert unblock("192.0.2.9", "third")[0] == 404
+
+
+@pytest.mark.parametrize(("key", "status"), [("unblock", 200), ("block", 422)])
+def test_unblock_with_the_key_of_a_committed_write_ends_no_lockout(
+    admin_api: AdminHarness, key: str, status: int
+) -> None:
+    path = "/v1/clients/192.0.2.9/block"
+    admin_api.ask("PUT", path, Idempotency_Key="block")
+    admin_api.ask("DELETE", path, Idempotency_Key="unblock")
+    admin_api.instance.locked_out = {"192.0.2.9"}
+
+    reply = admin_api.ask("DELETE", path, Idempotency_Key=key)
+
+    assert (reply.status, admin_api.instance.locked_out) == (status, {"192.0.2.9"})
 
 
 def test_end_of_a_lockout_names_a_block_that_still_applies(admin_api: AdminHarness) -> None:

@@ -26,6 +26,7 @@ from lb.ipc.worker_reports import LOCKOUTS_MAX
 from lb.net.ip import client_cidr
 from lb.registry.client_blocks import BlockClient
 from lb.registry.serialize import to_full_dict
+from lb.registry.validate import check_common_fields
 from lb.support.fast_dataclass import dataclass
 from lb.support.wall_clock import wall_time
 
@@ -151,11 +152,14 @@ class ClientHandlers(WriteHandlers):
         client, instance = parse_client_network(request.match_info["client"]), self._instance
         # An invalid request must fail before it has an effect, or the audit log would miss that.
         common = self._writes.common_command_fields(request)
+        check_common_fields(BlockClient(client=client, **common))
         self._writes.check_wait(request)
         by = common["by"]
         attempt = by.token, common["idempotency_key"], client
         if attempt in self._forgiven:
             return respond(self._forgiven[attempt])
+        if self._writes.is_retry(request):  # This only repeats the recorded result, or refuses a reused key.
+            return await self._propose_block(request, 0.0)
         call = ForgiveClient(client)
         replies = await instance.cluster.member.ask_all(call, self.local_forgive(call))
         if not any(each.had_charges for each in replies.received.values()):
