@@ -227,3 +227,18 @@ def test_no_part_of_a_secret_is_printed(
 
     assert expected in output
     assert "the-rest" not in output
+
+
+@pytest.mark.parametrize(("old", "new"), [("/health", "/health?v=${B_KEY}"), ("10/s", "${B_KEY}")])
+def test_a_shortened_secret_is_masked_although_another_has_its_prefix(
+    admin_api: AdminHarness, old: str, new: str
+) -> None:
+    path = admin_api.instance.path.with_name("edited.toml")
+    text = admin_api.instance.path.read_text().replace("CI_TOKEN", "A_KEY")
+    path.write_text(text.replace(old, new))
+    variables = {"LB_TOKEN": TOKEN, "A_KEY": "eyJhbGci" + "a" * 300, "B_KEY": "eyJhbGci" + "the-rest" * 30}
+
+    output = run("config", "diff", "-c", str(path), admin_api=admin_api, **variables).output
+
+    assert "***..." in output
+    assert "the-rest" not in output

@@ -6,13 +6,15 @@ import re
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from config.harness import ConfigDir
 from lb.config.display.diff import diff
 from lb.config.display.key_docs import render_config
 from lb.config.load import load
 from lb.config.source.redact import mask_values, value_if_safe_to_show
-from lb.config.values.secrets import reveal
+from lb.config.values.secrets import MATCH_CHARS_MIN, redact_text, reveal
 
 MARK = "do-not-show-this-0123"
 
@@ -180,3 +182,41 @@ def test_secret_given_instead_of_its_file_name_is_not_echoed(workdir: ConfigDir)
     assert "looks like a secret" in problem.message
     assert "use token instead" in problem.hint
     assert MARK not in str(problem)
+
+
+@pytest.mark.parametrize(
+    ("message", "secrets", "shown"),
+    [
+        ("a token-of-one b", ["token-of-one"], "a *** b"),
+        ("a token-of-two b", ["token-of-one", "token-of-two"], "a *** b"),
+        ("a token-of-tw... b", ["token-of-one", "token-of-two"], "a ***... b"),
+        ("a user:password@host b", ["password", "user:password@host"], "a *** b"),
+        ("internal-db-password:80", ["internal-dns", "db-password"], "***:80"),
+        ("{client_ipp} is unknown", ["ip={client_ipp}"], "{client_ipp} is unknown"),
+        ("token-of-one, token-of-one", ["token-of-one"], "***, ***"),
+        ("a token-o b", ["token-of-one"], "a token-o b"),
+        ("a short b", ["short", ""], "a short b"),
+    ],
+)
+def test_secrets_are_redacted_in_a_message(message: str, secrets: list[str], shown: str) -> None:
+    assert redact_text(message, secrets) == shown
+
+
+@given(st.lists(st.text("ab", min_size=MATCH_CHARS_MIN, max_size=24), min_size=1, max_size=4), st.data())
+def test_nothing_of_a_quoted_secret_remains(secrets: list[str], data: st.DataObject) -> None:
+    """The secrets may be shortened, and may share their letters with each other and with the text before."""
+    before = data.draw(st.text("ab", max_size=12))
+    quoted = data.draw(st.lists(st.tuples(st.sampled_from(secrets), st.integers(MATCH_CHARS_MIN, 24))))
+    message = before + "".join(secret[:length] for secret, length in quoted)
+
+    redacted = redact_text(message, secrets)
+
+    assert len(redacted.replace("*", "")) <= len(before)
+    assert not quoted or redacted.endswith("*")
+
+
+def test_repeated_and_similar_secrets_do_not_multiply_the_work() -> None:
+    """Comparing each secret at each position would exceed the time limit of a test."""
+    secrets = ["a" * 50_000] * 1_000 + [f"aaaaaaaa{number}" for number in range(10_000)]
+
+    assert redact_text("a" * 100_000, secrets) == "***"

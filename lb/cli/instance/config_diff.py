@@ -23,8 +23,7 @@ from lb.config.display.toml_writer import format_value
 from lb.config.partial_load import PartialConfig, find_secret_values, load_partially
 from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import ConfigErrors
-from lb.config.values.secrets import ALLOW_REDACTED, MATCH_CHARS_MIN, redact_text
-from lb.config.values.value_types import REDACTED
+from lb.config.values.secrets import ALLOW_REDACTED, redact_text
 from lb.edits.preview import Baseline, Preview, inheriting_routes, preview_reload
 from lb.errors import AccordError, ExitCode, MissingError, OperatorError, error_reason
 from lb.registry.describe import summarize_changes
@@ -86,25 +85,17 @@ def _mask(value: Any, secrets: Sequence[str]) -> Any:
         return {key: _mask(each, secrets) for key, each in value.items()}
     if isinstance(value, (list, tuple)):
         return [_mask(each, secrets) for each in value]
-    if isinstance(value, str):
-        # Whole secrets come first, or a prefix that two share would be masked, and the rest would remain.
-        for secret in secrets:
-            value = value.replace(secret, REDACTED)
-        for secret in secrets:
-            value = redact_text(value, secret)
-    return value
+    return redact_text(value, secrets) if isinstance(value, str) else value
 
 
 def _printed_forms(secrets: Iterable[str]) -> list[str]:
-    """Return each way in which the secrets can appear in the output, the longest first."""
-    forms = {
+    """Return each way in which the secrets can appear in the output."""
+    return [
         form
         for secret in map(str.strip, secrets)
         # Host and header names are printed in lower case, and changed values as TOML strings.
         for form in (secret, secret.lower(), format_value(secret)[1:-1])
-        if len(form) >= MATCH_CHARS_MIN
-    }
-    return sorted(forms, key=lambda each: (-len(each), each))
+    ]
 
 
 def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:

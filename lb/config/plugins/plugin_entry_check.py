@@ -194,13 +194,10 @@ class EntryCheck:
 
     def _redact(self, message: str) -> str:
         """Redact secrets from a plugin's message, which may quote an invalid value."""
-        message = redact_password(message)
-        for name in self._odd_names:
-            message = redact_text(message, name)
+        secrets = list(self._odd_names)
         for path in secret_setting_paths(self.cls):
-            for text in strings_at(self._settings, path.split(".")):
-                message = redact_text(message, text)
-        return message
+            secrets += strings_at(self._settings, path.split("."))
+        return redact_text(redact_password(message), secrets)
 
     def _convert_error(self, error: ErrorDetails, settings: Mapping[str, Any]) -> ConfigErrorAtKey:
         """Convert a pydantic error for a plugin setting, as `validate` does for other keys."""

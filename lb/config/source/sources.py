@@ -261,11 +261,15 @@ class ConfigFiles:
 
     def redact_variables(self, problem: Problem) -> Problem:
         """Redact environment values from an error, which the rollout's remote author can read."""
-        message, hint = problem.message, problem.hint
-        for value in chain.from_iterable(self.rollout_variables.values()):
-            for text in (value, value.lower()):  # Host and header names are quoted in lower case.
-                message, hint = redact_text(message, text), redact_text(hint, text)
-        return replace(problem, message=message, hint=hint)
+        values = [
+            form
+            for value in set(chain.from_iterable(self.rollout_variables.values()))
+            # Host and header names are quoted in lower case, and plugins can quote values with `repr`.
+            for form in (value, value.lower(), repr(value)[1:-1])
+        ]
+        return replace(
+            problem, message=redact_text(problem.message, values), hint=redact_text(problem.hint, values)
+        )
 
     def sort_key(self, path: Path, *, at_key: bool = False) -> SortKey:
         """Return a sort key that puts a value, or its key, in reading order."""

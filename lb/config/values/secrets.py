@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b, sha256
 from typing import Any, Final
 
@@ -209,14 +210,31 @@ def strip_secret_fingerprints(text: str) -> str:
     return _MARK.sub(REDACTED, text)
 
 
-def redact_text(message: str, secret: str) -> str:
-    """Replace each occurrence of a secret, or of a long enough prefix of it, with `***`."""
-    while len(secret) >= MATCH_CHARS_MIN and (start := message.find(secret[:MATCH_CHARS_MIN])) >= 0:
-        end = start + MATCH_CHARS_MIN
-        while end < len(message) and secret.startswith(message[start : end + 1]):
-            end += 1
-        message = message[:start] + REDACTED + message[end:]
-    return message
+def redact_text(message: str, secret_values: Iterable[str]) -> str:
+    """
+    Replace each secret in `message` with `***`, even if the message has shortened it.
+
+    A mask starts at the first `MATCH_CHARS_MIN` characters of a secret, and continues while the text occurs
+    in any secret. Other parts of a secret start no mask, so an error can name a header value's placeholder.
+    Pass all secrets in one call, or the mask of one can hide the start of another, whose rest then remains.
+    """
+    distinct = set(secret_values)
+    prefixes = {secret[:MATCH_CHARS_MIN] for secret in distinct}
+    pieces = {piece for secret in distinct for piece in _pieces(secret)}
+    parts: list[str] = []
+    masked_until = 0
+    for start, piece in enumerate(_pieces(message)):
+        if start >= masked_until and piece in prefixes:
+            parts += [message[masked_until:start], REDACTED]
+            masked_until = start + MATCH_CHARS_MIN
+        elif start < masked_until and piece in pieces:
+            masked_until = start + MATCH_CHARS_MIN
+    return "".join(parts) + message[masked_until:]
+
+
+def _pieces(text: str) -> Iterator[str]:
+    """Yield each substring of `MATCH_CHARS_MIN` characters, from left to right."""
+    return (text[start : start + MATCH_CHARS_MIN] for start in range(len(text) - MATCH_CHARS_MIN + 1))
 
 
 def may_contain_password(text: str) -> bool:
