@@ -192,6 +192,7 @@ def test_secret_given_instead_of_its_file_name_is_not_echoed(workdir: ConfigDir)
         ("a token-of-tw... b", ["token-of-one", "token-of-two"], "a ***... b"),
         ("a user:password@host b", ["password", "user:password@host"], "a *** b"),
         ("internal-db-password:80", ["internal-dns", "db-password"], "***:80"),
+        ("a token-of-one-extra b", ["token-of-one", "unquoted-one-extra"], "a ***-extra b"),
         ("{client_ipp} is unknown", ["ip={client_ipp}"], "{client_ipp} is unknown"),
         ("token-of-one, token-of-one", ["token-of-one"], "***, ***"),
         ("a token-o b", ["token-of-one"], "a token-o b"),
@@ -220,3 +221,13 @@ def test_repeated_and_similar_secrets_do_not_multiply_the_work() -> None:
     secrets = ["a" * 50_000] * 1_000 + [f"aaaaaaaa{number}" for number in range(10_000)]
 
     assert redact_text("a" * 100_000, secrets) == "***"
+
+
+@pytest.mark.parametrize(
+    ("message", "shown"), [("no secret", "no secret"), ("a bbbbbbbbb... c", "a ***... c")]
+)
+def test_long_secret_does_not_multiply_the_work_for_short_messages(message: str, shown: str) -> None:
+    """Reading the whole secret for each message would exceed the time limit of a test."""
+    secrets = ["b" * 10_000_000]
+
+    assert {redact_text(message, secrets) for _ in range(1_000)} == {shown}

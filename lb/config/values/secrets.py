@@ -214,13 +214,16 @@ def redact_text(message: str, secret_values: Iterable[str]) -> str:
     """
     Replace each secret in `message` with `***`, even if the message has shortened it.
 
-    A mask starts at the first `MATCH_CHARS_MIN` characters of a secret, and continues while the text occurs
-    in any secret. Other parts of a secret start no mask, so an error can name a header value's placeholder.
+    A secret counts as quoted if the message has its first `MATCH_CHARS_MIN` characters. A mask starts there,
+    and continues while the text occurs in any quoted secret. Other parts of a secret start no mask, so an
+    error can name a header value's placeholder.
     Pass all secrets in one call, or the mask of one can hide the start of another, whose rest then remains.
     """
-    distinct = set(secret_values)
-    prefixes = {secret[:MATCH_CHARS_MIN] for secret in distinct}
-    pieces = {piece for secret in distinct for piece in _pieces(secret)}
+    in_message = set(_pieces(message))
+    # Callers redact many messages, so the length of a secret must add no work beyond what a message quotes.
+    quoted = {secret[: len(message)] for secret in secret_values if secret[:MATCH_CHARS_MIN] in in_message}
+    prefixes = {secret[:MATCH_CHARS_MIN] for secret in quoted}
+    pieces = {piece for secret in quoted for piece in _pieces(secret)}
     parts: list[str] = []
     masked_until = 0
     for start, piece in enumerate(_pieces(message)):
