@@ -3,9 +3,10 @@ Checks that a worker's memory stays level over many reloads, once it has served 
 
     PYTHONPATH=tests python -m soak.worker_memory [--reloads 1000]
 
-A new worker grows while its caches and free lists fill, so the first requests are only a warm-up. Further
-requests follow each reload, including one for the PHP site. The exit status is 1 if the worker grows after
-the warm-up, or if any request fails.
+A new worker grows while its caches and free lists fill, so the first requests are only a warm-up. The warm-up
+then continues until `SLOW_WINDOW_S` has passed, because the worker's sample of requests grows for that long.
+Further requests follow each reload, including one for the PHP site. The exit status is 1 if the worker grows
+after the warm-up, or if any request fails.
 
 The workload repeats its URLs, route names and session. New ones would keep filling tables that have their
 own limits, such as the metrics of removed routes and the verified sessions, which would look like a leak.
@@ -18,6 +19,7 @@ import contextlib
 import statistics
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -25,6 +27,7 @@ from harness.daemons.daemon import Daemon
 from harness.daemons.tcp_servers import run
 from harness.needs import program
 from harness.sso import Browser
+from lb.ipc.worker_reports import SLOW_WINDOW_S
 from soak.memory import anonymous_kib
 from soak.php_site import HOST, PhpSite, User
 from soak.restarts import backend
@@ -69,6 +72,14 @@ class Workload:
         self._user = User("ann", ["staff", "admins"], Browser(self._daemon.port))
         assert not self._user.log_in(self._site.provider), "the login failed"
 
+    def warm_up(self) -> list[int]:
+        """Fill the worker's caches and its sample of requests. Return its memory as `run` does."""
+        sample_is_full_at = time.monotonic() + SLOW_WINDOW_S
+        samples = self.run(WARM_UP_RELOADS, WARM_UP_REQUESTS // WARM_UP_RELOADS)
+        while time.monotonic() < sample_is_full_at:
+            samples += self.run(1, REQUESTS_PER_RELOAD)
+        return samples
+
     def run(self, reloads: int, requests: int) -> list[int]:
         """Reload, and send `requests` after each reload. Return the worker's memory each time, in KiB."""
         samples = []
@@ -110,8 +121,8 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
         workload = Workload(stack, directory)
-        warm_up = levels(workload.run(WARM_UP_RELOADS, WARM_UP_REQUESTS // WARM_UP_RELOADS))
-        print(f"MiB during {WARM_UP_REQUESTS:,} requests:", *(f"{kib / 1024:.1f}" for kib in warm_up))
+        warm_up = levels(workload.warm_up())
+        print("MiB during the warm-up:", *(f"{kib / 1024:.1f}" for kib in warm_up))
         measured = levels(workload.run(reloads, REQUESTS_PER_RELOAD))
         print(f"MiB during {reloads:,} further reloads:", *(f"{kib / 1024:.1f}" for kib in measured))
     growth = measured[-1] - warm_up[-1]
