@@ -33,8 +33,8 @@ HERE = Path(__file__).parents[1]
 SUITES = ("unit", "quick", "core", "compiled", "pure")
 # The tests in these directories are integration tests, because they start processes or wait for real timers,
 INTEGRATION = {
-    "admin", "certificates", "chaos", "cluster", "control", "e2e", "http2", "quic", "simulator", "soak",
-    "supervisor", "wire",
+    "admin", "alarms", "certificates", "chaos", "cluster", "control", "e2e", "edits", "http2", "quic",
+    "simulator", "soak", "supervisor", "wire",
 }  # fmt: skip
 # and so are those in any other file that imports a harness for running Accord or one of its servers.
 HARNESS_IMPORT = re.compile(

@@ -1,4 +1,4 @@
-"""The limits and the storage of retired addresses. `control/test_late_commits.py` tests the rule itself."""
+"""The limits and the storage of retired addresses. `edits/test_late_commits.py` tests the rule itself."""
 
 from __future__ import annotations
 

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 import pytest
 
-from control.site_cluster import SiteCluster, SiteMember, backends, load_text, route, site, upstream
-from control.test_file_histories import address_of, quick_retries
-from control.test_late_commits import LETTERS, playing
+from edits.site_cluster import SiteCluster, SiteMember, backends, load_text, route, site, upstream
+from edits.test_file_histories import address_of, quick_retries
+from edits.test_late_commits import LETTERS, playing
 from lb.control.reload.edit_guard import UndoesCommandsError
 from lb.http.routes.routing import Router
 from lb.ipc.snapshots.worker_config import build_route, route_inputs

@@ -7,8 +7,8 @@ from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any
 
-from control.test_file_histories import Cluster, address_of
-from control.test_late_commits import FAILURE, DeployCluster, DeployMember
+from edits.test_file_histories import Cluster, address_of
+from edits.test_late_commits import FAILURE, DeployCluster, DeployMember
 from lb.admin import api_types as api
 from lb.cluster.membership.calls import InstanceReport
 from lb.cluster.transport.rpc import Replies

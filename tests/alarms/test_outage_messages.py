@@ -8,7 +8,7 @@ from itertools import count, cycle
 
 import pytest
 
-from admin.simulated_site import ERROR, MISSING, OK, REFUSED, Request, Result, finish
+from alarms.simulated_site import ERROR, MISSING, OK, REFUSED, Request, Result, finish
 from lb.admin.stats.backend_status import BackendStatus
 from lb.alarms.active import ActiveAlarms, update_alarms
 from lb.alarms.impact import UpstreamState

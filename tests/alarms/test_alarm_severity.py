@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from admin.test_member_view import OUTAGE, status
+from alarms.test_member_view import OUTAGE, status
 from lb.alarms.severity import lower_severities
 
 WORKS, FAILS = (("shop",), ()), (("shop",), ("shop",))

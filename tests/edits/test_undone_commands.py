@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from control.site_cluster import SiteCluster, backends, load_text, route, site, upstream
-from control.test_file_histories import address_of, quick_retries
+from edits.site_cluster import SiteCluster, backends, load_text, route, site, upstream
+from edits.test_file_histories import address_of, quick_retries
 from harness.registries import new_registry
 from lb.config.sections.schema import Config
 from lb.config.source.rollout import AppliedRollout

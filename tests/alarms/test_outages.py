@@ -9,7 +9,7 @@ from math import inf
 
 import pytest
 
-from admin.simulated_site import (
+from alarms.simulated_site import (
     ABANDONED,
     ERROR,
     MISSING,

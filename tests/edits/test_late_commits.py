@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from control.test_file_histories import Cluster, CrashError, File, Member, address_of, parsed, quick_retries
+from edits.test_file_histories import Cluster, CrashError, File, Member, address_of, parsed, quick_retries
 from lb.edits.file_edits import FileUpstreams
 from lb.model import State
 from lb.registry.codec import decode_command, encode_command

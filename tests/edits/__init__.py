@@ -1,0 +1,1 @@
+"""Tests of `lb.edits`, and of its effect on reloads."""
