@@ -3,11 +3,11 @@
 uvloop's `create_connection` starts the TLS handshake one loop iteration before it begins to wait
 for it. If it is cancelled in between, it closes the socket without notifying its TLS layer. That
 layer then writes to the closed socket, or holds an exception that is never retrieved, and either
-logs a traceback (findings/uvloop-traceback-on-cancelled-tls-connect.sh). Any timeout can cause this,
-also inside aiohttp and the Redis client, so the workaround is in the loop and not in each caller.
+logs a traceback. Any timeout can cause this, also inside aiohttp and the Redis client, so the
+workaround is in the loop and not in each caller.
 
-uvloop's `sock_connect` passes even an IP address to `getaddrinfo`, in a pool that runs two lookups at a time
-(findings/uvloop-sock-connect-waits-for-resolver.sh). Two unanswered lookups would stop all such connections.
+uvloop's `sock_connect` passes even an IP address to `getaddrinfo`, in a pool that runs two lookups at a time.
+Two unanswered lookups would stop all such connections.
 """
 
 from __future__ import annotations

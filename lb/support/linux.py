@@ -110,7 +110,7 @@ def read_nowait(fd: int, size: int, offset: int) -> bytes | None:
     try:
         if hasattr(os, "RWF_NOWAIT"):
             got = os.preadv(fd, [buffer], offset, os.RWF_NOWAIT)
-        else:
+        else:  # conda-forge's Python lacks the constant, and rejects its value.
             got = _read_nowait_with_libc(fd, buffer, offset)
     except OSError:  # The read would block, or the file system does not support RWF_NOWAIT.
         return None

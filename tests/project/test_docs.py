@@ -181,12 +181,6 @@ def test_the_readme_says_how_to_start() -> None:
     assert "make test" in text
 
 
-def test_every_finding_is_listed_once() -> None:
-    listed = LINK.findall((ROOT / "findings/README.md").read_text())
-
-    assert sorted(listed) == sorted(path.name for path in (ROOT / "findings").glob("*.sh"))
-
-
 def test_nothing_installs_accord_by_name_from_an_index() -> None:
     """Accord is not published, so a name or a placeholder would install an unrelated package."""
     by_name = re.compile(r"(\binstall|uvx|--from) +['\"]?(accord[-_]lb|FILE)\b")

@@ -210,7 +210,6 @@ def test_the_sdist_is_enough_to_build_from(built: Path, tmp_path: Path) -> None:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # From Python 3.11.4 on.
         archive.extractall(tmp_path)
     unpacked = the_one(tmp_path, "accord_lb-*")
-    assert not (unpacked / "findings").exists()
 
     run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path, cwd=unpacked)
 

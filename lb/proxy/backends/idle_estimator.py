@@ -1,7 +1,7 @@
 """
 Learns a backend's keep-alive timeout by observing when it closes idle connections.
 
-Few backends announce this timeout, and some close each connection just after a response. A request
+Few backends announce this timeout, and uWSGI closes each connection just after a response. A request
 that is sent at that moment is lost, and the sender cannot foresee it (RFC 9112 9.3.1). The pool
 therefore stays below the shortest idle time observed. It raises that limit gradually, and tests the
 longer idle times only with requests that can be retried.

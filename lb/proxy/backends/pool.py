@@ -101,7 +101,7 @@ class Pool(ABC):
 
         If the settings have changed, existing connections are not reused. If `sni_from_host` is
         set, the SNI name comes from the Host header, and `name` is the fallback if Host has no DNS
-        name.
+        name. Apache answers 421 if the two name different sites.
         """
         if context is not self._context or (name, sni_from_host) != (self._server_name, self.sni_from_host):
             self._context, self._server_name, self.sni_from_host = context, name, sni_from_host

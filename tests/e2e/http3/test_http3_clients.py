@@ -113,8 +113,8 @@ def test_chromium_loses_nothing_in_an_upgrade(daemon: Make, config: str, tmp_pat
     """
     Every request that Chromium sends succeeds.
 
-    It may fail to send one that it starts just as a GOAWAY arrives, so the page tries once more:
-    see findings/chromium-fails-request-on-http3-goaway.sh.
+    Chromium chooses a connection, and opens the stream in a later task. If it reads a GOAWAY in between, the
+    request fails without being sent, so the page tries once more.
     """
     instance = daemon(config, node='drain_timeout = "5m"').start()
     with chromium(tmp_path / "tls.pem", instance.port) as tab:
