@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Share, option, reply
-from lb.plugin.external import check_readable_header
+from lb.plugin.setting_checks import check_readable_header
 
 DELAY_MAX: Final = 25.0  # Seconds. This must be below the time limit of a hook.
 DEFAULT_DELAY_S: Final = 1.0

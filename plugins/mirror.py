@@ -14,8 +14,11 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from lb.http.header_lists import remove_cookies
+from lb.http.headers import as_utf8
+from lb.limits.client_slots import ClientSlots
 from lb.plugin import Duration, HeaderName, Plugin, Request, Result, Share, Size, option
-from lb.plugin.external import AUTO_HEADERS, ClientSlots, Web, as_utf8, check_url, check_writable_header
+from lb.plugin.setting_checks import check_writable_header
+from lb.plugin.web import AUTO_HEADERS, Web, check_url
 from lb.support.log_throttle import LogThrottle
 
 CONCURRENT_MAX: Final = 500

@@ -9,8 +9,8 @@ from typing import Final
 from lb.http.regex import Regex, compile_regex
 from lb.http.routes.pattern_prefixes import common_start
 from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
-from lb.plugin.external import reject_dollar_variables
 from lb.plugin.message_state import search_path
+from lb.plugin.setting_checks import reject_dollar_variables
 
 STATUSES: Final = (301, 302, 303, 307, 308)
 HTTPS_PORT: Final = 443

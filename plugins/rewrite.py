@@ -10,8 +10,9 @@ from urllib.parse import quote
 from lb.http.regex import compile_regex
 from lb.http.rewriting import CLIENT_QUERY, PathRewriteRule, is_below
 from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
-from lb.plugin.external import normalise_setting_path, reject_dollar_variables
+from lb.plugin.external import normalise_setting_path
 from lb.plugin.message_state import search_path
+from lb.plugin.setting_checks import reject_dollar_variables
 
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
 _REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next

@@ -32,7 +32,7 @@ from lb.plugin import (
     UrlPath,
     option,
 )
-from lb.plugin.external import check_readable_header, check_writable_header
+from lb.plugin.setting_checks import check_readable_header, check_writable_header
 
 TOKEN_BYTES: Final = 18
 SEPARATOR: Final = ".lb-"  # Separates the session ID from the affinity token.

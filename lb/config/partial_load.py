@@ -31,7 +31,7 @@ from lb.config.validation.validate import (
     is_secret_setting,
     non_empty_strings,
 )
-from lb.config.values.value_types import REDACTED
+from lb.config.values.redaction import REDACTED
 from lb.support.fast_dataclass import dataclass
 from lb.support.json_types import JsonDict
 

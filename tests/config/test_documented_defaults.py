@@ -23,8 +23,8 @@ from lb.config.plugins.plugin_settings import build_settings_section
 from lb.config.sections.upstreams import PRIMARY_DEFAULTS, WAITING_DEFAULTS
 from lb.config.sites.routes import INHERITED_KEYS
 from lb.config.validation.validate import section_class_at_path
+from lb.config.values.quantities import Duration
 from lb.config.values.section import config_keys, fixed_default
-from lb.config.values.value_types import Duration
 from lb.plugin.loader import load_plugin_class
 from lb.proxy.cache.fill import MEMORY_BODY_BYTES
 

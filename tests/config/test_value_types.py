@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic_core import PydanticCustomError
 
+from lb.config.values.address_types import BackendAddress, DnsServer, ListenAddress
 from lb.config.values.http_types import (
     BackendHostHeader,
     HeaderName,
@@ -19,23 +20,9 @@ from lb.config.values.http_types import (
     StatusCodeRanges,
     UrlPath,
 )
-from lb.config.values.value_types import (
-    BackendAddress,
-    Choice,
-    DnsServer,
-    Duration,
-    Flag,
-    Integer,
-    ListenAddress,
-    LogFormat,
-    LogOutput,
-    Name,
-    Percentage,
-    Size,
-    Text,
-    ValueType,
-    WorkerCount,
-)
+from lb.config.values.log_types import LogFormat, LogOutput
+from lb.config.values.quantities import Duration, Percentage, Size
+from lb.config.values.value_types import Choice, Flag, Integer, Name, Text, ValueType, WorkerCount
 
 LEVEL = Choice(("info", "warning"), aliases=(("warn", "warning"),))
 OUTPUT = LogOutput(options=("stdout", "off"))

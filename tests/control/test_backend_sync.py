@@ -15,14 +15,9 @@ from cluster.fake_stores import FileStore
 from harness.registries import new_registry
 from lb.cluster.log.registry_store import NoQuorum, RegistryStore, UnknownOutcome
 from lb.config.sections.schema import Config
-from lb.control.reload.backend_sync import (
-    UPSTREAMS_MAX,
-    FileSyncResult,
-    LastAppliedStore,
-    dry_run_commands,
-    propose_file_commands,
-    runtime_change_warnings,
-)
+from lb.control.reload.backend_sync import FileSyncResult, dry_run_commands, propose_file_commands
+from lb.control.reload.backend_warnings import runtime_change_warnings
+from lb.control.reload.last_applied import UPSTREAMS_MAX, LastAppliedStore
 from lb.edits.file_edits import (
     AppliedRecord,
     FileUpstreams,

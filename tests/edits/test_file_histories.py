@@ -31,7 +31,7 @@ from lb.config.source.rollout import AppliedRollout, StoredRollout
 from lb.config.source.written import WrittenConfig
 from lb.control.reload import reloader
 from lb.control.reload.active_config import ActiveConfig
-from lb.control.reload.backend_sync import LastAppliedStore
+from lb.control.reload.last_applied import LastAppliedStore
 from lb.edits.file_edits import FileUpstreams
 from lb.registry.codec import decode_command, encode_command
 from lb.registry.commands import ApplyFile, Command, Reply, Restore

@@ -10,7 +10,7 @@ from lb.http.header_lists import CookieFilter
 from lb.http.header_policy import punctuation_to_dashes
 from lb.http.headers import REQUEST_READ_ONLY, HeaderChanges, Headers, PrivateCookies
 from lb.http.message import ANY_NAME, cookie_value, name_hash_bits
-from lb.plugin.external import set_or_remove
+from lb.plugin.logins import set_or_remove
 
 # Several names have the same length and first letter, or differ only in case or punctuation.
 NAMES = st.sampled_from(["a", "A", "b", "x-ab", "X-Ab", "x-bb", "x_ab", "x.ab", "x-abc", "^ab", "~ab", "1"])

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from harness.waiting import async_until
-from lb.plugin.external import Web
+from lb.plugin.web import Web
 from lb.testing import call_async, make
 from plugins.test_auth_connections import ALLOW, SILENCE, scripted
 from plugins.test_forward_auth import PLUGIN

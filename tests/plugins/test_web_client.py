@@ -8,7 +8,7 @@ import ssl
 
 import pytest
 
-from lb.plugin.external import Web
+from lb.plugin.web import Web
 
 pytestmark = pytest.mark.core
 

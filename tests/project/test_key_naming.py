@@ -12,9 +12,9 @@ import pytest
 from lb.config.plugins.discovery import read_plugin_file
 from lb.config.plugins.plugin_settings import build_settings_section
 from lb.config.sections.schema import Config
+from lb.config.values.address_types import ListenAddress
 from lb.config.values.http_types import Network, RequestHashKey
 from lb.config.values.section import Section, config_keys, find_section_type
-from lb.config.values.value_types import ListenAddress
 from lb.plugin.loader import load_plugin_class
 from lb.telemetry.access_log_format import TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES

@@ -6,12 +6,12 @@ from typing import Annotated, Literal, Required
 from typing_extensions import TypedDict
 
 from lb.admin.api_types.json_schema import AlsoAccepts, SchemaKeywords
-from lb.config.values import value_types
+from lb.config.values import quantities
 
 OR_NULL = AlsoAccepts(NoneType)  # Null has the same meaning as an omitted field.
 OWN_PARSER = AlsoAccepts(object)  # The handler's parser rejects another type, with a better hint.
 
-Duration = Annotated[str, SchemaKeywords(**value_types.Duration().schema()), OWN_PARSER]
+Duration = Annotated[str, SchemaKeywords(**quantities.Duration().schema()), OWN_PARSER]
 MemberName = Annotated[str, OWN_PARSER]
 Percentage = Annotated[str, OWN_PARSER]
 Count = Annotated[int, SchemaKeywords(minimum=0)]

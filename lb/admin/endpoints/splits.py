@@ -11,7 +11,7 @@ from lb.admin.framework.declared_input import read_body
 from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_400, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.writes import WriteHandlers
-from lb.config.values.value_types import Percentage
+from lb.config.values.quantities import Percentage
 from lb.registry.serialize import to_full_dict
 from lb.registry.splits import SetSplits, Shares
 from lb.support.error_text import truncate_for_error

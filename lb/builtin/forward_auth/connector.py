@@ -15,7 +15,8 @@ from typing import Any, Final, Generic, Protocol, TypeVar, cast
 from lb.http1.reuse import REUSE_DELAY_S
 from lb.net.container_gate import RESEND_S, WAIT_S_MAX
 from lb.net.tls import client_context
-from lb.plugin.external import Shared, library
+from lb.plugin.libraries import library
+from lb.plugin.single_flight import Shared
 from lb.support.waiters import Waiters
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25  # RFC 8305 5

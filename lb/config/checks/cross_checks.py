@@ -33,7 +33,8 @@ from lb.config.sections.schema import Cluster, Config, Route
 from lb.config.sections.store import STORE_KEYS
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import Address, parse_backend_address, parse_listen_address
-from lb.config.values.value_types import NAME, quote_value
+from lb.config.values.value_errors import quote_value
+from lb.config.values.value_types import NAME
 from lb.http.routes.route_patterns import find_route_conflicts, host_matches
 from lb.model import DENIED, TCP
 from lb.support.error_text import did_you_mean

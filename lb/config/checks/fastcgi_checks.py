@@ -15,7 +15,7 @@ from lb.config.checks.ineffective import (
 )
 from lb.config.sections.schema import Config, Route, Upstream
 from lb.config.values.addresses import parse_backend_address
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.files.static_paths import non_hidden_file_name
 from lb.model import FASTCGI
 

@@ -25,8 +25,9 @@ from lb.config.sections.store import parse_store_url
 from lb.config.sections.upstreams import CHECK_TYPES
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_backend_address
+from lb.config.values.quantities import Size
 from lb.config.values.section import Section, cached_per_section, fixed_default
-from lb.config.values.value_types import Size, quote_value
+from lb.config.values.value_errors import quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
 from lb.http.routes.route_patterns import normalise_path_pattern

@@ -21,7 +21,7 @@ from lb.config.checks.route_overlap import (
     redirects_everything,
 )
 from lb.config.sections.schema import Config, Route
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.routes.pattern_prefixes import common_start
 from lb.http.routes.route_patterns import host_matches, normalise_path_pattern, parent_paths
 

@@ -14,7 +14,7 @@ from lb import model
 from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import Route, RouteMatch
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.pattern_prefixes import common_start, matches_all_from
 from lb.http.routes.route_order import route_precedence

@@ -19,7 +19,7 @@ from lb.config.checks.ineffective import (
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.sections.schema import Config, Listener, Route, Upstream
 from lb.config.values.addresses import parse_backend_address, parse_listen_address
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.model import FOLLOW, PRIMARY_UPSTREAMS_MAX, STOP, TCP
 from lb.net.packed_networks import ALLOW_FILE, DENY_FILE
 

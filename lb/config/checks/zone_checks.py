@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.sections.schema import Config
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.support.error_text import did_you_mean
 
 

@@ -19,7 +19,7 @@ from lb.config.checks.cross_checks import LISTED_MAX
 from lb.config.checks.exposed_targets import as_models, example_host, http_listeners
 from lb.config.checks.route_overlap import describe_protection
 from lb.config.sections.schema import Config
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.access.directory_urls import directory_urls
 from lb.http.access.exposes import refuses_or_checks
 from lb.http.access.file_places import url_aliases

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from lb.fs.mounts import read_mounts
+
 DYNAMIC_UIDS: Final = range(61184, 65520)  # the UIDs of systemd's DynamicUser
 HOME_DIRECTORIES: Final = ("/home", "/root", "/run/user")  # systemd's ProtectHome hides these.
 TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # systemd's PrivateTmp replaces these.
@@ -90,10 +92,11 @@ def _private_temporary_directory(path: Path) -> str:
     """Return the directory that contains `path` if systemd has replaced it for this process, or ""."""
     for directory in filter(path.is_relative_to, TEMPORARY_DIRECTORIES):
         try:
-            mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+            mounts = read_mounts()
         except OSError:
             return ""
-        if any("/systemd-private-" in each and each.split()[4] == directory for each in mounts):
+        point = os.fsencode(f"{directory}/")
+        if any(each.point == point and b"/systemd-private-" in each.line for each in mounts):
             return directory
     return ""
 

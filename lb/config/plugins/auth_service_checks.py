@@ -12,7 +12,7 @@ from lb.config.sections.runtime_hosts import describe_divided_upstream
 from lb.config.sections.schema import Config
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_listen_address
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.header_policy import AUTH_CHECK_HEADER
 from lb.model import FASTCGI, TCP
 from lb.support.error_text import did_you_mean

@@ -11,7 +11,7 @@ from lb.config.checks.route_overlap import as_model
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config
 from lb.config.source.toml_positions import Path
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.routes.host_patterns import is_in_domain, patterns_that_cover
 from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import path_matches

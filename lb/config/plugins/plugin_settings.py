@@ -23,18 +23,16 @@ from pydantic_core import ErrorDetails, ValidationError
 
 from lb.config.plugins.plugin_secrets import FILE_DESCRIPTIONS, PluginSecrets, settings_with_file_form
 from lb.config.values.http_types import ClaimValues, HeaderName, Network, Number, Rate, UrlPath
+from lb.config.values.quantities import Duration, Percentage, Size
 from lb.config.values.secrets import DUMP_PLAINTEXT, NonEmptySecret, UnhashedSecret
 from lb.config.values.section import File, Section
 from lb.config.values.value_types import (
     AcceptScalarAsList,
     Choice,
-    Duration,
     FileName,
     Flag,
     Integer,
-    Percentage,
     PublicText,
-    Size,
     Text,
     ValueType,
     schema_allowing_env_variable,

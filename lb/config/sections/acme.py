@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 from pydantic import ValidationInfo, model_validator
 
 from lb.config.sections.plugin_sections import SectionWithInternalFields
+from lb.config.values.address_types import DnsServer
 from lb.config.values.addresses import is_host_name, is_host_name_or_ip, is_http_url
 from lb.config.values.http_types import HostPattern
 from lb.config.values.secrets import ALLOW_REDACTED, UnhashedSecret
@@ -25,7 +26,8 @@ from lb.config.values.section import (
     internal_field,
     setting,
 )
-from lb.config.values.value_types import Choice, DnsServer, Text, ValueType, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import Choice, Text, ValueType
 from lb.support.host_port import split_host_port
 
 PROPAGATION_TIMEOUT_MAX_S: Final = 1800.0

@@ -7,10 +7,12 @@ from typing import Annotated
 from pydantic import field_validator, model_validator
 
 from lb.config.sections.upstreams import WEIGHT_MAX
+from lb.config.values.address_types import ListenAddress
 from lb.config.values.http_types import HostPattern, Network
 from lb.config.values.secrets import BearerToken
 from lb.config.values.section import Bool, File, NameStr, OneOrMany, Section, restart_only_setting, setting
-from lb.config.values.value_types import Choice, Integer, ListenAddress, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import Choice, Integer
 from lb.model import HOSTS_MAX
 
 ROLES = ("read", "register", "deploy", "write", "admin")

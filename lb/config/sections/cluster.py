@@ -9,18 +9,12 @@ from typing import Annotated, Literal, get_args
 from pydantic import field_validator, model_validator
 
 from lb.config.sections.store import StoreTls, StoreUrl
+from lb.config.values.address_types import ListenAddress
 from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.config.values.secrets import SharedSecrets, UnhashedSecret
 from lb.config.values.section import Bool, File, NameStr, OneOrMany, Section, restart_only_setting, setting
-from lb.config.values.value_types import (
-    Choice,
-    Integer,
-    ListenAddress,
-    ValueType,
-    is_number,
-    quote_value,
-    value_error,
-)
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import Choice, Integer, ValueType, is_number
 from lb.model import ElectionAlgorithm
 from lb.net.ip import unmap_ipv4
 

@@ -8,7 +8,8 @@ from typing import Annotated, Any, Final, Literal
 from lb.config.values.http_types import PathPattern, UrlPath
 from lb.config.values.secrets import UnhashedSecret
 from lb.config.values.section import File, OneOrMany, Section, setting
-from lb.config.values.value_types import Text, ValueType, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import Text, ValueType
 
 VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,255}")
 # A fixed value would bypass the checks of the script, or truncate the body.

@@ -9,7 +9,8 @@ from urllib.parse import urlsplit
 
 from lb.config.values.addresses import is_http_url
 from lb.config.values.section import File, Section, setting
-from lb.config.values.value_types import Text, ValueType, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import Text, ValueType
 from lb.net.ip import parse_client_ip
 
 ACCOUNT_DIR: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # mounted in each pod

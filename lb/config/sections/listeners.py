@@ -9,8 +9,10 @@ from pydantic import Field, field_validator, model_validator
 from lb.config.sections.acme import Certificate
 from lb.config.sections.plugin_sections import PluginEntry, SectionWithInternalFields
 from lb.config.sections.proxy_headers import check_source_header, check_trusted_header
+from lb.config.values.address_types import ListenAddress
 from lb.config.values.ciphers import CipherList, check_cipher_selection
 from lb.config.values.http_types import ErrorStatus, HeaderName, Network, UrlPath
+from lb.config.values.quantities import ByteRate, Size
 from lb.config.values.section import (
     Bool,
     File,
@@ -22,15 +24,8 @@ from lb.config.values.section import (
     internal_field,
     setting,
 )
-from lb.config.values.value_types import (
-    AcceptScalarAsList,
-    ByteRate,
-    Choice,
-    Integer,
-    ListenAddress,
-    Size,
-    value_error,
-)
+from lb.config.values.value_errors import value_error
+from lb.config.values.value_types import AcceptScalarAsList, Choice, Integer
 from lb.net.quic_support import how_to_get_http3, missing_http3_reason
 
 CONNECTIONS_MAX = 1_000_000

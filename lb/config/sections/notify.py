@@ -9,7 +9,8 @@ from pydantic import model_validator
 from lb.config.values.addresses import is_http_url
 from lb.config.values.secrets import UnhashedSecret, reveal
 from lb.config.values.section import File, OneOrMany, Section, setting
-from lb.config.values.value_types import Choice, value_error
+from lb.config.values.value_errors import value_error
+from lb.config.values.value_types import Choice
 from lb.telemetry.alarm_kinds import ALARMS
 
 

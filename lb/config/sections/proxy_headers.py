@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from lb.config.values.value_types import value_error
+from lb.config.values.value_errors import value_error
 from lb.http.header_policy import DROPPED_FROM_REQUEST, HOP_BY_HOP, punctuation_to_dashes
 from lb.http.headers import FRAMING_HEADERS
 

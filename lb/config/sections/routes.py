@@ -29,6 +29,7 @@ from lb.config.values.http_types import (
     UpgradeProtocolName,
 )
 from lb.config.values.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
+from lb.config.values.quantities import Percentage
 from lb.config.values.section import (
     Bool,
     Bytes,
@@ -43,16 +44,8 @@ from lb.config.values.section import (
     setting,
 )
 from lb.config.values.static_file_types import ContentType, DotfilePattern, FileExtension, HeaderValue
-from lb.config.values.value_types import (
-    Choice,
-    Integer,
-    Name,
-    Percentage,
-    PublicText,
-    quote_value,
-    suggestion_hint,
-    value_error,
-)
+from lb.config.values.value_errors import quote_value, suggestion_hint, value_error
+from lb.config.values.value_types import Choice, Integer, Name, PublicText
 from lb.http.files.static_paths import non_hidden_file_name
 from lb.model import MAINTENANCE, NO_RESPONSE, PHP_INDEX, RUNTIME_PREFIX, route_key_path
 

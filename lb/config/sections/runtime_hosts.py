@@ -11,7 +11,7 @@ from pydantic import model_validator
 from lb.config.values.addresses import is_host_name
 from lb.config.values.http_types import HostPattern
 from lb.config.values.section import Bool, OneOrMany, Section, setting
-from lb.config.values.value_types import quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
 from lb.http.routes.runtime_hosts import ANY_NAME
 
 

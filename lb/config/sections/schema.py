@@ -39,8 +39,10 @@ from lb.config.sections.runtime_hosts import describe_divided_upstream
 from lb.config.sections.sites_schema import Site
 from lb.config.sections.upstreams import Health, Upstream
 from lb.config.sections.zones import ZoneNetwork, check_zones
+from lb.config.values.address_types import DnsServer
 from lb.config.values.addresses import parse_listen_address
 from lb.config.values.http_types import HeaderName
+from lb.config.values.log_types import LogField, LogFormat, LogOutput
 from lb.config.values.match_values import RedactedName
 from lb.config.values.secrets import redact_passwords
 from lb.config.values.section import (
@@ -55,17 +57,8 @@ from lb.config.values.section import (
     restart_only_setting,
     setting,
 )
-from lb.config.values.value_types import (
-    NAME_MAX,
-    Choice,
-    DnsServer,
-    Integer,
-    LogField,
-    LogFormat,
-    LogOutput,
-    WorkerCount,
-    value_error,
-)
+from lb.config.values.value_errors import value_error
+from lb.config.values.value_types import NAME_MAX, Choice, Integer, WorkerCount
 from lb.model import FASTCGI, TCP, ZoneMap
 from lb.support.linux import available_cpus
 

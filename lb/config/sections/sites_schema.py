@@ -18,7 +18,8 @@ from lb.config.sections.runtime_hosts import RuntimeHosts
 from lb.config.sections.upstreams import Backend, UpstreamKeys, UpstreamTls
 from lb.config.values.http_types import DeniedPath, HostPattern
 from lb.config.values.section import Bool, NameStr, OneOrMany, Section, config_keys, setting
-from lb.config.values.value_types import Flag, value_error
+from lb.config.values.value_errors import value_error
+from lb.config.values.value_types import Flag
 
 ANY_HOST: Final = "*"  # As a site's `host`: all names that no other site or route has.
 # The keys of a site or nested route that tune its own upstream, each with its name in that upstream.

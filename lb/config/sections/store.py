@@ -9,7 +9,8 @@ from pydantic import model_validator
 
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.config.values.section import FileOrEmpty, Section, require_cert_and_key, setting
-from lb.config.values.value_types import ValueType, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import ValueType
 from lb.support.fast_dataclass import dataclass
 
 StoreKind = Literal["etcd", "zookeeper", "redis"]

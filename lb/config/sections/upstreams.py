@@ -10,6 +10,7 @@ from pydantic import model_validator
 
 from lb.balance import POLICIES
 from lb.balance.outlier import FAILURES_MAX
+from lb.config.values.address_types import BackendAddress
 from lb.config.values.addresses import is_host_name_or_ip
 from lb.config.values.http_types import (
     BackendHostHeader,
@@ -38,7 +39,8 @@ from lb.config.values.section import (
     require_cert_and_key,
     setting,
 )
-from lb.config.values.value_types import BackendAddress, Choice, Integer, Text, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import Choice, Integer, Text
 from lb.model import FASTCGI, FOLLOW, OUTLIER_STATUSES, SNI_FROM_HOST, STOP
 
 WEIGHT_MAX = 1000

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from lb.config.values.http_types import Network
-from lb.config.values.value_types import quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
 
 ZONE_NETWORKS_MAX: Final = 256  # In all zones together.
 

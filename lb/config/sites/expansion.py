@@ -30,7 +30,7 @@ from lb.config.sites.output import Expansion, Table, Written
 from lb.config.sites.ownership import claim_hosts
 from lb.config.sites.routes import NOT_FOUND, SiteRoutes
 from lb.config.source.toml_positions import Path
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 
 
 def expand_sites(tree: Table, sites: Mapping[str, Site]) -> Expansion:

@@ -11,7 +11,7 @@ from lb.config.sections.sites_schema import Site
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import is_host_name
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.model import TCP
 from lb.support.error_text import did_you_mean
 from lb.support.fast_dataclass import dataclass

@@ -10,7 +10,8 @@ from lb.config.sections.plugin_sections import INTERNAL_PREFIX, GeneratedKey
 from lb.config.sections.sites_schema import Site
 from lb.config.source.sites_origins import Origins
 from lb.config.source.toml_positions import Path
-from lb.config.values.value_types import NAME_MAX, quote_value
+from lb.config.values.value_errors import quote_value
+from lb.config.values.value_types import NAME_MAX
 from lb.model import runtime_pattern
 from lb.support.fast_dataclass import dataclass
 

@@ -8,7 +8,7 @@ from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import describe_protection
 from lb.config.sections.schema import Config, Route
 from lb.config.sites.output import Expansion, PlacedSite
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.routes.host_patterns import patterns_that_cover
 
 

@@ -20,7 +20,7 @@ from lb.config.sections.sites_schema import Site, SiteRoute
 from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.sites.plugins import entries_named
 from lb.config.source.toml_positions import Path
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.http.routes.route_patterns import path_matches
 from lb.model import MAINTENANCE
 from lb.support.error_text import did_you_mean

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from lb.config.values.value_types import redact_password
+from lb.config.values.redaction import redact_password
 from lb.errors import ExitCode, OperatorError
 from lb.support.fast_dataclass import dataclass
 from lb.support.sanitize import sanitize

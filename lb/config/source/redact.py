@@ -20,9 +20,9 @@ from lb.config.sections.upstreams import Backend
 from lb.config.source.environment import VARIABLE_REFERENCE
 from lb.config.source.sites_origins import without_nesting
 from lb.config.source.toml_positions import Path
+from lb.config.values.redaction import redact_password
 from lb.config.values.secrets import Secret
 from lb.config.values.section import Section, config_keys
-from lb.config.values.value_types import redact_password
 
 _NAME: Final = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""
 _DOTTED: Final = rf"{_NAME}(?:[ \t]*\.[ \t]*{_NAME})*"

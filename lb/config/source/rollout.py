@@ -21,7 +21,7 @@ import tomli
 
 from lb.config.source.diagnostics import ConfigErrors, Problem
 from lb.config.source.toml_positions import ScanError, scan_positions
-from lb.config.values.value_types import quote_value
+from lb.config.values.value_errors import quote_value
 from lb.support.error_text import did_you_mean
 from lb.support.fast_dataclass import dataclass
 

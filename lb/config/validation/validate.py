@@ -30,7 +30,8 @@ from lb.config.validation.migration_hints import KEY_HINTS, TABLE_EXAMPLES, VALU
 from lb.config.validation.table_cache import TableCache
 from lb.config.values.secrets import Secret
 from lb.config.values.section import Section, config_keys, find_section_type
-from lb.config.values.value_types import FileName, ValueType, quote_value
+from lb.config.values.value_errors import quote_value
+from lb.config.values.value_types import FileName, ValueType
 from lb.support.error_text import did_you_mean
 
 FINDINGS_MAX = 1000  # Further errors are only counted.

@@ -10,7 +10,8 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from lb.config.values.value_types import ValueType, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import ValueType
 from lb.net.tls import usable_server_ciphers
 
 _SEPARATORS: Final = re.compile(r"[:,; ]+")

@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from lb.config.values.addresses import is_host_name, is_host_name_or_ip
+from lb.config.values.value_errors import quote_value, suggestion_hint, value_error
 from lb.config.values.value_types import (
     NAME,
     Choice,
@@ -18,9 +19,6 @@ from lb.config.values.value_types import (
     ValueType,
     enum_or_other_schema,
     is_number,
-    quote_value,
-    suggestion_hint,
-    value_error,
     whole_float_to_int,
 )
 from lb.errors import ClientError

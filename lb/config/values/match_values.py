@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from lb.config.values.http_types import TOKEN, HeaderName
+from lb.config.values.redaction import REDACTED
 from lb.config.values.secrets import Secret
-from lb.config.values.value_types import REDACTED, Text, ValueType, quote_value, value_error
+from lb.config.values.value_errors import quote_value, value_error
+from lb.config.values.value_types import Text, ValueType
 from lb.http.headers import CLIENT_CERT_HEADERS
 from lb.http.routes.value_patterns import PatternKind, ValuePattern, redact_pattern_if_secret
 from lb.telemetry.query_mask import PARAMETER_PREFIX

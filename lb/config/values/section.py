@@ -10,17 +10,9 @@ from typing import Annotated, Any, ClassVar, Self, TypeVar, cast, get_args
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
 
-from lb.config.values.value_types import (
-    AcceptScalarAsList,
-    Duration,
-    FileName,
-    Flag,
-    Name,
-    Percentage,
-    Size,
-    Text,
-    value_error,
-)
+from lb.config.values.quantities import Duration, Percentage, Size
+from lb.config.values.value_errors import value_error
+from lb.config.values.value_types import AcceptScalarAsList, FileName, Flag, Name, Text
 
 # pydantic would search all installed packages for its plugins, and show them every secret in the config.
 os.environ["PYDANTIC_DISABLE_PLUGINS"] = "__all__"

@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from lb.config.values.value_types import (
-    PublicText,
-    Text,
-    ValueType,
-    quote_value,
-    suggestion_hint,
-    value_error,
-)
+from lb.config.values.value_errors import quote_value, suggestion_hint, value_error
+from lb.config.values.value_types import PublicText, Text, ValueType
 
 
 class DotfilePattern(Text):

@@ -12,7 +12,7 @@ from typing import Final
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import BackendDifferences
-from lb.control.reload.backend_sync import list_first
+from lb.control.reload.backend_warnings import list_first
 from lb.edits.file_edits import NO_RECORD, AppliedRecord, EditState, ListSource, LoadedLists, Records
 from lb.edits.undone_commands import find_abandoned_commands
 from lb.registry.describe import format_time
