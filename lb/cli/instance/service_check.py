@@ -24,6 +24,7 @@ from lb.cli.instance.service_user import ServiceUser, UnknownAccountError, user_
 from lb.config.files.log_files import log_file_warnings
 from lb.config.load import ConfigErrors, Problem, complete_config, load, read_and_validate
 from lb.config.source.environment import UNSET_HINT
+from lb.config.source.rollout import RolloutSource
 from lb.config.source.sources import CandidateFile
 from lb.config.validation.validate import build_config_errors
 from lb.errors import OperatorError, error_reason
@@ -45,9 +46,11 @@ class NotCheckedError(OperatorError):
         )
 
 
-def check_as_service(unit: ServiceUnit, draft: CandidateFile | None) -> CheckedConfig:
+def check_as_service(
+    unit: ServiceUnit, draft: CandidateFile | None, rolled_out: RolloutSource
+) -> CheckedConfig:
     """
-    Validate the config of a service, with `draft` in place of one of its files.
+    Validate the config of a service, with `draft` in place of one of its files. See `load` for `rolled_out`.
 
     Raises:
         ConfigErrors: The service would not start, or could not use one of the config's paths.
@@ -70,17 +73,17 @@ def check_as_service(unit: ServiceUnit, draft: CandidateFile | None) -> CheckedC
         environ = _prepare_start(unit, user, copies / "credentials")
         try:
             with _environment(environ):
-                return _load_as_service(unit, user, environ, draft, str(copies))
+                return _load_as_service(unit, user, draft, rolled_out, str(copies))
         except ConfigErrors as error:
             problems = (_for_service(each, unit, copies / "credentials") for each in error.problems)
             raise ConfigErrors(problems, error.count) from None
 
 
 def _load_as_service(
-    unit: ServiceUnit, user: ServiceUser, environ: Mapping[str, str], draft: CandidateFile | None, copies: str
+    unit: ServiceUnit, user: ServiceUser, draft: CandidateFile | None, rolled_out: RolloutSource, copies: str
 ) -> CheckedConfig:
-    path = unit.config_path()
-    validated = read_and_validate(path, environ, draft=draft)
+    path, environ = unit.config_path(), dict(os.environ)
+    validated = read_and_validate(path, environ, rolled_out, draft=draft)
     loaded = complete_config(validated, environ)
     checks = PathChecks(unit, user, validated, loaded, draft, copies)
     checks.check_sandbox()
@@ -94,7 +97,7 @@ def _load_as_service(
         checks.check_permissions()
         if checks.findings or validated.files.problems:
             raise build_config_errors(validated.files, checks.findings)
-        loaded = load(path, environ, draft=draft)
+        loaded = load(path, environ, rolled_out=rolled_out, draft=draft)
         superseded = set(
             log_file_warnings(loaded.config)
         )  # `checks` knows which directories systemd creates.

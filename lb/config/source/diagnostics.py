@@ -73,6 +73,19 @@ class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all
         more = self.count - 1
         return first + (f" (and {more} more: see lb check)" if more else "")
 
+    def on_one_line(self, chars_max: int) -> str:
+        """List the errors with their remedies: the first one, and as many more as fit in `chars_max`."""
+        parts: list[str] = []
+        for problem in self.problems:
+            place = f"{problem.file}:{problem.line}:{problem.column}" if problem.line else problem.file
+            part = f"{place}: {problem.message}" + (f"; {problem.hint}" if problem.hint else "")
+            chars_max -= len(part) + len(" | ")
+            if parts and chars_max < 0:
+                break
+            parts.append(part)
+        more = self.count - len(parts)
+        return " | ".join(parts) + (f" (and {more} more: see lb check)" if more else "")
+
     def to_dict(self) -> dict[str, Any]:
         """Return the JSON form used by `POST /v1/config/reload`."""
         return {

@@ -12,7 +12,7 @@ import glob
 import json
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -82,6 +82,9 @@ class StoredRollout:
             raise ValueError(f"the header of the saved rollout config has no {error} field") from None
 
 
+RolloutSource = Callable[[str], StoredRollout | None]  # Given the data directory, returns its rollout.
+
+
 @dataclass(frozen=True, slots=True)
 class AppliedRollout:
     """
@@ -117,7 +120,10 @@ def read_rollout_file(path: Path) -> StoredRollout | None:
         return None
     except (OSError, ValueError) as error:
         message = f"cannot read the rolled-out config: {error}"
-        hint = "restart the instance to restore the active rollout; if there is none, remove the file"
+        hint = (
+            "restore it, or copy it from another instance; if you delete it, a start serves the local config"
+            " file until the instance has applied the active rollout again"
+        )
         raise ConfigErrors([Problem(str(path), 0, 0, message, hint=hint)]) from None
 
 

@@ -35,13 +35,13 @@ from lb.config.load import (
     LoadedConfig,
     ValidatedFiles,
     complete_config,
-    load,
     read_and_validate,
 )
 from lb.config.plugins.discovery import involves_plugins, preload_builtin_plugins
 from lb.config.sections.schema import Config
 from lb.config.source import rollout
 from lb.config.source.diagnostics import PROBLEMS_MAX, Problem
+from lb.config.source.rollout_reader import RolloutReader
 from lb.config.source.written import WrittenConfig
 from lb.config.validation.table_cache import LARGE_SECTIONS, TableCache, fingerprint
 from lb.config.values.secrets import DUMP_PLAINTEXT
@@ -69,8 +69,7 @@ class ParseRequest(Message):
 
     Attributes:
         proposed_rollout: The file of a proposed rollout, to apply instead of the stored one.
-        at_start: Passed to `load`. Also allows falling back to the config file alone if the stored
-            rollout is unusable.
+        at_start: Passed to `load`.
         known_digest: The `config_digest` of a config that need not be sent again.
         for_upgrade: Tolerate unusable certificates, because the old version passes on its own.
         written: Passed to `read_and_validate`.
@@ -205,7 +204,7 @@ def respond(request: ParseRequest, cache: LoadCache) -> bytes:
     A fork makes both processes fault on each page that they touch, which is a third of the parser's work.
     """
     validated = validate_with_cache(request, cache)
-    # At startup, an unusable rollout is replaced by the config file, which may have other plugins.
+    # At startup, the fork keeps the memory for the first checks out of the long-lived parser.
     if request.at_start or not isinstance(validated, ValidatedFiles) or involves_plugins(validated.config):
         return parse_in_fork(request, validated)
     try:
@@ -306,22 +305,22 @@ def _rollout_source(request: ParseRequest) -> Callable[[str], rollout.StoredRoll
 
 
 def _load_config_with_rollout(request: ParseRequest, validated: ValidatedFiles | None) -> LoadedConfig:
-    path, at_start = request.path, request.at_start and not request.proposed_rollout
-    try:
-        validated = validated or read_and_validate(
-            path, os.environ, _rollout_source(request), written=request.written
-        )
-        if request.for_upgrade:
-            return complete_config(validated, os.environ, at_start=True, search_s=SEARCH_MAX_S)
-        return complete_config(validated, os.environ, CERT_GRACE_S, at_start=at_start, search_s=SEARCH_MAX_S)
-    except ConfigErrors as errors:
-        if not at_start:
-            raise
-        loaded = load(path, os.environ, at_start=True)
-        warning = (
-            f"the rolled-out config is invalid on this instance, so {path} is used instead: {errors.summary}"
-        )
-        return replace(loaded, warnings=(*loaded.warnings, warning))
+    def complete(validated: ValidatedFiles, retry_s: float, *, at_start: bool) -> LoadedConfig:
+        return complete_config(validated, os.environ, retry_s, at_start=at_start, search_s=SEARCH_MAX_S)
+
+    if request.at_start and not request.proposed_rollout:
+        # An invalid rollout fails the start, because the local file may lack a login that it has added.
+        reader = RolloutReader()
+        with reader.explaining_errors():
+            if validated is None:
+                validated = read_and_validate(request.path, os.environ, reader)
+            elif validated.rollout:
+                reader(validated.config.instance.data_dir)
+            return complete(validated, CERT_GRACE_S, at_start=True)
+    validated = validated or read_and_validate(
+        request.path, os.environ, _rollout_source(request), written=request.written
+    )
+    return complete(validated, 0.0 if request.for_upgrade else CERT_GRACE_S, at_start=request.for_upgrade)
 
 
 def config_to_dict(config: Config) -> dict[str, Any]:
