@@ -7,7 +7,6 @@ Whatever cannot be read here is taken from the running config, so that it does n
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, Final
@@ -34,11 +33,9 @@ from lb.config.validation.validate import (
 from lb.config.values.redaction import REDACTED
 from lb.support.fast_dataclass import dataclass
 from lb.support.json_types import JsonDict
+from lb.support.secret_names import is_secret_variable, may_be_secret_plugin_key
 
 PLACEHOLDER: Final = "placeholder-for-a-variable-that-is-not-set"
-# Only a plugin's code declares its secrets, and that is loaded after the variables are expanded.
-_PLUGIN_SECRET_KEY: Final = re.compile(r"secret|password|token|key|users|^set$")
-_SECRET_VARIABLE: Final = re.compile(r"(TOKEN|SECRET|PASSWORD|_KEY)$", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +112,7 @@ def load_partially(
 
 def find_secret_values(path: str, environ: Mapping[str, str]) -> list[str]:
     """Return the values of the variables that the config at `path` uses, and whose names suggest a secret."""
-    references = {name: f"${{{name}}}" for name in environ if _SECRET_VARIABLE.search(name)}
+    references = {name: f"${{{name}}}" for name in environ if is_secret_variable(name)}
     if not references:
         return []
     files = ConfigFiles({**environ, **references})
@@ -162,8 +159,9 @@ def _names_file(path: Path) -> bool:
 
 
 def _may_be_plugin_secret(path: Path) -> bool:
+    # Only a plugin's code declares its secrets, and that is loaded after the variables are expanded.
     settings = path[path.index("plugins") + 1 :] if "plugins" in path else ()
-    return any(_PLUGIN_SECRET_KEY.search(each) for each in settings if isinstance(each, str))
+    return any(may_be_secret_plugin_key(each) for each in settings if isinstance(each, str))
 
 
 def _dump_without_files(validated: ValidatedFiles, running: JsonDict) -> tuple[JsonDict, list[str]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 from typing import Annotated, Any
 
@@ -42,6 +41,7 @@ from lb.config.values.section import (
 from lb.config.values.value_errors import quote_value, value_error
 from lb.config.values.value_types import Choice, Integer, Text
 from lb.model import FASTCGI, FOLLOW, OUTLIER_STATUSES, SNI_FROM_HOST, STOP
+from lb.support.secret_names import mentions_credentials
 
 WEIGHT_MAX = 1000
 HOST_PLACEHOLDER = "{host}"  # As `tls.server_name`. Unlike a plain word, it cannot be a host name.
@@ -61,7 +61,6 @@ PRIMARY_DEFAULTS: dict[str, dict[str, object]] = {
 # A script must get its whole body, and a PHP worker must not wait for a slow client.
 FASTCGI_BUFFER = {"request": "64KiB", "response": "256KiB", "disk": "1GiB"}
 STATUS_RANGES_CACHE_SIZE = 256  # Distinct values of `health.expect`.
-_CREDENTIAL_WORD = re.compile(r"auth|key|login|pass|secret|token", re.IGNORECASE)
 
 
 class Backend(Section):
@@ -231,7 +230,7 @@ class Health(Section):
         if self.headers or self.headers_file or self.password or self.password_file:
             return True
         query = (self.path or "").partition("?")[2]
-        return _CREDENTIAL_WORD.search(f"{query} {self.send or ''}") is not None
+        return mentions_credentials(f"{query} {self.send or ''}")
 
     @property
     def plugin_check_type(self) -> str:

@@ -23,6 +23,7 @@ from lb.config.source.toml_positions import Path
 from lb.config.values.redaction import redact_password
 from lb.config.values.secrets import Secret
 from lb.config.values.section import Section, config_keys
+from lb.support.secret_names import is_secret_file_key
 
 _NAME: Final = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""
 _DOTTED: Final = rf"{_NAME}(?:[ \t]*\.[ \t]*{_NAME})*"
@@ -41,7 +42,6 @@ _STRING: Final = re.compile(
 )
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
-_SECRET_WORD: Final = re.compile(r"secret|token|password|credential|_key|headers|url_file")
 # Keys that people often write by mistake, or in the wrong place, and whose values are paths or addresses.
 _HARMLESS_UNKNOWN_KEYS: Final = frozenset(
     {"alias", "expires", "file", "index", "listen", "location", "path", "root", "server_name"}
@@ -121,7 +121,7 @@ def _is_non_secret_key(section: type[Section], path: Path, literal: str) -> bool
             return _QUANTITY.fullmatch(literal) is not None
         return key in _HARMLESS_UNKNOWN_KEYS and all(type(each) is int for each in path[1:])
     # A secret is sometimes pasted in place of the name of its file.
-    if (key.endswith("_file") and _SECRET_WORD.search(key)) or _has_secret_annotation(field.metadata):
+    if is_secret_file_key(key) or _has_secret_annotation(field.metadata):
         return False
     return _is_non_secret_key_path(field.annotation, path[1:], literal)
 

@@ -6,12 +6,13 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from lb.support.secret_names import SECRET_PARAMETER
+
 REDACTED: Final = "***"
 # A URL without a password is consumed too, so that it is not scanned again from a later `://`.
 _URL_PASSWORD = re.compile(r"""(://[^\s"'/:@]*:)(?:([^\s"']+)(?=@)|[^\s"']*)""")
 _PASSWORD = re.compile(
-    r"""(?P<query>[?&;][\w.-]{0,40}(?:key(?!word)|token|secret|passw|pwd|signature|auth(?!or))"""
-    r"""[\w.-]{0,40}=)[^\s"'&#]+"""
+    rf"""(?P<query>[?&;]{SECRET_PARAMETER}=)[^\s"'&#]+"""
     r"""|(?P<pem>-----BEGIN )[^"']+""",  # a private key pasted in place of its file name
     re.IGNORECASE,
 )

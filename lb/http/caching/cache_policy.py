@@ -25,7 +25,7 @@ from lb.http.message import header_values, memoise_by_name
 from lb.http.name_folding import fold_names
 from lb.http.paths import normalise_path, percent_decode
 from lb.http.routes.routing import normalise_host
-from lb.support.credentials import is_credential_header
+from lb.support.secret_names import is_credential_header
 
 DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
 TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
