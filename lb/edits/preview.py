@@ -12,7 +12,6 @@ from lb.edits.comparison import (
     Destination,
     Routing,
     compare,
-    describe_host,
     find_displaced_hosts,
     without_superseded_splits,
 )
@@ -27,7 +26,7 @@ from lb.edits.file_edits import (
 from lb.edits.host_map import Requests
 from lb.edits.undone_commands import UndoneCommand, find_undone_commands
 from lb.http.routes.host_patterns import patterns_that_cover
-from lb.http.routes.runtime_hosts import is_runtime_pattern
+from lb.http.routes.runtime_hosts import describe_host, is_runtime_pattern
 from lb.model import runtime_pattern
 from lb.registry.commands import RefusalCode, Reply
 from lb.registry.hosts import site_of_row

@@ -19,12 +19,11 @@ from lb.edits.comparison import (
     Destination,
     Routing,
     compare,
-    describe_host,
     find_displaced_hosts,
 )
 from lb.edits.host_map import ANY_HOST
 from lb.http.routes.host_patterns import patterns_that_cover
-from lb.http.routes.runtime_hosts import ANY_NAME, is_runtime_pattern
+from lb.http.routes.runtime_hosts import ANY_NAME, describe_host, is_runtime_pattern
 from lb.registry.describe import describe_author, format_time
 from lb.registry.safeguards.withdrawals import Withdrawal, find_withdrawals
 from lb.registry.splits import SUM_TOLERANCE, Shares

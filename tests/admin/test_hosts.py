@@ -9,6 +9,7 @@ import pytest
 
 from admin.test_sites import configure, run
 from harness.admin_api import AdminHarness
+from lb.admin.endpoints.route_rows import describe_route_conditions
 from lb.admin.peers.peer_calls import config_hash
 from lb.cluster.log.registry_store import NoQuorum
 from lb.config.load import ConfigErrors, load
@@ -81,6 +82,26 @@ def test_names_are_refused_with_a_reason(hosts: AdminHarness) -> None:
         assert 400 <= response.status < 500
         assert reason in response.plain["detail"]
     assert not hosts.instance.store.registry.hosts
+
+
+def test_the_placeholder_for_runtime_names_is_never_shown_as_a_host(
+    hosts: AdminHarness, tmp_path: Path
+) -> None:
+    text = CONFIG.replace(
+        "[site.customers]", 'route.ping = { path = "/ping", respond.status = 204 }\n[site.z]'
+    )
+    text = text.replace("route.flat", "# route.flat").replace('host = "app.example.org"', "")
+    configure(hosts, text)
+    assert hosts.ask("PUT", SHOP, {}).status == 201
+    (tmp_path / "shown.toml").write_text(text)
+
+    loaded = load(str(tmp_path / "shown.toml"), {})
+    warnings = str(loaded.warnings)
+    routes = str([describe_route_conditions(each) for each in loaded.config.route.values()])
+
+    assert "every path on the runtime hosts of site" in warnings
+    assert "one of the runtime hosts of site plain" in routes
+    assert "runtime:" not in warnings + routes + str(hosts.ask("GET", "/v1/sites").plain)
 
 
 def test_unknown_site_is_not_found(hosts: AdminHarness) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 from lb.config.checks.route_overlap import redirects_everything
 from lb.config.sections.schema import Route
 from lb.http.routes.route_patterns import normalise_path_pattern, parent_paths
+from lb.http.routes.runtime_hosts import describe_host
 from lb.http.routes.value_patterns import ValuePattern
 
 # `_LITERAL_PREFIX` matches a regex's literal prefix. `_NESTED` matches the escapes, classes and
@@ -53,7 +54,7 @@ def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
                 fix = "add the route to that site" if winner.site else f"list the hosts in route.{name} too"
                 yield (
                     f"route.{name} has no host, so {winner.key_path(other)} takes precedence for every path"
-                    f" on {winner.host[0]}; to change that, {fix}"
+                    f" on {describe_host(winner.host[0])}; to change that, {fix}"
                 )
                 break
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from lb.config.sections.routes import Route
 from lb.config.sections.sites_schema import ANY_HOST
-from lb.model import RUNTIME_PREFIX
+from lb.http.routes.runtime_hosts import named_hosts
 from lb.support.fast_dataclass import dataclass
 
 _HTTPS_REDIRECT: Final = re.compile(r"_https(\.\d+)?")
@@ -36,7 +36,7 @@ class SiteParts:
         """Return the effective values of the site's keys that are not copied into its main route."""
         deny, redirect = self.generated.get("_deny"), self.generated.get("_redirect")
         return {
-            "host": [each for each in self.main.host or [ANY_HOST] if not each.startswith(RUNTIME_PREFIX)],
+            "host": named_hosts(self.main.host or [ANY_HOST]),
             "redirect_from": redirect.host if redirect else [],
             "listener": sorted({*self.main.listener, *self.redirecting}),
             "deny": deny.path if deny else [],

@@ -59,6 +59,7 @@ from lb.config.values.section import (
 )
 from lb.config.values.value_errors import value_error
 from lb.config.values.value_types import NAME_MAX, Choice, Integer, WorkerCount
+from lb.http.routes.runtime_hosts import named_hosts
 from lb.model import FASTCGI, TCP, ZoneMap
 from lb.support.linux import available_cpus
 
@@ -327,7 +328,7 @@ class Config(Section):
     def host_patterns(self, route: Route) -> list[str]:
         """Return a route's hosts, and the patterns of the names that its site accepts at runtime."""
         runtime_hosts = self.route.get(route.site, route).runtime_hosts
-        return [*route.host, *(runtime_hosts.allow if runtime_hosts else ())]
+        return [*named_hosts(route.host), *(runtime_hosts.allow if runtime_hosts else ())]
 
     def site_names(self) -> list[str]:
         """Return the names of the sites that the routes were generated from."""

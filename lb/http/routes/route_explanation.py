@@ -11,6 +11,7 @@ from lb.http.routes.route_patterns import (
     normalise_path_pattern,
     path_matches,
 )
+from lb.http.routes.runtime_hosts import describe_host, describe_host_condition, is_runtime_pattern
 from lb.http.routes.value_patterns import PatternKind, ValueLookup, ValuePattern, redact_pattern_if_secret
 from lb.model import DENIED, Route
 from lb.support.fast_dataclass import dataclass
@@ -33,7 +34,7 @@ def explain_route(
         return MatchExplanation(route.name, False, mismatch)
     conditions = [
         *(f"listener {name}" for name in route.listeners if name == listener),
-        *([f"host {host}"] if route.hosts else []),
+        *([describe_host_condition([host])] if route.hosts else []),
         *([f"path {route.path}"] if route.path is not None else []),
         *([f"priority {route.priority}"] if route.priority and (route.path or "")[:1] == "~" else []),
         *([f"method {method}"] if route.methods else []),
@@ -52,7 +53,8 @@ def _describe_mismatch(
     if not applies_to_listener(route, listener):
         return f"the route requires listener {' or '.join(route.listeners)}, not {listener}"
     if route.hosts and not any(host_matches(pattern, host) for pattern in route.hosts):
-        return f"the route requires host {' or '.join(route.hosts)}, not {host or 'none'}"
+        requested = f"one of {describe_host(host)}" if is_runtime_pattern(host) else host or "none"
+        return f"the route requires {describe_host_condition(route.hosts)}, not {requested}"
     decoded = decode_pattern(normalise_path_pattern(route.path))
     is_denied = route.refusal == DENIED and normal_path_matches(decoded, decode_path(path))
     if not is_denied and not path_matches(route.path, path):

@@ -8,7 +8,7 @@ always takes precedence: a name that it covers is not served by its site at all.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from lb.http.routes.host_patterns import patterns_that_cover, wildcard_for
@@ -22,6 +22,26 @@ ANY_NAME: Final = "*"
 def is_runtime_pattern(host: str) -> bool:
     """Whether one of a route's hosts is the placeholder for a site's runtime names."""
     return host.startswith(RUNTIME_PREFIX)
+
+
+def named_hosts(hosts: Iterable[str]) -> list[str]:
+    """Return the names and wildcards among a route's hosts. The placeholder is not a host name."""
+    return [each for each in hosts if not is_runtime_pattern(each)]
+
+
+def describe_host(host: str) -> str:
+    """Return one of a route's hosts as an operator knows it."""
+    if is_runtime_pattern(host):
+        return f"the runtime hosts of site {host.removeprefix(RUNTIME_PREFIX)}"
+    return host or "any host"
+
+
+def describe_host_condition(hosts: Sequence[str], noun: str = "host") -> str:
+    """Describe a route's hosts, as in "host a.example or one of the runtime hosts of site shop"."""
+    names = named_hosts(hosts)
+    parts = [f"{noun} {' or '.join(names)}"] if names else []
+    parts += [f"one of {describe_host(each)}" for each in hosts if is_runtime_pattern(each)]
+    return " or ".join(parts)
 
 
 def _first_covering(patterns: Collection[str], name: str) -> str:
