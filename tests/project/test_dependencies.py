@@ -47,7 +47,7 @@ LOWEST = {
     "hatchling": ("1.27", "1.25 cannot read the list in license-files"),
     "httptools": ("0.8", "older versions refuse a tab next to the value of Content-Length"),
     "isal": ("1.7", UNTESTED),
-    "kazoo": ("2.10", UNTESTED),
+    "kazoo": ("2.11", "Accord relies on it to pass the server's name for a TLS connection"),
     "librt": ("0.17", "code that mypy 2.5 has compiled needs it"),
     "orjson": ("3.11.6", "older versions have a security advisory"),
     "prometheus-client": ("0.21", UNTESTED),

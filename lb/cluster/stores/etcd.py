@@ -13,7 +13,8 @@ import secrets
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from http import HTTPStatus
 from io import BytesIO
 from typing import Any, Final
 
@@ -33,16 +34,20 @@ from lb.cluster.stores.journal import (
 )
 from lb.config.sections.store import StoreLocation
 from lb.support.json_types import JsonDict
+from lb.support.user_agent import USER_AGENT
 
 ENTRY_BYTES_MAX: Final = 1_400_000  # etcd's default request limit is 1.5 MiB.
 CHUNK_BYTES: Final = 512 << 10  # Snapshot bytes per key.
 OPERATIONS_MAX: Final = 128  # Maximum operations per transaction.
 RESPONSE_BYTES_MAX: Final = 1 << 30  # Fits a page of maximum-size entries in base64.
+QUOTED_BYTES_MAX: Final = 200  # Of a response that is not from etcd's JSON API.
 
 UNKNOWN, DEADLINE, DENIED, EXHAUSTED, UNAUTHENTICATED = 2, 4, 7, 8, 16  # gRPC status codes.
 CANCELLED, INVALID, INTERNAL, UNAVAILABLE = 1, 3, 13, 14
 # Transient errors. A server that is shutting down returns CANCELLED.
 TRANSIENT_CODES = (CANCELLED, UNKNOWN, DEADLINE, INTERNAL, UNAVAILABLE)
+# The messages for a token from before a change of users or roles, and for none after `etcdctl auth enable`.
+NEEDS_NEW_TOKEN = ("auth store is old", "user name is empty")
 
 
 class EtcdJournal:
@@ -58,14 +63,17 @@ class EtcdJournal:
         self._prefix = f"{location.path}/"
         self._user = location.user
         self._password = password
-        self._token = ""
+        self._token: str | None = None  # "" while etcd's authentication is off.
         self._tls = tls
         self._session: aiohttp.ClientSession | None = None
 
     async def open(self) -> None:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=self._tls or True),
-            headers={"Grpc-Metadata-Hasleader": "true"},  # Fail if the server has no leader.
+            headers={
+                "Grpc-Metadata-Hasleader": "true",  # Fail if the server has no leader.
+                "User-Agent": USER_AGENT,
+            },
         )
         await self.last_position()
 
@@ -222,43 +230,46 @@ class EtcdJournal:
         """
         Send a request, failing over between servers. Raise StoreUnavailable if all are unavailable.
         """
-        maybe_applied, reason = False, ""
+        maybe_applied, reason, hint = False, "", ""
         for _ in self._servers:
             try:
                 return await self._call_current_server(path, body)
             except StoreUnavailable as error:
-                maybe_applied, reason = maybe_applied or error.maybe_applied, error.message
+                maybe_applied = maybe_applied or error.maybe_applied
+                if error.hint or not hint:  # A known cause says more than another server's silence.
+                    reason, hint = error.message, error.hint
                 self._rotate_server()
             except StoreError as error:
                 if maybe_applied:  # This server rejected it, but an earlier one may have applied it.
                     raise StoreUnavailable(error.message, error.hint) from None
                 raise
-        raise StoreUnavailable(
-            reason, "check that etcd is running, has a leader, and is reachable", maybe_applied=maybe_applied
-        )
+        hint = hint or "check that etcd is running, has a leader, and is reachable"
+        raise StoreUnavailable(reason, hint, maybe_applied=maybe_applied)
 
     async def _call_current_server(self, path: str, body: JsonDict) -> JsonDict:
         for can_retry in (True, False):
-            if self._user and not self._token:
-                await self._authenticate()
+            if self._user and self._token is None:
+                self._token = await self._authenticate()
             status, response = await self._send_request(path, body)
             if status == 200:
                 return response
-            message = str(response.get("error") or response.get("message") or f"HTTP {status}")
-            code = response.get("code", UNAVAILABLE)
-            token_expired = code == UNAUTHENTICATED or "auth store is old" in message
-            if not (self._user and token_expired and can_retry):
+            code, message = _parse_error(status, response)
+            needs_token = code == UNAUTHENTICATED or any(each in message for each in NEEDS_NEW_TOKEN)
+            if not (self._user and needs_token and can_retry):
                 raise self._to_store_error(code, message)
-            self._token = ""
+            self._token = None
         raise AssertionError("internal error: a retried etcd request ended without a result")
 
-    async def _authenticate(self) -> None:
+    async def _authenticate(self) -> str:
+        """Return a new token, or "" if authentication is off, so that it can be enabled without a gap."""
         credentials = {"name": self._user, "password": self._password}
         status, response = await self._send_request("auth/authenticate", credentials)
-        if status != 200:
-            message = str(response.get("error") or f"HTTP {status}")
-            raise self._to_store_error(response.get("code", UNAVAILABLE), message)
-        self._token = response["token"]
+        if status == 200:
+            return str(response["token"])
+        code, message = _parse_error(status, response)
+        if "authentication is not enabled" in message:
+            return ""
+        raise self._to_store_error(code, message)
 
     def _to_store_error(self, code: int, message: str) -> StoreError:
         """Convert a gRPC status code and message to a StoreError."""
@@ -269,6 +280,8 @@ class EtcdJournal:
                 "compact and defragment etcd, raise its quota, then run `etcdctl alarm disarm`; "
                 "see docs/guides/external-stores.md for the commands",
             )
+        if "not supported for learner" in message:  # The code of this refusal changed in etcd 3.6.
+            return StoreUnavailable(f"{at}: {message}", maybe_applied=False)
         if code in TRANSIENT_CODES or code == EXHAUSTED:
             return StoreUnavailable(f"{at}: {message}", maybe_applied=code in TRANSIENT_CODES)
         if code in (INVALID, DENIED, UNAUTHENTICATED):
@@ -284,12 +297,15 @@ class EtcdJournal:
         at = self._servers[self._server_index]
         try:
             async with self._post(path, body, timeout) as response:
-                data = await response.read()
-                return response.status, orjson.loads(data)
+                status, data = response.status, await response.read()
         except aiohttp.ClientConnectorError as error:
             raise StoreUnavailable(f"cannot reach {at}: {error.os_error}", maybe_applied=False) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise StoreUnavailable(f"{at} is not responding: {str(error) or type(error).__name__}") from None
+        with suppress(orjson.JSONDecodeError):
+            if isinstance(document := orjson.loads(data), dict):
+                return status, document
+        raise _foreign_response_error(at, status, data)
 
     def _post(
         self, path: str, body: JsonDict, timeout: aiohttp.ClientTimeout
@@ -298,11 +314,33 @@ class EtcdJournal:
         headers = {"Authorization": self._token} if self._token else {}
         url = f"{self._servers[self._server_index]}/v3/{path}"
         data = BytesIO(orjson.dumps(body))  # aiohttp warns about large bodies passed as bytes.
-        return self._session.post(url, data=data, timeout=timeout, headers=headers)
+        return self._session.post(url, data=data, timeout=timeout, headers=headers, allow_redirects=False)
 
     def _rotate_server(self) -> None:
         """Switch to the next server."""
         self._server_index = (self._server_index + 1) % len(self._servers)
+
+
+def _parse_error(status: int, response: JsonDict) -> tuple[int, str]:
+    """Return the gRPC status code and the message of an error response."""
+    message = response.get("error") or response.get("message") or f"HTTP {status}"
+    return response.get("code", UNAVAILABLE), str(message)
+
+
+def _foreign_response_error(server: str, status: int, body: bytes) -> StoreUnavailable:
+    """Describe a response that is not JSON, as from etcd's own HTTP server or a proxy in front of it."""
+    text = " ".join(body[:QUOTED_BYTES_MAX].decode(errors="replace").split())
+    if "CommonName" in text:
+        hint = "use a client certificate without a common name (CN) in cluster.store_tls"
+    elif "HTTPS server" in text:
+        hint = "set cluster.store_tls"
+    elif status == HTTPStatus.NOT_FOUND:
+        hint = "use etcd's client port, and set enable-grpc-gateway to true in etcd's config"
+    else:
+        hint = "check that cluster.store has etcd's client port, and any proxy in front of etcd"
+    is_refused = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
+    message = f"{server} returned status {status}: {text or 'an empty response'}"
+    return StoreUnavailable(message, hint, maybe_applied=not is_refused)
 
 
 def _to_base64(data: bytes) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from functools import partial
 
 from lb.cluster.stores.journal import Journal, StoreError
 from lb.config.files.certificates import BadCertificateError, read_ca_bundle, read_cert_and_key
@@ -19,7 +20,8 @@ def create_journal(config: Cluster) -> Journal:
     assert config.store is not None, "internal error: no external store is configured"
     location = parse_store_url(config.store)
     password, tls = reveal(config.store_password), config.store_tls
-    context = None if tls is None else _build_tls_context(tls)
+    new_context = None if tls is None else partial(_build_tls_context, tls, location.kind)
+    context = None if new_context is None else new_context()  # Reports unusable files at once.
     try:
         check_late_import(f"lb.cluster.stores.{location.kind}")
     except OperatorError as error:
@@ -32,10 +34,10 @@ def create_journal(config: Cluster) -> Journal:
         if location.kind == "redis":
             from lb.cluster.stores.redis import RedisJournal  # noqa: PLC0415
 
-            return RedisJournal(location, password, tls)
+            return RedisJournal(location, password, context)
         from lb.cluster.stores.zookeeper import ZooKeeperJournal  # noqa: PLC0415
 
-        return ZooKeeperJournal(location, password, tls)
+        return ZooKeeperJournal(location, password, new_context)
     except ImportError as error:
         package = "redis" if location.kind == "redis" else "kazoo"
         raise StoreError(
@@ -44,15 +46,18 @@ def create_journal(config: Cluster) -> Journal:
         ) from error
 
 
-def _build_tls_context(tls: StoreTls) -> ssl.SSLContext:
+def _build_tls_context(tls: StoreTls, kind: str) -> ssl.SSLContext:
     """
     Validate the TLS files and build a context.
 
-    The Redis and ZooKeeper clients load the files themselves, and could block on invalid ones.
+    The client libraries' own contexts would also trust the system's CAs, and may check no host name.
     """
     try:
         ca_certs = read_ca_bundle(tls.ca).pem if tls.ca else None
         pair = read_cert_and_key(tls.cert, tls.key).pem if tls.cert else b""
     except BadCertificateError as error:
         raise StoreError(f"cluster.store_tls: {error.message}", error.hint) from error
-    return client_context(ca_certs=ca_certs, pair=pair)
+    context = client_context(ca_certs=ca_certs, pair=pair)
+    if kind != "etcd":
+        context.set_alpn_protocols([])  # A TLS proxy in front of the store must not expect HTTP.
+    return context

@@ -9,10 +9,11 @@ and reconnecting, and an unsafe server is rejected with an explanation.
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from typing import Any, Final
 
-from redis.asyncio import Redis
+from redis.asyncio import Redis, SSLConnection
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import (
@@ -36,7 +37,7 @@ from lb.cluster.stores.journal import (
     StoreFull,
     StoreUnavailable,
 )
-from lb.config.sections.store import StoreLocation, StoreTls
+from lb.config.sections.store import StoreLocation
 from lb.support.host_port import split_host_port
 
 ENTRY_BYTES_MAX: Final = 4 << 20
@@ -55,13 +56,9 @@ class RedisJournal:
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
-    def __init__(self, location: StoreLocation, password: str, tls: StoreTls | None) -> None:
+    def __init__(self, location: StoreLocation, password: str, tls: ssl.SSLContext | None) -> None:
         [self._server] = location.servers
         host, port = split_host_port(self._server)
-        secure: dict[str, Any] = {}
-        if tls is not None:
-            files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
-            secure = {"ssl": True, **{key: name or None for key, name in files.items()}}
         # Typed as Any because redis-py's annotations cover all of its client types together.
         self._redis: Any = Redis(
             host=host,
@@ -72,8 +69,10 @@ class RedisJournal:
             protocol=2,
             # By default, redis-py resends an unacknowledged write up to ten times.
             retry=Retry(NoBackoff(), 0),
-            **secure,
+            ssl=tls is not None,
         )
+        if tls is not None:
+            self._redis.connection_pool.connection_class = _tls_connection_class(tls)
         self._log = f"{location.path}/log"
         self._snapshot = f"{location.path}/snapshot"
         self._settings_checked = False  # The settings were checked since the last connection failure.
@@ -165,7 +164,7 @@ class RedisJournal:
         info = await self._redis.info()
         if info["loading"]:  # Redis reports `aof_enabled:0` until it has replayed its append-only file.
             raise BusyLoadingError("Redis is loading its data")
-        always = await self._redis.config_get("appendfsync")
+        syncs = await self._redis.config_get("*appendfsync*")
         problems = [
             problem
             for problem, applies in (
@@ -174,7 +173,8 @@ class RedisJournal:
                 ("it has replicas, which may take over", info["connected_slaves"] > 0),
                 ("Redis Cluster mode is enabled", info.get("cluster_enabled", 0) > 0),
                 ("appendonly is not yes", not info["aof_enabled"]),
-                ("appendfsync is not always", always.get("appendfsync") != "always"),
+                ("appendfsync is not always", syncs.get("appendfsync") != "always"),
+                ("no-appendfsync-on-rewrite is yes", syncs.get("no-appendfsync-on-rewrite") == "yes"),
                 ("maxmemory-policy is not noeviction", info["maxmemory_policy"] != "noeviction"),
             )
             if applies
@@ -183,9 +183,19 @@ class RedisJournal:
             raise StoreError(
                 f"{self._server} could lose acknowledged writes: {', '.join(problems)}",
                 f"use a single server of Redis {VERSION_MIN} or newer, with appendonly yes, "
-                "appendfsync always and maxmemory-policy noeviction",
+                "appendfsync always, no-appendfsync-on-rewrite no and maxmemory-policy noeviction",
             )
         self._settings_checked = True
+
+
+def _tls_connection_class(context: ssl.SSLContext) -> type[SSLConnection]:
+    """Return a class of connections that use `context`, for which redis-py has no option."""
+
+    class TlsConnection(SSLConnection):
+        def _connection_arguments(self) -> dict[str, Any]:
+            return {"host": self.host, "port": self.port, "ssl": context}
+
+    return TlsConnection
 
 
 def _parse_entries(found: Iterable[tuple[bytes, dict[bytes, bytes]]]) -> list[JournalEntry]:

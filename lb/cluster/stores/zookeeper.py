@@ -16,14 +16,16 @@ import asyncio
 import json
 import logging
 import secrets
+import socket
+import ssl
 import threading
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from kazoo import exceptions as zk
 from kazoo.client import KazooClient
-from kazoo.handlers.threading import KazooTimeoutError
+from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 from kazoo.interfaces import IAsyncResult
 from kazoo.retry import KazooRetry
 from kazoo.security import make_digest_acl
@@ -36,7 +38,7 @@ from lb.cluster.stores.journal import (
     StoreError,
     StoreUnavailable,
 )
-from lb.config.sections.store import StoreLocation, StoreTls
+from lb.config.sections.store import StoreLocation
 
 ENTRY_BYTES_MAX: Final = 1_000_000  # ZooKeeper closes the connection on requests over 1 MiB.
 CHUNK_BYTES: Final = 512 << 10
@@ -58,22 +60,54 @@ UNAVAILABLE_ERRORS = (
 )
 
 
+class _TlsHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo has no annotations.
+    """
+    Opens kazoo's connections with Accord's TLS context, for which kazoo has no option.
+
+    Each connection gets a new context, so that a renewed client certificate needs no reload.
+
+    Attributes:
+        failure: Why the latest handshake failed, or "". kazoo itself reports no reason.
+    """
+
+    def __init__(self, new_context: Callable[[], ssl.SSLContext]) -> None:
+        super().__init__()
+        self._new_context = new_context
+        self.failure = ""
+
+    def create_connection(
+        self, address: tuple[str, int], hostname: str, timeout: float, **_: object
+    ) -> ssl.SSLSocket:
+        """Connect to `address`, whose certificate must be valid for `hostname`. This call blocks."""
+        with socket.create_connection(address, timeout) as plain:  # `wrap_socket` detaches it.
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            try:
+                secure = self._new_context().wrap_socket(plain, server_hostname=hostname)
+            except (ssl.SSLError, StoreError) as error:
+                self.failure = error.message if isinstance(error, StoreError) else str(error)
+                raise ConnectionError(self.failure) from None  # kazoo then tries the next server.
+        self.failure = ""
+        return secure
+
+
 class ZooKeeperJournal:
-    """A cluster's znodes under the store URL's path."""
+    """A cluster's znodes under the store URL's path. If `new_tls_context` is None, TLS is not used."""
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
-    def __init__(self, location: StoreLocation, password: str, tls: StoreTls | None) -> None:
-        files = {"ca": tls.ca, "certfile": tls.cert, "keyfile": tls.key} if tls else {}
+    def __init__(
+        self, location: StoreLocation, password: str, new_tls_context: Callable[[], ssl.SSLContext] | None
+    ) -> None:
+        self._tls = None if new_tls_context is None else _TlsHandler(new_tls_context)
         self._client = KazooClient(
             ",".join(location.servers),
             timeout=SESSION_TIMEOUT_S,
             connection_retry=_retry_forever_policy(),
             auth_data=[("digest", f"{location.user}:{password}")] if location.user else None,
             default_acl=[make_digest_acl(location.user, password, all=True)] if location.user else None,
-            use_ssl=tls is not None,
+            use_ssl=self._tls is not None,
+            handler=self._tls,
             logger=_silent_logger(),
-            **{key: name or None for key, name in files.items()},
         )
         self._servers = ", ".join(location.servers)
         self._root = f"/{location.path}"
@@ -298,6 +332,12 @@ class ZooKeeperJournal:
             raise self._to_store_error(error) from None
 
     def _unreachable_error(self) -> StoreUnavailable:
+        if self._tls is not None and (failure := self._tls.failure):
+            return StoreUnavailable(
+                f"cannot connect to {self._servers} with TLS: {failure}",
+                "check cluster.store_tls, and that each server's certificate has its name in cluster.store",
+                maybe_applied=False,
+            )
         hint = "check that ZooKeeper is running and has a quorum"
         hint += ", and check the certificates in cluster.store_tls" * self._client.use_ssl
         return StoreUnavailable(f"cannot reach {self._servers}", hint, maybe_applied=False)

@@ -85,9 +85,11 @@ def secured(kind: str, by: Certificates) -> Server:
 
 
 @asynccontextmanager
-async def journal_at(server: Server, tls: StoreTls, user: str, password: str) -> AsyncIterator[Journal]:
+async def journal_at(
+    server: Server, tls: StoreTls, user: str, password: str, host: str = "127.0.0.1"
+) -> AsyncIterator[Journal]:
     """Create an unopened journal."""
-    url = server.url.replace("://", f"://{user}@") if user else server.url
+    url = server.url.replace("127.0.0.1", f"{user}@{host}" if user else host)
     config = ClusterConfig(address="127.0.0.1:1", store=url, store_password=password, store_tls=tls)
     journal = create_journal(config)
     try:
@@ -117,7 +119,20 @@ async def test_client_and_server_verify_each_others_certificates(
             async with journal_at(server, wrong, user, password) as stranger:
                 with pytest.raises(StoreError):
                     await stranger.open()
+        async with journal_at(server, certificates.of_client, user, password, "localhost") as misnamed:
+            with pytest.raises(StoreError, match="not valid for 'localhost'"):
+                await misnamed.open()
+        monkeypatch.setenv("SSL_CERT_FILE", ca)  # The server's CA is now one of the system's.
+        trustme.CA().cert_pem.write_to_path(certificates.file("other-ca.pem"))
+        pinned = certificates.of_client.model_copy(update={"ca": certificates.file("other-ca.pem")})
+        async with journal_at(server, pinned, user, password) as distrustful:
+            with pytest.raises(StoreError, match="certificate verify failed"):
+                await distrustful.open()
         monkeypatch.undo()
+        monkeypatch.setenv("SSL_CERT_FILE", ca)
+        without_ca = certificates.of_client.model_copy(update={"ca": ""})
+        async with journal_at(server, without_ca, user, password) as journal:
+            await journal.open()
         if user:
             async with journal_at(server, certificates.of_client, user, "wrong") as stranger:
                 with pytest.raises(StoreError, match=r"password|(?i:auth)"):

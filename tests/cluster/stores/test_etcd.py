@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from cluster.stores.test_journals import read
 from harness.store_servers import Etcd, Server
@@ -68,6 +70,66 @@ async def test_expired_token_triggers_reauthentication(etcd: Etcd) -> None:
         await asyncio.to_thread(etcd.start)
         await journal.append("two", b"2")
         assert len(await read(journal, 0, 2)) == 2
+
+
+async def test_authentication_can_be_enabled_and_disabled_under_a_running_member(etcd: Etcd) -> None:
+    ask(etcd, "auth/user/add", name="root", password=PASSWORD)
+    ask(etcd, "auth/role/add", name="root")
+    ask(etcd, "auth/user/grant", user="root", role="root")
+    async with journal_at(etcd, "root@", store_password=PASSWORD) as journal:
+        assert isinstance(journal, EtcdJournal)
+        await journal.open()
+        live = asyncio.ensure_future(read(journal, 0, 3))
+        await journal.append("before", b"1")
+        ask(etcd, "auth/enable")
+        await journal.append("during", b"2")
+        await journal._call_with_failover("auth/disable", {})
+        await journal.append("after", b"3")
+        assert len(await live) == 3
+
+
+def responding(status: int, text: str) -> RawTestServer:
+    """Return a server that gives the same response to every request."""
+
+    async def respond(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=status, text=text)
+
+    return RawTestServer(respond)
+
+
+@pytest.mark.parametrize(
+    ("status", "text", "hint", "maybe_applied"),
+    [
+        (400, "CommonName of client sending a request against gateway\n", "without a common name", False),
+        (400, "Client sent an HTTP request to an HTTPS server.", "store_tls", False),
+        (404, "404 page not found", "enable-grpc-gateway", False),
+        (504, "<h1>Gateway Timeout</h1>", "proxy", True),
+        (200, "[]", "client port", True),
+    ],
+)
+async def test_a_response_that_is_not_from_the_json_api_is_quoted(
+    status: int, text: str, hint: str, maybe_applied: bool, tmp_path: Path
+) -> None:
+    stopped = Etcd(tmp_path)
+    async with responding(status, text) as other, journal_at(stopped, also=f",127.0.0.1:{other.port}") as one:
+        with pytest.raises(StoreUnavailable) as caught:
+            await one.open()
+
+    assert caught.value.message.endswith(f"returned status {status}: {text.strip()}")
+    assert hint in caught.value.hint
+    assert caught.value.maybe_applied is maybe_applied
+
+
+async def test_a_learner_is_skipped(etcd: Etcd) -> None:
+    refusal = json.dumps({"code": 9, "message": "etcdserver: rpc not supported for learner"})
+    async with responding(400, refusal) as learner:
+        for user in ("", "lb@"):
+            more = {"store_password": PASSWORD} if user else {}
+            async with journal_at(etcd, user, f",127.0.0.1:{learner.port}", **more) as journal:
+                assert isinstance(journal, EtcdJournal)
+                journal._server_index = 1
+                await journal.open()
+                assert journal._server_index == 0
 
 
 async def test_a_history_that_is_compacted_loses_nothing(etcd: Etcd) -> None:

@@ -27,6 +27,7 @@ async def refusal(workdir: Path, *more: str) -> str:
     [
         (("--appendonly", "no"), "appendonly is not yes"),
         (("--appendfsync", "everysec"), "appendfsync is not always"),
+        (("--no-appendfsync-on-rewrite", "yes"), "no-appendfsync-on-rewrite is yes"),
         (("--maxmemory-policy", "allkeys-lru"), "maxmemory-policy is not noeviction"),
         (("--replicaof", "127.0.0.1 1"), "it is a replica"),
         (("--cluster-enabled", "yes"), "Redis Cluster mode is enabled"),
