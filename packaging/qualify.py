@@ -2,8 +2,8 @@
 Runs the long tests that a release must pass. `make -f packaging/Makefile qualify` runs this script.
 
 A step consists of parts, each of which should take at most 90 minutes on two cores. Their results are stored
-in qualification.json, with the Git hashes of the code and of the step's own tests. That file is committed,
-so a call in any clone runs only the parts that are missing, failed or outdated.
+in qualification.json, next to this script, with the Git hashes of the code and of the step's own tests.
+That file is committed, so a call in any clone runs only the parts that are missing, failed or outdated.
 Each argument selects a step, such as `soak`, or one part, such as `soak:cluster`; the default is all steps.
 """
 
@@ -27,9 +27,7 @@ from typing import IO, Any
 
 from release_tools import ROOT, UncommittedError, committed_hashes, write_json
 
-RESULTS = (
-    ROOT / "qualification.json"
-)  # No step may depend on this file, or storing a result would outdate it.
+RESULTS = ROOT / "packaging/qualification.json"
 LOGS = ROOT / "out/qualification"
 LOCK = ROOT / "out/qualification.lock"
 PART_SECONDS_MAX = 90 * 60
@@ -66,7 +64,8 @@ class Step:
 
     def hashes(self) -> dict[str, str]:
         """Return the Git hashes of its inputs. Raise UncommittedError if one has uncommitted changes."""
-        return committed_hashes((*CODE, *self.tests))
+        # If a step depended on the results, storing one would outdate it.
+        return committed_hashes((*CODE, *self.tests), ignored=RESULTS.relative_to(ROOT))
 
 
 RELEASE = Step(

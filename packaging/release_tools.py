@@ -78,25 +78,28 @@ class UncommittedError(Exception):
     """Files differ from the commit, so no Git hash describes them."""
 
 
-def committed_hashes(paths: Sequence[str]) -> dict[str, str]:
+def committed_hashes(paths: Sequence[str], *, ignored: Path) -> dict[str, str]:
     """
     Return the Git hash of each of the files and directories in `paths` that this commit has.
+
+    The file `ignored` does not count. If its directory is in `paths`, each other entry in it gets a hash.
 
     Raises:
         UncommittedError: One of them has changes or new files that are not committed.
     """
 
     def git_lines(*arguments: str) -> list[str]:
-        command = ["git", *arguments, "--", *paths]
+        command = ["git", *arguments]
         return subprocess.run(
             command, cwd=ROOT, capture_output=True, text=True, check=True
         ).stdout.splitlines()
 
-    if changes := git_lines("status", "--porcelain", "--untracked-files=all"):
+    if changes := git_lines("status", "--porcelain", "--untracked-files=all", "--", *paths, f":!{ignored}"):
         more = f" and {len(changes) - 1} more" if len(changes) > 1 else ""
         raise UncommittedError(f"the changes to {changes[0][3:]}{more} are not committed")
-    entries = (line.split(maxsplit=3) for line in git_lines("ls-tree", "HEAD"))
-    return {path: digest for _, _, digest, path in entries}
+    listed = [f"{each}/" if Path(each) == ignored.parent else each for each in paths]
+    entries = (line.split(maxsplit=3) for line in git_lines("ls-tree", "HEAD", "--", *listed))
+    return {path: digest for _, _, digest, path in entries if Path(path) != ignored}
 
 
 def write_json(path: Path, value: object) -> None:

@@ -235,7 +235,7 @@ def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
         script = "from qualify import *; qualify({Step(each.name, 'true', each.tests): () for each in STEPS})"
         subprocess.run([*SCRIPT_PYTHON, "-c", script], cwd=tmp_path / "packaging", check=True)
         assert "uncommitted changes" in tag(), "the tagged commit must contain its evidence"
-        git("add", "qualification.json")
+        git("add", "packaging/qualification.json")
         git("commit", "--quiet", "--message", "results")
 
     git("init", "--quiet")

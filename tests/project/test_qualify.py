@@ -118,6 +118,19 @@ def test_a_change_repeats_only_the_steps_that_depend_on_it(
     assert checkout.run(QUALIFY) == (repeated, True)
 
 
+def test_stored_results_do_not_outdate_a_step_that_depends_on_their_directory(checkout: Checkout) -> None:
+    script = QUALIFY.replace('(f"tests/{name}",)', '("packaging",)')
+    assert checkout.run(script) == (["first", "second"], True)
+    assert (checkout.root / "packaging/qualification.json").exists()
+    assert checkout.run(script) == ([], True)
+
+    checkout.change("CHANGELOG.md")  # This commits the results too.
+    assert checkout.run(script) == ([], True)
+
+    checkout.change("packaging/debian/build.sh")
+    assert checkout.run(script) == (["first", "second"], True)
+
+
 def test_a_failed_step_is_repeated_and_does_not_hold_up_the_others(checkout: Checkout) -> None:
     script = checkout.root / "out/first.sh"
     script.write_text("false")
@@ -247,13 +260,12 @@ def output_of(script: str) -> list[str]:
     return result.stdout.splitlines()
 
 
-def test_the_real_steps_depend_on_existing_paths_but_not_on_the_results() -> None:
-    results, *paths = output_of("print(RESULTS)\nfor each in STEPS: print(*CODE, *each.tests, sep='\\n')")
+def test_the_real_steps_depend_on_existing_paths() -> None:
+    paths = output_of("for each in STEPS: print(*CODE, *each.tests, sep='\\n')")
 
     assert "lb" in paths
     for path in paths:
         assert (ROOT / path).exists()
-        assert not Path(results).is_relative_to(ROOT / path)
 
 
 def test_the_real_steps_name_only_targets_that_exist() -> None:
