@@ -5,6 +5,7 @@ The first match decides: `exempt`, `deny_file`, the inline lists, and then `allo
 the longest matching prefix decides, and `deny` wins a tie. An address that matches nothing is rejected if
 `allow` or `allow_file` is set, and so is a client whose address is unknown. With `allow_file`, which may
 list a whole country, `exempt` still admits what may be a trusted proxy's own health check.
+An allowlist also judges the public clients that an undeclared proxy names; see `lb.http.relayed_clients`.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ from dataclasses import dataclass
 from socket import AF_INET, AF_INET6, inet_pton
 from typing import Final
 
+from lb.http.relayed_clients import LOCAL_SENDERS, is_named_gateway
 from lb.net.address_lists import AddressList
 from lb.net.ip import client_network
 from lb.net.packed_networks import ALLOW_FILE, DENY_FILE, V6
 from lb.plugin import File, Network, Networks, Plugin, Reply, Request, option, reply
+from lb.plugin.message_state import relayed_clients_of, report_stranger
 
 CACHE_SIZE: Final = 8192  # Memoised decisions.
 NETWORKS_MAX: Final = 100_000
 MAPPED: Final = 0xFFFF << 32  # The start of the IPv4-mapped range, ::ffff:0:0/96.
+_SINGLE: Final = ("/32", "/128")  # The ends of the networks that may have only one address.
 Span = tuple[int, int, bool]
 
 
@@ -74,6 +78,7 @@ class IpFilter(Plugin["IpFilter.Config"]):
         denies_all = any(each.endswith("/0") for each in config.deny)
         self.is_allowlist = not self._default or (denies_all and bool(config.exempt))
         self._exempt_proxies = Networks(config.exempt if config.allow_file and not denies_all else [])
+        self._listed = Networks(each for each in (*config.allow, *config.exempt) if each.endswith(_SINGLE))
         rules = [(each, True) for each in config.allow] + [(each, False) for each in config.deny]
         decisions = [allowed for name, allowed in rules if name == "unix"]
         self._unix = "unix" in config.exempt or (all(decisions) if decisions else self._default)
@@ -108,10 +113,31 @@ class IpFilter(Plugin["IpFilter.Config"]):
             if len(self._cache) >= CACHE_SIZE:
                 self._cache.clear()
             allowed = self._cache[client] = self._decide(client)[0]
-        if allowed and (not self.is_allowlist or req.verified_client or self._is_exempt_proxy(req)):
-            return None
+        if allowed:
+            if not self.is_allowlist:
+                return None
+            if req.verified_client or self._is_exempt_proxy(req):
+                relayed = relayed_clients_of(req)
+                if not (relayed and self._refuse_strangers(req, relayed)):
+                    return None
         self._denied()
         return self._reply
+
+    def _refuse_strangers(self, req: Request, relayed: list[str]) -> str:
+        """Log and return why an allowed sender may not pass on a request of these clients, or return ""."""
+        if self._is_named_gateway(req.client):
+            return ""
+        stranger = next((each for each in relayed if not self._decide(each)[0]), "")
+        return stranger and report_stranger(req, stranger)
+
+    def _is_named_gateway(self, sender: str) -> bool:
+        if is_named_gateway(sender, self._listed):
+            return True
+        if not self._allow_files or sender in LOCAL_SENDERS:
+            return False
+        # A loaded file has only merged ranges, so an address is single if its neighbour is missing.
+        address, lists = ip_to_int(sender), [each.networks for each in self._allow_files]
+        return any(each and each.has(address) and not each.has(address ^ 1) for each in lists)
 
     def explain(self, req: Request) -> str:
         """Name the file or the exemption that decides about a request, for `lb explain`, or return ""."""
@@ -119,7 +145,9 @@ class IpFilter(Plugin["IpFilter.Config"]):
             return f"{missing[0]} is not loaded"
         if self.is_allowlist and not (req.verified_client or self._is_exempt_proxy(req)):
             return "the client's address is unknown"
-        _, source = self._decide(req.client)
+        allowed, source = self._decide(req.client)
+        if allowed and self.is_allowlist and (reason := self._refuse_strangers(req, relayed_clients_of(req))):
+            return reason
         return f"the client is in {source}" if source else ""
 
     def _is_exempt_proxy(self, req: Request) -> bool:

@@ -173,6 +173,11 @@ def _outermost_value(lines: list[bytes], proxies: int) -> bytes:
     return values[max(len(values) - proxies, 0)].strip(b" \t")
 
 
+def canonical_address(entry: str) -> str:
+    """Return the IP address in an entry of a forwarding header, or "" if it has none."""
+    return _read_hop(entry, has_port=False)[0]
+
+
 def _read_hop(text: str, *, has_port: bool) -> tuple[str, bytes]:
     """Return the result of `_parse_address` in canonical and in packed form. Both are empty for None."""
     packed = None if has_port else pack_canonical_ip(text)

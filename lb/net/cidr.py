@@ -18,7 +18,7 @@ NETWORKS_CACHED_MAX: Final = 32_768
 @mypyc_attr(allow_interpreted_subclasses=True)  # Plugins may subclass, copy and pickle it.
 class Networks:
     """
-    A set of IP networks. To test whether a client is in one, write `req.verified_client in networks`.
+    A set of IP networks. To test whether a client is in one, call `req.is_client_in(networks)`.
 
     The set can also contain "unix", which matches clients that connect through a Unix socket. IPv4-mapped
     IPv6 addresses are treated as IPv4.
@@ -61,6 +61,11 @@ class Networks:
     def has_address(self, address: IPv4Address | IPv6Address) -> bool:
         """Return whether a parsed IP address is in one of the networks."""
         return self._has_packed(address.packed)
+
+    def _has_single_address(self, client: str) -> bool:
+        """Whether a client's IP address is listed by itself, and not only as a part of a range."""
+        address = parse_client_ip(client)
+        return int(address) in self._prefixes.get((address.version, 0), ())
 
     def _has_packed(self, packed: bytes) -> bool:
         number, family = int.from_bytes(packed, "big"), 4 if len(packed) == 4 else 6

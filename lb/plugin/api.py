@@ -243,7 +243,7 @@ class Request(RequestState):
     @property
     def access_rules(self) -> list[AccessRule]:
         """The route's rules that apply to this client. If there are any, do not exempt it from logging in."""
-        return [each for each in self.route_rules if not each.exempts(self.verified_client)]
+        return [each for each in self.route_rules if not self.is_client_in(each._exempt)]
 
     def set_user(self, name: str) -> None:
         """Set `identity` to a verified user whose only claim is `user`."""

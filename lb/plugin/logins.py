@@ -40,7 +40,7 @@ def _is_unpadded_text(value: object) -> bool:
 
 def is_exempt(req: Request, exempt: Networks) -> bool:
     """Whether a client need not log in: it is in `exempt`, and no access rule needs its identity."""
-    return req.verified_client in exempt and not req.access_rules
+    return req.is_client_in(exempt) and not req.access_rules
 
 
 def is_navigation(req: Request) -> bool:

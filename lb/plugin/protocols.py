@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from lb.http.client_info import ClientInfo
     from lb.http.message import RequestHead, ResponseFields
+    from lb.model import Listener
 
 
 class Transform(Protocol):
@@ -46,6 +47,8 @@ class RequestSource(Protocol):
     def head(self) -> RequestHead: ...
     @property
     def client_info(self) -> ClientInfo: ...
+    @property
+    def listener(self) -> Listener: ...
     @property
     def route_labels(self) -> tuple[str, str, str]: ...  # listener, route, upstream
     @property

@@ -100,7 +100,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
         """Return the maintenance response, unless the client or the path is exempt."""
         if not self._enabled or (self._exempt and self._is_exempt(req)):
             return None
-        if req.verified_client in self._exempt_clients:
+        if req.is_client_in(self._exempt_clients):
             return None
         return self._reply
 

@@ -550,7 +550,7 @@ def _connection_limit_warnings(name: str, limits: ListenerLimits, workers: int) 
 
 def _trusted_proxy_warnings(config: Config) -> Iterator[str]:
     for name, listener in config.listener.items():
-        if any(network.endswith("/0") for network in listener.trusted_proxies):
+        if any(network.endswith("/0") for network in listener.trusted_proxies or ()):
             yield (
                 f"listener.{name}.trusted_proxies makes every client a trusted proxy, so visitors can forge"
                 " their address to pass filters and limits; list only the networks of the proxy"

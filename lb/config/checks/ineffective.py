@@ -256,7 +256,7 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
             "on a Unix socket, whose clients have no IP address",
             "use limits.connections, or enable proxy_protocol",
         )
-    trusted = {network == "unix" for network in listener.trusted_proxies}
+    trusted = {network == "unix" for network in listener.trusted_proxies or ()}
     if listener.trusted_proxies_file:
         trusted.add(False)  # A file lists only IP networks.
     if listener.proxy_protocol and trusted.isdisjoint(on_unix):

@@ -149,10 +149,11 @@ class Listener(SectionWithInternalFields):
         " once shutdown begins.",
         "/-/ready",
     )
-    trusted_proxies: OneOrMany[Annotated[str, Network()]] = setting(
-        [],
+    trusted_proxies: OneOrMany[Annotated[str, Network()]] | None = setting(
+        None,
         "Proxies that may report the client's address and scheme: networks, IP"
-        ' addresses, or "unix" for clients on a Unix socket.',
+        ' addresses, or "unix" for clients on a Unix socket. `[]` declares that no proxy is in front, so'
+        " `allow` and `exempt` ignore forwarding headers.",
         ["10.0.0.0/8", "::1"],
     )
     trusted_proxies_file: OneOrMany[File] = setting(

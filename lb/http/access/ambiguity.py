@@ -13,6 +13,7 @@ Keeps a request from avoiding protection because a backend reads it differently 
 | Any letter case or final slash (`loose_paths`) | Express, file servers | That route handles it, or 400. |
 | Path info and index files (`file_readings`) | PHP, CGI, file servers | That route handles it, or 400. |
 | A page after `/index.php` (`file_readings`) | PHP frameworks | That route handles it, or 400. |
+| A format suffix ignored (`format_suffixes`) | Rails | That route handles it, or 400. |
 | The method in upper case | Django, Werkzeug | 400 |
 | Another form of the host (`host_readings`) | URL parsers | 400 |
 | Another of several values (`value_patterns`) | Most frameworks | 400 |
@@ -30,6 +31,7 @@ from typing import Final
 
 from lb.errors import ClientError
 from lb.http.access.file_readings import find_avoided_file_routes, front_controller_page
+from lb.http.access.format_suffixes import find_avoided_format_routes
 from lb.http.access.loose_paths import apply_protection, apply_rate_limits, find_avoided_routes
 from lb.http.files.static_paths import mount_prefix
 from lb.http.message import RequestHead
@@ -202,12 +204,22 @@ class PathReadings:
         return apply_rate_limits(tables, path, method, self._values, match, router.maintenance)
 
     def _with_protection(self, path: str, match: Match, *, has_readings: bool) -> Match:
-        avoided = self._find_avoided(path, match)
+        avoided, by_format = self._find_avoided(path, match), self._find_avoided_by_format(path, match)
         if has_readings:
             unprotected: set[str] = set()
             for reading in unmerged_readings(path)[1:]:
                 avoided += self._find_avoided(reading, match, unprotected)
-        return apply_protection(match, avoided, self._router.maintenance) if avoided else match
+                by_format += self._find_avoided_by_format(reading, match)
+        if not (avoided or by_format):
+            return match
+        protected = apply_protection(match, avoided + by_format, self._router.maintenance)
+        if not avoided and protected.kind is MatchKind.RESPOND and self._may_be_static_file(match):
+            return Match(MatchKind.FORWARD, match.route)  # It has the route's files, but no upstream.
+        return protected
+
+    def _may_be_static_file(self, match: Match) -> bool:
+        route = match.route
+        return route is not None and bool(route.files) and not route.split and self._method in ("GET", "HEAD")
 
     def disambiguate(self, path: str) -> str:
         """
@@ -295,7 +307,10 @@ class PathReadings:
         is_unchecked = restructured or "//" in received
         return any(
             self._router.maintenance.bypasses(match, self._find_as_backend(each))
-            or (is_unchecked and bool(self._find_avoided(each, match)))
+            or (
+                is_unchecked
+                and bool(self._find_avoided(each, match) + self._find_avoided_by_format(each, match))
+            )
             for each in readings
         )
 
@@ -362,6 +377,12 @@ class PathReadings:
                 tables, path, method, self._values, match, maintenance, unprotected
             )
         return avoided
+
+    def _find_avoided_by_format(self, path: str, match: Match) -> list[Match]:
+        if "." not in path:
+            return []
+        tables = self._router.tables_for_host(self._listener, self._host)
+        return find_avoided_format_routes(tables, path, self._method.upper(), self._values, match)
 
     def _depends_on_reading(self, path: str) -> bool:
         """Whether two readings of a path could select different protection among the routes of its host."""

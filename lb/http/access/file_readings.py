@@ -55,7 +55,7 @@ def find_avoided_file_routes(
     if "." not in path and not may_protect_index:
         return []
     charge(STEP_WORK + len(path))
-    search = _Search(tables, method, values, match, maintenance)
+    search = FileRouteSearch(tables, method, values, match, maintenance)
     avoided = search.for_index_file(path.rstrip("/"))
     last_dot = path.rfind(".", 0, path.rfind("/") + 1)
     if last_dot >= 0:
@@ -90,7 +90,7 @@ def _is_fallback(script: str, match: Match) -> bool:
     return script == f"{mount_prefix(route.mount_path)}/{route.fastcgi.fallback}"
 
 
-class _Search:
+class FileRouteSearch:
     """Looks up the other paths of a file for one request. Each method returns the avoided routes."""
 
     __slots__ = ("_maintenance", "_match", "_method", "_tables", "_values")
@@ -114,9 +114,9 @@ class _Search:
         directory, name = _split(file)
         if name.endswith(SCRIPT_EXTENSIONS) and self._is_own_route(directory + UNNAMED_PATH + rest):
             # No route is meant for the paths below this script, so `/tool.php/a.css` is not a style sheet.
-            return self._avoided_by(file)
+            return self.avoided_by(file)
         # The name may be a directory's, as in `/users/j.doe/posts`, so the rule must depend on how it ends.
-        return self._avoided_by(file, unless=[file + UNNAMED_PATH[1:]])
+        return self.avoided_by(file, unless=[file + UNNAMED_PATH[1:]])
 
     def for_page(self, path: str) -> list[Match]:
         """Read `/index.php/admin` as `/admin`. Ignore the rules that the request's route has outranked."""
@@ -148,7 +148,7 @@ class _Search:
         directory, name = _split(file)
         if name not in INDEX_NAMES:
             return []
-        return self._avoided_by(directory + "/", unless=[directory + UNNAMED_PATH + "/"])
+        return self.avoided_by(directory + "/", unless=[directory + UNNAMED_PATH + "/"])
 
     def for_directory(self, path: str) -> list[Match]:
         """Read a path as its index file. Ignore the rules for all index files, and for all scripts."""
@@ -159,11 +159,11 @@ class _Search:
         avoided: list[Match] = []
         for name in INDEX_NAMES:
             others = [f"{directory}{UNNAMED_PATH}/{name}", directory + UNNAMED_PATH + name[name.find(".") :]]
-            avoided += self._avoided_by(f"{directory}/{name}", unless=others)
+            avoided += self.avoided_by(f"{directory}/{name}", unless=others)
         # Sites refuse `/index.php` to turn scanners away, and not to close their home page.
         return avoided if directory else [each for each in avoided if each.kind is not MatchKind.RESPOND]
 
-    def _avoided_by(self, reading: str, unless: Sequence[str] = ()) -> list[Match]:
+    def avoided_by(self, reading: str, unless: Sequence[str] = ()) -> list[Match]:
         """Return the avoided routes of a reading, unless all its rules also cover a path in `unless`."""
         avoided = self.protection_of(reading)
         if not avoided or self._is_exception_to(reading):

@@ -29,6 +29,7 @@ from lb.http.access.exposes import (
     upstream_names,
 )
 from lb.http.access.file_readings import INDEX_NAMES, SCRIPT_EXTENSIONS, find_avoided_file_routes
+from lb.http.access.format_suffixes import find_avoided_format_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
 from lb.http.access.rewrite_analysis import (
     Reversal,
@@ -438,6 +439,8 @@ class _Search:
         matches = [match, *matches_behind_deny(tables, url, method, values)] if match.is_denied else [match]
         matches += find_avoided_routes(tables, url, method, values, own, maintenance)
         matches += find_avoided_file_routes(tables, url, method, values, own, maintenance, self._unprotected)
+        forwarded = Match(MatchKind.FORWARD, self._route, self._route.upstream)
+        matches += find_avoided_format_routes(tables, url, method, values, forwarded)
         routes = [each.route for each in matches if each.route is not None]
         return [each for each in routes if refuses_or_checks(each, self._route)]
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from lb.http.relayed_clients import describe_stranger, relayed_stranger
 from lb.http.reply import Reply
 from lb.http.routes.match import Match, MatchKind
-from lb.model import MAINTENANCE, Route
+from lb.model import MAINTENANCE, Listener, Route
 from lb.net.cidr import Networks
 
 RETRY_AFTER_S: Final = 60
@@ -43,6 +44,16 @@ class SitesInMaintenance:
         """Whether a request from the address `client` gets `MAINTENANCE_REPLY` on this route."""
         if not self.applies_to(route):
             return False
-        if route.site not in self._networks:
-            self._networks[route.site] = Networks(self._allowed[route.site])
-        return client not in self._networks[route.site]
+        return client not in self._networks_of(route.site)
+
+    def refused_stranger(self, route: Route, listener: Listener, client: str, block: bytes) -> str:
+        """Return why a request that `refuses` has let pass is refused as a `relayed_stranger`, or ""."""
+        if not self.applies_to(route):
+            return ""
+        stranger = relayed_stranger(listener, client, block, self._networks_of(route.site))
+        return stranger and describe_stranger(listener.name, client, stranger)
+
+    def _networks_of(self, site: str) -> Networks:
+        if site not in self._networks:
+            self._networks[site] = Networks(self._allowed[site])
+        return self._networks[site]

@@ -34,7 +34,7 @@ ADMIN: Final = Route("admin", path="/admin", respond=Respond(403, body="nobody's
 HONEST: Final = (
     "/files/a%2Fb", "/projects/group%2Fname/x", "/@scope%2fname", "/list;sort=name;down/2",
     "/shop;jsessionid=1A2B", "/a%20b%25c", "/100%2525", "/C:%5Cnotes", "/v1.0/x", "/a./b", "/...",
-    "/admin.json", "/administrators;x",
+    "/admin.css", "/administrators;x",
 )  # fmt: skip
 # Spellings that match the route for /admin, and spellings that are rejected as ambiguous.
 MATCHING: Final = (
