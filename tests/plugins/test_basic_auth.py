@@ -276,9 +276,9 @@ async def test_slow_verification_returns_503_and_a_retry_succeeds(monkeypatch: p
     bench, gate = FakeContext(), threading.Event()
     plugin = made(bench, users={"alice": bcrypted("x")}, concurrent_max=1)
     module = sys.modules[type(plugin).__module__]
-    matches = module._verify_password
+    matches = module.verify_password
     monkeypatch.setattr(module, "WAIT_S", 0.05)
-    monkeypatch.setattr(module, "_verify_password", lambda *what: gate.wait(20) and matches(*what))
+    monkeypatch.setattr(module, "verify_password", lambda *what: gate.wait(20) and matches(*what))
     requests = [f"GET /\nAuthorization: {field('alice', password)}" for password in "abcx"]
 
     outcomes = await asyncio.gather(*(call_async(plugin, request) for request in requests))
@@ -395,6 +395,56 @@ def test_empty_file_rejects_all_users(tmp_path: Path) -> None:
     assert status(made(file=str(file)), "alice", "one") == 401
 
 
+ALICE, BOB = (f"{name}:{bcrypted(name)}\n" for name in ("alice", "bob"))
+
+
+@pytest.mark.parametrize(
+    ("text", "admitted"),
+    [
+        pytest.param(BOB + "typo\n", ["bob"], id="removed"),
+        pytest.param("typo\n" + BOB.strip(), ["bob"], id="removed, without a final line break"),
+        pytest.param(f"alice:{bcrypted('new')}\n{BOB}typo\n", ["bob"], id="replaced"),
+        pytest.param(f"alice:{{SHA}}abc=\n{BOB}", ["bob"], id="replaced by an unknown hash"),
+        pytest.param(f"{ALICE}{BOB}alice:{bcrypted('new')}\n", ["bob"], id="two lines"),
+        pytest.param(f"{ALICE}{BOB}carol:{bcrypted('carol')}\ntypo\n", ["alice", "bob"], id="added"),
+        pytest.param("<html>Error: 502</html>\n", ["alice", "bob"], id="error page"),
+        pytest.param(ALICE + BOB[:20], ["alice", "bob"], id="cut off"),
+        pytest.param(f"alice:{bcrypted('new')}\nb", ["bob"], id="replaced and cut off"),
+    ],
+)
+def test_invalid_file_revokes_but_never_admits(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, text: str, admitted: list[str]
+) -> None:
+    file, bench = tmp_path / "users", FakeContext()
+    file.write_text(ALICE + BOB)
+    basic = made(bench, file=str(file))
+    assert status(basic, "alice", "alice") == 200  # It is now cached.
+
+    replace(file, text)
+    run_periodic_tasks(bench)
+
+    assert [name for name in ("alice", "bob", "carol") if status(basic, name, name) == 200] == admitted
+    assert status(basic, "alice", "new") == 401
+    assert "reload failed" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "hash_",
+    [  # Generated with `openssl passwd`.
+        "$1$abc$iCQ2D3nhptRYi27fDYv2s1",
+        "$5$rounds=1000$abc$Mz4DiYKTnNKbZLo/mIp3d8Y4aQBhv3uhSwxLDy55/Y8",
+        "$6$abc$IdWKNKTJEb8LxY7CGg8YBXlvtfZzFw7Mp/r6niK9YB2mdvgY..TKjv1T..8RadRt2qvUHYRLr/TsVArtr91iR1",
+    ],
+    ids=["MD5", "SHA-256", "SHA-512"],
+)
+def test_password_file_of_nginx_works(tmp_path: Path, hash_: str) -> None:
+    file = tmp_path / "users"
+    file.write_bytes(b"# B\xfcro\r\n" + f"alice:{hash_}:Staff: sales\r\n".encode())
+    basic = made(file=str(file))
+
+    assert [status(basic, "alice", each) for each in ("secret", "Secret", "x" * 1000)] == [200, 401, 401]
+
+
 def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     users = {  # Generated with `openssl passwd -apr1`.
         "alice": "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/",
@@ -419,6 +469,7 @@ def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCapt
         ({"users": {"a": "secret"}}, "users.a: the hash is neither bcrypt nor argon2"),
         ({"users": {"a": "$apr1$x$y"}}, "lb hash-password"),
         ({"users": {"a": bcrypted("x").replace("$04$", "$20$")}}, "cost"),
+        ({"users": {"a": f"$5$rounds=99999999$salt${'a' * 43}"}}, "rounds"),
         ({"users": {"a": "$argon2id$v=19$m=8"}}, "incomplete"),
         ({"users": {"a": argoned("x").replace("m=8", "m=99999999")}}, "too much"),
         ({"users": {"a:b": bcrypted("x")}}, "colon"),
@@ -439,6 +490,7 @@ def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None
         ("a:b\n", ":1: the hash is neither"),
         (f"a:{bcrypted('x')}\na:{bcrypted('x')}\n", ":2: duplicate user name"),
         (":x\n", ":1: a user name"),
+        ("a\0:\0b\0\n\0", ":1: the file is not UTF-8"),
     ],
 )
 def test_a_bad_file_refuses_the_reload(tmp_path: Path, text: str | None, message: str) -> None:
