@@ -1,5 +1,5 @@
 """
-The format of a `deny_file` or an `allow_file`, and the packed form in which workers search it.
+The format of the files that list addresses, and the packed form in which workers search a list.
 
 The packed form has the sorted boundaries of the merged address ranges, so an address is listed if an odd
 number of boundaries are at or below it. It needs no Python object per network, so processes can share it.
@@ -9,21 +9,22 @@ As a program, this module packs its standard input. Its argument is the name of 
 
 from __future__ import annotations
 
-import io
 import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from codecs import BOM_UTF8
 from hashlib import sha256
+from ipaddress import IPv4Address
 from socket import AF_INET, AF_INET6, inet_pton
 from typing import Final
 from zlib import crc32
 
 from lb.net.ip import client_cidr
+from lb.support.text_files import NOT_UTF8, decode_lines, is_garbled
 
 DENY_FILE: Final = "deny_file"
 ALLOW_FILE: Final = "allow_file"
+PROXIES_FILE: Final = "trusted_proxies_file"
 FILE_BYTES_MAX: Final = 64 * 1024 * 1024
 ENTRIES_MAX: Final = 1_000_000
 EXIT_INVALID: Final = 3  # The program's exit status for an invalid list. Its output is then the reason.
@@ -36,7 +37,11 @@ _HEADER: Final = struct.Struct("=IIII32s")
 _CHECKSUM: Final = struct.Struct("=I")
 _LOW_64: Final = (1 << 64) - 1
 _MAPPED: Final = 0xFFFF  # The upper 96 bits of an IPv4-mapped address.
-_HOST_BITS_V4: Final = {str(length): 32 - length for length in range(33)}
+_HOST_BITS_V4: Final = {  # By what follows the slash: a host mask, a network mask or a length.
+    **{str(IPv4Address((1 << bits) - 1)): bits for bits in range(33)},
+    **{str(IPv4Address((1 << 32) - (1 << bits))): bits for bits in range(33)},
+    **{str(32 - bits): bits for bits in range(33)},
+}
 _HOST_BITS_V6: Final = {str(length): 128 - length for length in range(129)}
 
 
@@ -87,7 +92,7 @@ def pack_list(content: bytes, setting: str) -> bytes:
 
 def is_blank(content: bytes) -> bool:
     """Whether a file has nothing but white space. A failed download leaves this, unlike a comment."""
-    return not content.removeprefix(BOM_UTF8).strip()
+    return not any(map(str.strip, decode_lines(content)))
 
 
 def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
@@ -98,7 +103,7 @@ def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
         content: One address or network on each line. A comment starts with `#` or `;`.
         setting: `DENY_FILE` widens an entry with host bits to its network, and an IPv6 address to its
             whole client. `ALLOW_FILE` grants access, so it widens nothing, may be blank, and must
-            otherwise end with a line break.
+            otherwise end with a line break. `PROXIES_FILE` widens nothing either.
 
     Raises:
         ValueError: The list is invalid. The message quotes nothing, because a rollout can name any file.
@@ -107,14 +112,15 @@ def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
     ipv4: list[int] = []
     ipv6: list[int] = []
     widens = setting == DENY_FILE
-    for number, line in enumerate(io.TextIOWrapper(io.BytesIO(content), "utf-8-sig", "replace"), 1):
+    for number, line in enumerate(decode_lines(content), 1):
         entry = (line.partition("#")[0].partition(";")[0] if "#" in line or ";" in line else line).strip()
         if not entry:
             continue
         try:
             first, host_bits, bits = _parse_entry(entry, widens)
         except (OSError, ValueError, KeyError):
-            raise ValueError(f"line {number} is not an IP address or a network") from None
+            cause = f": {NOT_UTF8}" if is_garbled(entry) else ""
+            raise ValueError(f"line {number} is not an IP address or a network{cause}") from None
         if host_bits == bits:
             raise ValueError(f"line {number} would match every client")
         masked = first >> host_bits << host_bits
@@ -133,7 +139,7 @@ def _check_whole_file(content: bytes, setting: str) -> None:
     if is_blank(content):
         if setting == DENY_FILE:
             raise ValueError("the file is empty (for an empty list, write only a # comment)")
-    elif setting == ALLOW_FILE and not content.endswith((b"\n", b"\r")):
+    elif setting == ALLOW_FILE and not content.endswith((b"\n", b"\r", b"\0")):  # UTF-16 fails later.
         # Cut short, 198.51.100.57 becomes another client's address.
         raise ValueError("the last line has no line break, so it may have been cut short")
 

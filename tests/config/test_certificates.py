@@ -89,3 +89,31 @@ def test_client_certificate_without_client_auth_causes_a_warning(
 def test_route_cannot_match_a_client_certificate_header(name: str) -> None:
     with pytest.raises(ValueError, match="any client could send this header"):
         MatchedHeaderName().parse(name)
+
+
+@pytest.mark.parametrize("fault", ["another certificate", "indented"])
+def test_chain_is_complete_only_with_the_issuer(workdir: ConfigDir, fault: str) -> None:
+    as_certbot_leaves_them(workdir.path)
+    leaf, whole = ((workdir.path / f"{name}.pem").read_text() for name in ("cert", "fullchain"))
+    rest = " " + whole.removeprefix(leaf) if fault == "indented" else leaf
+    (workdir.path / "bundle.pem").write_text(leaf + rest)
+
+    (warning,) = workdir.load(SITE.format(cert="bundle")).warnings
+
+    assert "lacks the intermediate certificate" in warning
+
+
+@pytest.mark.parametrize(
+    ("content", "remedy"),
+    [
+        (b"\x30\x82\x01\x00", "openssl x509 -inform der -in other.pem"),
+        (b"-----BEGIN PKCS7-----\n", "openssl pkcs7 -print_certs"),
+        (b"-----BEGIN CERTIFICATE REQUEST-----\n", "signing request"),
+        ("-----BEGIN CERTIFICATE-----\n".encode("utf-16"), "save it as UTF-8"),
+    ],
+)
+def test_certificate_in_another_format_is_explained(workdir: ConfigDir, content: bytes, remedy: str) -> None:
+    as_certbot_leaves_them(workdir.path)
+    workdir.write(content, "other.pem")
+
+    assert remedy in workdir.errors(SITE.format(cert="other"))[0].hint

@@ -224,7 +224,7 @@ def test_two_line_secret_supports_rotation(workdir: ConfigDir) -> None:
     [
         (b"", "the file is empty"),
         (b"\n \n", "the file is empty"),
-        (b"\xff\xfe", "invalid UTF-8"),
+        (b"\xff\xfe", "the file is not UTF-8 text; save it as UTF-8"),
         (b"a\nb\nc\n", "too many secrets: 3"),
         (b"x" * 10_000, "the file is too large for a secret"),
         (b"s" * 32 + b"\nshort\n", "shorter than 16 characters"),

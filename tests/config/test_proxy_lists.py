@@ -22,7 +22,7 @@ def test_a_semicolon_starts_a_comment() -> None:
         (b"", "lists no network"),
         (b"# nothing\n", "lists no network"),
         (b"<html>Bad gateway</html>", "line 1 is not"),
-        (b"192.0.2.0/24\n198.51.100.0/2", "line 2 is not"),
+        (b"192.0.2.0/24\n198.51.100.0/2", "line 2 has host bits"),
         (b"192.0.2.0/24\nunix", "line 2 is not"),
         (b"\xff\0", "line 1 is not"),
         (b"::ffff:0:0/96", "every client"),

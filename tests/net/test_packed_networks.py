@@ -54,7 +54,7 @@ def test_accepted_entries(setting: str, text: str, inside: str, outside: str) ->
     ],
 )
 def test_error_has_the_number_of_the_line_but_not_its_text(setting: str, line: str) -> None:
-    with pytest.raises(ValueError, match=r"^line 2 [A-Za-z ]+$"):
+    with pytest.raises(ValueError, match=r"^line 2 [A-Za-z ]+(: the file is not UTF-8.*)?$"):
         packed(f"# first\n{line}\n", setting)
 
 

@@ -9,7 +9,7 @@ from lb.cli.toolkit.admin_client import send_write_request
 from lb.cli.toolkit.options import api_options, note_option
 from lb.cli.toolkit.output import print_result
 from lb.cli.toolkit.writes import warn_if_unconfirmed
-from lb.config.values.secrets import read_secret_file
+from lb.config.values.secrets import COMMENT_IN_SECRET, has_comment_line, read_secret_file
 from lb.errors import UsageError
 
 MIGRATE_TIMEOUT_S = 25.0
@@ -67,6 +67,8 @@ def migrate(to: str | None, abort: bool, password_file: str | None) -> None:
             body["password"] = read_secret_file(password_file).strip()
         except (OSError, ValueError) as error:
             raise UsageError(f"cannot read {password_file}: {error}") from None
+        if has_comment_line(body["password"]):
+            raise UsageError(f"{password_file}: {COMMENT_IN_SECRET}", "delete that line")
     # A retry could race with the first attempt's copy, and whichever lost would cancel the migration.
     data = send_write_request(
         api.Migration, "POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S, retry=False

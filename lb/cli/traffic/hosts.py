@@ -27,6 +27,7 @@ from lb.errors import ChangeRefusedError, MissingError, UnconfirmedError, UsageE
 from lb.registry.commands import RefusalError
 from lb.registry.host_commands import HOSTS_PER_COMMAND_MAX, canonical_host_name, check_host_name
 from lb.registry.hosts import INACTIVE, REPORTED_HOST_STATES, HostState
+from lb.support.text_files import ENCODING, NOT_UTF8, is_garbled
 
 PAGE_ROWS: Final = 10_000
 REMOVED_FRACTION_MAX: Final = 0.3  # Of a site's names, in one `lb host sync` without `--force`.
@@ -203,7 +204,7 @@ def retry(site: str, name: str) -> None:
 @click.option("--force", is_flag=True, help="Proceed even if more than 30% of the names would be removed.")
 @click.option("--dry-run", is_flag=True, help="Print the changes without applying them.")
 @site_argument
-@click.argument("file", type=click.File(encoding="utf-8-sig", errors="replace"))
+@click.argument("file", type=click.File(encoding=ENCODING, errors="replace"))
 def sync(site: str, file: TextIO, force: bool, dry_run: bool) -> None:
     """Make a site's host names match the list in a file.
 
@@ -248,7 +249,8 @@ def _read_names(file: TextIO) -> Iterator[str]:
             try:
                 check_host_name(name)
             except RefusalError as error:
-                detail = f"{file.name}:{number}: {error.refusal.detail}; nothing was changed"
+                cause = NOT_UTF8 if is_garbled(line) else error.refusal.detail
+                detail = f"{file.name}:{number}: {cause}; nothing was changed"
                 raise UsageError(detail, error.refusal.hint) from None
             yield name
 

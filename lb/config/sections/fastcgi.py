@@ -98,5 +98,8 @@ class FastCgi(Section):
         {"APP_ENV": "production"},
     )
     env_file: File | None = setting(
-        None, "File with further variables, one `NAME=value` per line.", "php.env"
+        None,
+        "File with further variables, one `NAME=value` per line. Quotes around a value are removed, and"
+        " lines that start with `#` are ignored.",
+        "php.env",
     )

@@ -24,6 +24,7 @@ from lb.config.source.toml_positions import ScanError, scan_positions
 from lb.config.values.value_errors import quote_value
 from lb.support.error_text import did_you_mean
 from lb.support.fast_dataclass import dataclass
+from lb.support.text_files import decode_text
 
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote
@@ -72,7 +73,7 @@ class StoredRollout:
     @classmethod
     def from_bytes(cls, content: bytes) -> StoredRollout:
         """Parse a rollout file. Raises ValueError if it has no valid header."""
-        head, _, text = content.decode().partition("\n")
+        head, _, text = decode_text(content).partition("\n")
         if not head.startswith(HEADER_PREFIX):
             raise ValueError("the saved config does not start with the header that `lb rollout apply` adds")
         header = json.loads(head.removeprefix(HEADER_PREFIX))
@@ -157,7 +158,7 @@ def inline_includes(path: str, ancestors: tuple[str, ...] = (), top: str = "") -
     `ancestors` are the files that include this one, and `top` is the directory of the first of them.
     Invalid TOML is returned unchanged, for validation to report. Raises OSError or ValueError.
     """
-    text = Path(path).read_text(encoding="utf-8").replace("\r\n", "\n")
+    text = decode_text(Path(path).read_bytes()).replace("\r\n", "\n")
     try:
         include = tomli.loads(text).get("include", [])
         rest, _ = strip_sections(text, ("include",))
