@@ -40,7 +40,7 @@ KINDS: Final = {
     DEMOTION: AlarmKind(
         INFO,
         "cluster",
-        "Member {subject} was gone for a minute, and is now a learner",
+        "Member {subject} was unavailable for a minute, and is now a learner",
         "No other member has taken its vote yet",
         "lb cluster status",
     ),

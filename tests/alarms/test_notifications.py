@@ -305,7 +305,7 @@ def test_only_a_new_demotion_is_announced() -> None:
 
     message = build_message(list(demotion_notices([demotion, *others], lambda: 0, now)), "a", "id")
 
-    assert message["text"].startswith("[info] voter-demoted: Member c was gone for a minute")
+    assert message["text"].startswith("[info] voter-demoted: Member c was unavailable for a minute")
     assert "No other member has taken its vote yet." in message["text"]
     assert message["count"] == 1
 
@@ -330,7 +330,7 @@ def test_demotion_names_the_member_that_has_taken_the_vote(
     box.merge(demotion_notices([demotion, promotion], lambda: tolerance, 2.0))
 
     assert build_message(box.next_message(0.0), "a", "id")["text"] == (
-        "[info] voter-demoted: Member c was gone for a minute, and is now a learner. "
+        "[info] voter-demoted: Member c was unavailable for a minute, and is now a learner. "
         f"{effect}. Run `lb cluster status`."
     )
 

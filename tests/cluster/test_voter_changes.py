@@ -146,7 +146,7 @@ def name_of(member: Member | None) -> str:
     ("voter", "learner", "is_replaced"),
     [
         (ABSENT, LEARNER, True),
-        (ABSENT, replace(LEARNER, is_linked=False), True),
+        (ABSENT, replace(LEARNER, is_linked=False), False),
         (replace(ABSENT, silent_ticks=VOTER_ABSENCE_TICKS - 1), LEARNER, False),
         (replace(ABSENT, role="voter"), LEARNER, False),
         (replace(ABSENT, role=""), LEARNER, False),
@@ -237,14 +237,14 @@ def test_largest_cluster_gives_a_planned_vote_to_the_steady_learner() -> None:
     assert settle([*others, replace(newcomer, is_steady=False)], 7)[-1].status.conf.learners == {4, 9}
 
 
-def test_links_are_checked_only_for_a_planned_move() -> None:
+def test_links_are_checked_only_for_a_move() -> None:
     listed = replace(LEARNER, listed=True)
 
     assert [each.name for each in view_of(VOTER, VOTER, listed).learners_to_check()] == ["m4"]
     assert view_of(VOTER, VOTER, LEARNER).learners_to_check() == []
     for voters in (3, VOTERS_MAX):
         replacement = settle([*[VOTER] * (voters - 1), ABSENT, listed], voters)
-        assert [each.learners_to_check() for each in replacement] == [[], [], []]
+        assert [len(each.learners_to_check()) for each in replacement] == [1, 1, 0]
 
 
 def test_vacancy_goes_to_the_learner_in_the_best_zone_without_a_wait() -> None:

@@ -106,7 +106,8 @@ class Replacements:
             for each in self._world.members
             if each is leader or (each.running and not each.leaving and not each.doomed)
         }
-        return LeaderView(leader.node.status(), leader.machine.registry, reports, self._world.plan.members)
+        status, registry = leader.node.status(), leader.machine.registry
+        return LeaderView(status, registry, reports, self._world.plan.members, linked=status.conf.learners)
 
     def _voter_setting(self, member: Member) -> bool | str:
         return "auto" if self._role(member) == "auto" else member.wants_vote

@@ -246,8 +246,8 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a voter is demoted after 60 ticks instead of 60 seconds",
-            f"{TASKS}._due_change",
-            ((".next_change()", ".next_change(60)"),),
+            "lb.cluster.membership.voter_changes:LeaderView._absent_voter",
+            (("peer.silent_ticks >= absence_ticks", "peer.silent_ticks >= 60"),),
             (),
         ),
         a_vote_stays_for_a_minute,

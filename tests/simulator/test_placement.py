@@ -227,3 +227,62 @@ def test_vote_moves_to_the_learner_that_reaches_every_voter(voters: int) -> None
         assert sorted(cluster.history) == [f"demote m{voters}", f"promote m{voters + 2}"]
 
     run_scenario(scenario, [*[LISTED] * (voters - 1), JOINED, LISTED, LISTED], voters=voters, wanted=voters)
+
+
+@pytest.mark.parametrize("election", RULES)
+def test_voter_that_responds_but_stores_nothing_is_replaced(
+    election: ElectionAlgorithm, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: ZonedCluster) -> None:
+        cluster[3].disk.hangs = True
+        await pass_time(70.0)
+        assert cluster.history == [], "it lacks no entry yet"
+
+        assert await cluster.accepts_writes()
+        await pass_time(58.0)
+        assert cluster.history == []
+        await pass_time(4.0)
+        assert cluster.history == ["demote m3", "promote m4"]
+        assert "m3 has stored no changes for 60 s" in caplog.text
+
+        await cluster[1].crash()
+        assert await cluster.accepts_writes()
+
+    run_scenario(scenario, in_zones("abcc"), election)
+
+
+def test_voter_that_is_always_behind_but_stores_entries_keeps_its_vote() -> None:
+    async def scenario(cluster: ZonedCluster) -> None:
+        cluster[3].disk.write_s = 12.0
+        for _ in range(18):
+            assert await cluster.accepts_writes()
+        assert cluster.history == []
+
+    run_scenario(scenario, in_zones("abcc"))
+
+
+def test_absent_voter_is_replaced_only_by_a_learner_that_reaches_the_others(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def scenario(cluster: ZonedCluster) -> None:
+        cluster.cut_links = [{2, 4}, {2, 5}]
+        await cluster[3].crash()
+        await pass_time(75.0)
+        assert cluster.history == []
+        assert "no vote moves to member m4, because it cannot reach m2," in caplog.text
+
+        cluster.cut_links = [{2, 4}]
+        await pass_time(15.0)
+        assert cluster.history == ["demote m3", "promote m5"]
+
+    run_scenario(scenario, [LISTED, LISTED, LISTED, JOINED, JOINED])
+
+
+def test_replacement_need_not_reach_a_second_failed_voter() -> None:
+    async def scenario(cluster: ZonedCluster) -> None:
+        await cluster[4].crash()
+        await cluster[5].crash()
+        await pass_time(63.0)
+        assert cluster.history == ["demote m4", "promote m6"]
+
+    run_scenario(scenario, [*[LISTED] * 5, JOINED], voters=5, wanted=5)

@@ -24,6 +24,7 @@ from lb.cluster.membership.voter_changes import (
     HealthHistory,
     LeaderView,
     MemberReport,
+    StallHistory,
     VoterChange,
 )
 from lb.raft.membership import MemberChange
@@ -88,6 +89,7 @@ class LeaderTasks:
         self._wakeup: asyncio.Future[None] = self._loop.create_future()
         self._membership_lock = asyncio.Lock()  # Serialises membership changes.
         self._health = HealthHistory()
+        self._stalls = StallHistory()
         self._stepped_aside_at = -inf  # The latest transfer of leadership for a planned move.
         self._tasks = RestartingTasks()
         # These tasks are separate so that leases still expire while a membership change waits for a
@@ -297,7 +299,9 @@ class LeaderTasks:
         reports = {**self._reports(), self._own_name: self._own_report()}
         view = LeaderView(self._replica.status(), self._replica.registry, reports, self._voters)
         healthy = [id_ for id_, each in view.registry.members.items() if view.is_healthy(each)]
-        return replace(view, steady=self._health.observe(healthy, self._loop.time()), probe_index=probe_index)
+        now = self._loop.time()
+        steady, stalled = self._health.observe(healthy, now), self._stalls.observe(view.status, now)
+        return replace(view, steady=steady, stalled=stalled, probe_index=probe_index)
 
     async def _record_roles(self) -> None:
         """Record the roles, zones and listings that the members report. An absent member cannot be asked."""
@@ -337,14 +341,14 @@ class LeaderTasks:
         return index
 
     async def _find_linked_learners(self) -> frozenset[int]:
-        """If a vote is to move by plan, return the IDs of the learners that can reach every voter now."""
+        """If a vote is to move, return the IDs of the learners that can reach every working voter now."""
         view = self._view()
         if view.registry.vote_move is None and self._loop.time() < self._links_due_at:
             return frozenset()
         if not (learners := view.learners_to_check()):
             self._link_problems = {}
             return frozenset()
-        voters = view.status.conf.voters
+        voters = view.voters_to_reach()
         replies = await asyncio.gather(*(self._ask_for_links(each, voters) for each in learners))
         self._links_due_at = self._loop.time() + LINK_RETRY_S
         linked, problems = set(), {}
@@ -415,9 +419,9 @@ class LeaderTasks:
         elif change.move is not None and change.move.absent:
             self._health.on_lost_vote(change.member.id, self._loop.time())
             log.warning(
-                "member %s has not responded for %.0f s and is now a learner, so that another member can "
-                "vote",
+                "member %s has %s for %.0f s and is now a learner, so that another member can vote",
                 name,
+                "stored no changes" if self.is_up(change.member.id) else "not responded",
                 VOTER_ABSENCE_S,
             )
         else:

@@ -2,8 +2,9 @@
 Decide which member the leader promotes or demotes next. This module does no I/O.
 
 The votes spread over the zones, and otherwise return to the members that `cluster.members` lists. If a voter
-has been absent for `VOTER_ABSENCE_S`, a healthy learner takes its vote. Only members with the role "auto"
-take part. docs/internals/consensus.md explains the order of the steps, and why they are safe.
+has been silent, or has stored nothing, for `VOTER_ABSENCE_S`, a healthy learner takes its vote. Only members
+with the role "auto" take part. docs/internals/consensus.md explains the order of the steps, and why they are
+safe.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from math import inf
 
 from lb.cluster.log.replica import TICK_S
 from lb.raft.membership import VOTERS_MAX, MemberChange
@@ -115,6 +117,29 @@ class HealthHistory:
         return min(STEADY_S * float(STEADY_FACTOR ** max(losses - 1, 0)), STEADY_S_MAX)
 
 
+class StallHistory:
+    """
+    Tells which members have lacked committed entries for `VOTER_ABSENCE_S` without storing any of them.
+
+    A member whose disk is full or hangs still answers heartbeats, so its silence cannot reveal this.
+    """
+
+    def __init__(self) -> None:
+        self._behind: dict[int, tuple[int, float]] = {}  # The match index and since when it has held, by ID.
+        self._observed_at = -inf
+
+    def observe(self, status: Status, now: float) -> frozenset[int]:
+        """Record the leader's `status` at the monotonic time `now`, and return the stalled members' IDs."""
+        # After a gap, this member may have been stalled itself, or may not have led.
+        before = self._behind if now - self._observed_at <= LAPSE_S else {}
+        self._behind, self._observed_at = {}, now
+        for member, peer in status.peers.items():
+            if peer.match < status.commit:
+                match, since = before.get(member, (peer.match, now))
+                self._behind[member] = peer.match, (since if match == peer.match else now)
+        return frozenset(id_ for id_, (_, since) in self._behind.items() if now - since >= VOTER_ABSENCE_S)
+
+
 @dataclass(frozen=True, slots=True)
 class LeaderView:
     """
@@ -126,7 +151,8 @@ class LeaderView:
         voters_wanted: The leader's `cluster.voters`.
         steady: The IDs that `HealthHistory.observe` has returned.
         probe_index: The log index that a member must have stored to count as healthy.
-        linked: The IDs of the learners that have just shown that they can reach every voter.
+        linked: The IDs of the learners that have just shown that they can reach all `voters_to_reach`.
+        stalled: The IDs that `StallHistory.observe` has returned.
     """
 
     status: Status
@@ -136,6 +162,7 @@ class LeaderView:
     steady: frozenset[int] = frozenset()
     probe_index: int = 0
     linked: frozenset[int] = frozenset()
+    stalled: frozenset[int] = frozenset()
 
     def outdated_records(self) -> list[Member]:
         """Return the new records of the members that report another role, zone or listing."""
@@ -158,24 +185,32 @@ class LeaderView:
         if self.status.conf.voters != {id_ for id_, each in self.registry.members.items() if each.voter}:
             return None  # The latest change is not applied yet, and may have begun a move.
         if (absent := self._absent_voter(absence_ticks)) is not None:
-            successor = next(filter(self.is_healthy, self._learners("auto")), None)
+            successor = next(filter(self._can_replace_a_voter, self._learners("auto")), None)
             return VoterChange(MemberChange.DEMOTE, absent, VoteMove(self.size, absent.name), successor)
         return self._planned_move()
 
     def learners_to_check(self) -> list[Member]:
-        """Return the learners on whose links the next change depends, because a vote is to move by plan."""
+        """Return the learners on whose links the next change depends, because a vote is to move."""
         learners = self._learners("auto")
         if (move := self.registry.vote_move) is not None:
-            # The largest cluster demotes first, so it chooses the learner again, perhaps under a new leader.
-            return learners if not move.absent and move.voters == VOTERS_MAX else []
-        if not (steady := [each for each in learners if each.id in self.steady]):
+            # A move that demotes first chooses the learner again, perhaps under a new leader.
+            return learners if move.absent or move.voters == VOTERS_MAX else []
+        if not learners or (move := self._move_if_linked(learners)) is None:
             return []
-        hoped_for = replace(self, linked=self.steady).next_change()
-        return steady if hoped_for and hoped_for.move and not hoped_for.move.absent else []
+        return [each for each in learners if move.absent or each.id in self.steady]
+
+    def voters_to_reach(self) -> frozenset[int]:
+        """Return the IDs of the voters that a new voter must reach: all but those that have failed."""
+        silent = {id_ for id_, peer in self.status.peers.items() if not peer.recent_active}
+        return self.status.conf.voters - silent - self.stalled
 
     def would_move_vote_to(self, learner: Member) -> bool:
-        """Return whether a planned move to `learner` would be due if it could reach every voter."""
-        return replace(self, linked=frozenset({learner.id}))._planned_move() is not None
+        """Return whether a move to `learner` would be due if it could reach the voters."""
+        return self._move_if_linked([learner]) is not None
+
+    def _move_if_linked(self, learners: Iterable[Member]) -> VoteMove | None:
+        change = replace(self, linked=frozenset(each.id for each in learners)).next_change()
+        return change.move if change else None
 
     @property
     def size(self) -> int:
@@ -188,7 +223,7 @@ class LeaderView:
         Return a learner that should vote and stores entries, or None.
 
         One without a disk problem is preferred, then an explicit voter, the best placement and the oldest.
-        A planned move prefers a linked learner, and then a steady one, to a better placement.
+        A move prefers a linked learner to a better placement, and a planned move also a steady one.
 
         Args:
             leaving: The ID of a voter that is about to be removed, and so may need a replacement.
@@ -204,21 +239,24 @@ class LeaderView:
         def preference(learner: Member) -> tuple[bool, bool, bool, bool, tuple[int, int]]:
             report = self.reports[learner.name]
             is_early = is_planned and learner.id not in self.steady
-            is_unlinked = is_planned and learner.id not in self.linked
+            is_unlinked = self.registry.vote_move is not None and learner.id not in self.linked
             rank = rank_voters([*staying, learner], size)
             return report.disk_full, report.role != "voter", is_unlinked, is_early, rank
 
         return min(candidates, key=preference, default=None)
 
     def _absent_voter(self, absence_ticks: int) -> Member | None:
-        """Return a voter that has been silent for `absence_ticks` and that a learner can replace, or None."""
-        if not any(map(self.is_healthy, self._learners("auto"))):
+        """Return a voter that is stalled or silent for `absence_ticks`, if a learner can replace it."""
+        if not any(map(self._can_replace_a_voter, self._learners("auto"))):
             return None
         for voter in self._movable_voters():
             peer = self.status.peers.get(voter.id)
-            if peer is not None and peer.silent_ticks >= absence_ticks:
+            if peer is not None and (peer.silent_ticks >= absence_ticks or voter.id in self.stalled):
                 return voter if self._can_commit_without(voter) else None
         return None
+
+    def _can_replace_a_voter(self, learner: Member) -> bool:
+        return learner.id in self.linked and self.is_healthy(learner)
 
     def _planned_move(self) -> VoterChange | None:
         """Return the first change of the move that improves the placement most, or None."""
@@ -227,7 +265,7 @@ class LeaderView:
             return None
         oldest: dict[tuple[str, bool], Member] = {}  # Learners with the same zone and listing rank alike.
         for learner in self._learners("auto"):
-            if learner.id in self.steady and learner.id in self.linked and self.is_healthy(learner):
+            if learner.id in self.steady and self._can_replace_a_voter(learner):
                 oldest.setdefault((learner.zone, learner.listed), learner)
         best, change = (rank_voters(voters, self.size), False), None
         for learner in oldest.values():
@@ -274,7 +312,7 @@ class LeaderView:
 
     def is_probe_pending(self, member: Member) -> bool:
         """Return whether `member` or a voter responds, but has yet to store the entry at `probe_index`."""
-        awaited = self.status.conf.voters | {member.id}
+        awaited = (self.status.conf.voters | {member.id}) - self.stalled
         return any(
             id_ in awaited and peer.recent_active and not self.is_storing(id_)
             for id_, peer in self.status.peers.items()
