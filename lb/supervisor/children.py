@@ -30,9 +30,9 @@ STABLE_UPTIME_S = 10.0  # seconds a child must live for its exit not to count as
 BACKOFF_MIN_S = 0.1
 BACKOFF_MAX_S = 30.0
 HEARTBEAT_TIMEOUT_S = 10.0  # seconds without a heartbeat before a child counts as hung
-# A starting controller replays the cluster log without a pause, which takes seconds of CPU time. On a busy
-# machine, the normal timeout would kill it at the same point after every restart.
-CONTROLLER_START_HEARTBEAT_TIMEOUT_S = 120.0
+# A starting controller replays the cluster log without a pause, and a starting worker installs the whole
+# config. On a busy machine, the normal timeout would kill them at the same point after every restart.
+START_HEARTBEAT_TIMEOUT_S = 120.0
 PAUSE_THRESHOLD_S = 4.0  # a heartbeat gap this long suggests that the whole machine was paused
 KILL_DELAY_S = 1.0  # seconds before killing a child whose channel closed; most exit first
 SPAWN_RETRY_S = 1.0  # seconds before retrying if no process could be started

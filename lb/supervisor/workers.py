@@ -10,6 +10,8 @@ from typing import Protocol
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
 from lb.supervisor.children import (
+    HEARTBEAT_TIMEOUT_S,
+    START_HEARTBEAT_TIMEOUT_S,
     Child,
     ChildStage,
     log_child_exit,
@@ -94,6 +96,7 @@ class WorkerManager:
         assert not fds, "internal error: a worker sent file descriptors"
         match message:
             case msg.Hello():
+                child.heartbeat_timeout_s = START_HEARTBEAT_TIMEOUT_S
                 if not self._supervisor.kill_if_build_differs(child, message):
                     child.stage = ChildStage.CONNECTED
                     self._supervisor.report_workers()
@@ -105,6 +108,8 @@ class WorkerManager:
                 self._supervisor.on_takeover_failure(reason)
             case msg.Serving():
                 child.stage = ChildStage.SERVING
+                child.heartbeat_at = self._instance.loop.time()
+                child.heartbeat_timeout_s = HEARTBEAT_TIMEOUT_S
                 self._reclaim_sockets(slot)
                 self._supervisor.report_workers()
                 self.announce_if_all_serving()
@@ -221,8 +226,10 @@ class WorkerManager:
                 worker.kill()
 
     def kill_hung_worker(self, slot: WorkerSlot) -> None:
-        """Kill an unresponsive worker, so that it is restarted."""
-        if slot.worker is not None:
+        """Kill an unresponsive worker, so that it is restarted. A starting one keeps its own time limit."""
+        if slot.worker is not None and not slot.worker.is_serving:
+            log.info("%s is still starting, so it keeps running and loads the config later", slot.worker.name)
+        elif slot.worker is not None:
             log.error("%s (pid %d) is unresponsive: replacing it", slot.worker.name, slot.worker.pid)
             slot.worker.kill()
 

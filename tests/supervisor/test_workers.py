@@ -5,8 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.message import Message
+from lb.supervisor.children import find_hung_children
+from lb.supervisor.state import Phase
 from lb.supervisor.workers import WorkerManager
 
 
@@ -27,3 +31,24 @@ def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
 
     # It opens the queue and then drains it.
     assert sent == [msg.OpenQueues(1, [":80"]), msg.CloseQueues([":80"], activated=[], slots=[1])]
+
+
+def test_worker_may_be_silent_for_longer_while_it_starts() -> None:
+    """Otherwise a worker with thousands of sites could never finish starting on a busy machine."""
+    supervisor = SimpleNamespace(report_workers=lambda: None, kill_if_build_differs=lambda *_: False)
+    slot: Any = SimpleNamespace(lend_timer=None, borrower=None, serving_worker=None)
+    loop = SimpleNamespace(time=lambda: 60.0)
+    instance = SimpleNamespace(loop=loop, slots=[slot], snapshot_fds=[], phase=Phase.SERVING)
+    workers = WorkerManager(cast(Any, instance), cast(Any, supervisor))
+    child: Any = SimpleNamespace(is_initialized=True, heartbeat_at=0.0, heartbeat_timeout_s=10.0)
+
+    def is_hung_at(now: float) -> bool:
+        return bool(find_hung_children([child], cast(Any, SimpleNamespace(heartbeat_at=now)), now))
+
+    workers._on_message(slot, child, msg.Hello("build"), [])
+    assert [is_hung_at(59.0), is_hung_at(121.0)] == [False, True]
+    starting = SimpleNamespace(name="worker 0", is_serving=False, kill=lambda: pytest.fail("killed"))
+    workers.kill_hung_worker(cast(Any, SimpleNamespace(worker=starting)))  # As a reload requests.
+
+    workers._on_message(slot, child, msg.Serving(), [])
+    assert [is_hung_at(69.0), is_hung_at(71.0)] == [False, True]
