@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from math import inf
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -21,7 +22,7 @@ from harness.admin_api import AdminHarness, admin_harness_in
 from harness.daemons.daemon import is_alive, started
 from harness.fake_admin import fake_admin
 from harness.waiting import until
-from lb.cli.cluster import lock, lock_job
+from lb.cli.cluster import job_processes, lock, lock_job
 from lb.cli.root import lb
 from lb.cluster.log.registry_store import NoQuorum
 from lb.registry.locks import AcquireLock
@@ -206,7 +207,7 @@ def test_command_is_not_started_if_its_processes_cannot_be_tracked(
 
     readlink = os.readlink
     if obstacle == "no subreaper":
-        monkeypatch.setattr(lock_job, "set_subreaper", refuse)
+        monkeypatch.setattr(job_processes, "set_subreaper", refuse)
     else:
         monkeypatch.setattr(os, "readlink", lambda path: "0" if path == "/proc/self" else readlink(path))
 
@@ -224,14 +225,14 @@ def test_error_that_could_hide_a_process_is_raised_and_does_not_prevent_the_kill
     def fail(path: Path) -> bytes:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    with closing(lock_job.Job(["sleep", "60"], os.environ)) as job:
+    with closing(lock_job.Job(["sleep", "60"], {**os.environ}, lock_job.Deadlines(inf, inf))) as job:
         with monkeypatch.context() as patched:
             patched.setattr(Path, "read_bytes", fail)
-            for action in (job.has_processes, job.kill):
+            for action in (job.processes.exist, job.processes.kill):
                 with pytest.raises(OSError, match="open files"):
                     action()
 
-        assert job.wait(30) == -signal.SIGKILL
+        assert job.wait(30) == lock_job.Ended(-signal.SIGKILL)
 
 
 def test_command_that_exits_by_itself_may_leave_a_process_behind(admin_api: AdminHarness) -> None:
@@ -296,6 +297,58 @@ def in_terminal(script: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
             process.wait()
             os.close(terminal)
             os.close(keyboard)
+
+
+@contextmanager
+def in_background(script: str, ttl: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a job in another `lb`, and wait until it has recorded a process ID."""
+    command = [sys.executable, "-m", "lb.cli", "lock", "run", NAME, "--ttl", ttl, "--", "sh", "-c", script]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, start_new_session=True) as process:
+        try:
+            until(lambda: Path("pid").read_text(), "the job's start")
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
+def test_job_does_not_outlive_the_lock_of_a_killed_or_suspended_lb(
+    admin_api: AdminHarness, signum: signal.Signals
+) -> None:
+    """The signal goes to the whole group, as that of `timeout` does, and the job has a stubborn orphan."""
+    Path("deaf.sh").write_text(DEAF)
+    script = "trap 'touch terminated; exit' TERM; (setsid sh deaf.sh &); sleep 60 & wait"
+
+    with in_background(script, "5s") as process:
+        os.killpg(process.pid, signum)
+        until(lambda: not is_alive(recorded_pid()), "the job's end")
+        assert Path("terminated").exists(), "SIGTERM comes first"
+
+        if signum == signal.SIGSTOP:
+            process.send_signal(signal.SIGCONT)
+            assert b"not renewed in time" in process.communicate()[1]
+
+
+def test_service_of_a_finished_command_survives_the_end_of_lb(admin_api: AdminHarness) -> None:
+    script = "sleep 60 2>&- & echo $PPID > guard; echo $! > pid; until [ -e go ]; do sleep 0.01; done"
+
+    with in_background(script, "60s") as process:
+        process.send_signal(signal.SIGSTOP)
+        Path("go").touch()
+        until(lambda: not is_alive(int(Path("guard").read_text())), "the guard's exit")
+
+    assert is_alive(recorded_pid())
+    os.kill(recorded_pid(), signal.SIGKILL)
+
+
+def test_job_ends_with_its_guard(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock, "CLEANUP_TIME_S", 0.0)
+
+    result = run("run", NAME, "--", "sh", "-c", "sleep 60 & echo $! > pid; sleep 1; kill -KILL $PPID; wait")
+
+    assert result.exit_code == 128 + 9
+    assert not is_alive(recorded_pid())
 
 
 def test_job_in_a_terminal_receives_ctrl_c_once(admin_api: AdminHarness) -> None:
