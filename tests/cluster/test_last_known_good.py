@@ -77,3 +77,35 @@ async def test_write_is_retried_when_disk_space_returns(
         while not (tmp_path / LAST_GOOD_FILE).exists():  # noqa: ASYNC110
             await asyncio.sleep(0)
     await last_good.close()
+
+
+def stored_revision(directory: Path) -> int | None:
+    registry = LastGoodFile(directory).read()
+    return registry and registry.revision
+
+
+async def test_awaited_revision_is_written_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That holds even if it arrives during another write, and its callers share one."""
+    monkeypatch.setattr(last_known_good, "WRITE_DELAY_S", 3600.0)
+    monkeypatch.setattr(last_known_good, "WRITE_DELAY_MAX_S", 3600.0)
+    disk = SlowDisk()
+    last_good = LastGoodFile(tmp_path, disk)
+    last_good.schedule_write(new_registry("g", revision=1))
+    assert not await last_good.write_now(1, 0.001)
+
+    last_good.schedule_write(new_registry("g", revision=2))
+    assert all(await asyncio.gather(*(last_good.write_now(2, 30) for _ in range(5))))
+    assert (stored_revision(tmp_path), disk.written) == (2, 2)
+
+    last_good.schedule_write(new_registry("g", revision=3))
+    assert await last_good.write_now(2, 30)
+    assert stored_revision(tmp_path) == 2, "a change that nobody awaits keeps its delay"
+    await last_good.close()
+
+
+async def test_failed_write_does_not_hold_up_a_confirmation(tmp_path: Path) -> None:
+    last_good = LastGoodFile(tmp_path / "missing")
+    last_good.schedule_write(new_registry("g", revision=1))
+
+    assert await last_good.write_now(1, 30)
+    await last_good.close()

@@ -36,6 +36,9 @@ class LocalMember(Protocol):
     def unconfirmed(self, answers: Mapping[str, bool] | None = None) -> Unconfirmed:
         """Return the members that have not confirmed a change."""
 
+    async def make_durable(self, revision: int, seconds: float = ...) -> bool:
+        """Ensure that an applied `revision` survives a restart without a quorum."""
+
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait for a condition on the registry or the leader, and return whether it became true."""
 
