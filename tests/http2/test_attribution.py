@@ -198,7 +198,7 @@ def test_client_disconnect_counts_only_if_the_backend_was_late(
     fields: tuple[tuple[bytes, bytes], ...],
     counted: int,
 ) -> None:
-    monkeypatch.setattr("lb.proxy.exchanges.exchange.ABANDONED_S", 0.0)
+    monkeypatch.setattr("lb.proxy.exchanges.judging.ABANDONED_S", 0.0)
     requested = threading.Event()
     policy = upstream(protocol, balance="peak_ewma")
     with (
@@ -227,7 +227,7 @@ def test_backend_abort_of_a_stalled_upload_is_not_a_failure(
     monkeypatch: pytest.MonkeyPatch, client: str, protocol: str, gives_up_after: float, failed: bool
 ) -> None:
     """Servers time out stalled clients. Aborting an active upload is the backend's failure."""
-    monkeypatch.setattr("lb.proxy.exchanges.exchange.ABANDONED_S", gives_up_after)
+    monkeypatch.setattr("lb.proxy.exchanges.judging.ABANDONED_S", gives_up_after)
 
     def resets(h2: H2Connection, event: RequestReceived, number: int) -> None:
         h2.reset_stream(event.stream_id or 0, ErrorCodes.INTERNAL_ERROR)

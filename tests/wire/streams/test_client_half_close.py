@@ -62,7 +62,7 @@ def test_backend_closing_after_a_half_close_is_not_a_failure() -> None:
 def test_request_abandoned_after_a_long_wait_is_a_backend_error(
     monkeypatch: pytest.MonkeyPatch, request_: bytes, waited: float, counted: int
 ) -> None:
-    monkeypatch.setattr("lb.proxy.exchanges.exchange.ABANDONED_S", waited)
+    monkeypatch.setattr("lb.proxy.exchanges.judging.ABANDONED_S", waited)
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
