@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -14,8 +14,9 @@ from aiohttp import web
 
 from lb.config.sections.kubernetes import Kubernetes
 from lb.discovery import kubernetes
-from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
+from lb.discovery.dns import DnsAnswer, DnsClient, LookupFailedError, NoSuchNameError
 from lb.discovery.kubernetes import KubernetesClient, select_serving_endpoints
+from lb.discovery.resolver import Resolver
 
 SEEN: dict[str, Any] = json.loads(Path(__file__).with_name("slices-1.34.json").read_text())
 WEB = "kubernetes://shop/web:http"
@@ -115,6 +116,8 @@ class Api:
         self.status = 200
         self.spec: dict[str, Any] | int = 403  # The Service, or the status of requests for it.
         self.is_another = False  # Act as an unrelated JSON server.
+        self.watch_status = 200
+        self.headers: dict[str, str] = {}  # Of refusals.
         self.lists = 0
         self.events: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.asked: list[dict[str, str]] = []
@@ -122,7 +125,7 @@ class Api:
     async def answer(self, request: web.Request) -> web.StreamResponse:
         self.asked.append({**request.query, "path": request.path, **request.headers})
         if self.status != 200 or self.is_another:
-            return web.json_response({"message": "because"}, status=self.status)
+            return web.json_response({"message": "because"}, status=self.status, headers=self.headers)
         if request.path.endswith("/api/v1/namespaces/shop/services/web"):
             if isinstance(self.spec, int):
                 return web.json_response({"message": "because"}, status=self.spec)
@@ -131,6 +134,8 @@ class Api:
             self.lists += 1
             version = {"resourceVersion": str(self.lists)}
             return web.json_response({"metadata": version, "items": self.slices or None})
+        if self.watch_status != 200:
+            return web.json_response({"message": "because"}, status=self.watch_status, headers=self.headers)
         response = web.StreamResponse()
         await response.prepare(request)
         while (line := await self.events.get()) is not None:
@@ -229,6 +234,83 @@ async def test_api_rejection_includes_a_hint(
         api.status = status
         with pytest.raises(LookupFailedError, match=message):
             await anext(responses)
+
+
+@pytest.mark.parametrize(
+    ("status", "retry_after", "pause_s", "reason"),
+    [
+        (429, "8", 8.0, "429: because"),
+        (429, "9999", kubernetes.RETRY_AFTER_MAX_S, "429: because"),
+        (403, "", kubernetes.POLL_INTERVAL_S, "allow list and watch"),
+        (200, "", 7.0, "429: busy"),  # The refusal is an event.
+    ],
+)
+async def test_a_refused_watch_is_reported_and_slows_down_the_lists(
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    status: int,
+    retry_after: str,
+    pause_s: float,
+    reason: str,
+) -> None:
+    pauses: list[float] = []
+    sleep = asyncio.sleep
+
+    async def record_pause(seconds: float) -> None:
+        pauses.append(seconds)
+        await sleep(0)
+
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
+        monkeypatch.setattr(asyncio, "sleep", record_pause)
+        api.watch_status, api.headers = status, {"Retry-After": retry_after}
+        if status == 200:
+            api.tell("ERROR", {"code": 429, "message": "busy", "details": {"retryAfterSeconds": 7}})
+        assert not (await anext(responses)).problem
+        refused = await anext(responses)
+        assert reason in refused.problem
+        assert refused.addresses == ("10.0.0.1:80",)
+
+        api.watch_status, api.slices = 200, [slice_of("a", "10.0.0.2")]
+        polled = await anext(responses)
+        assert (polled.addresses, polled.problem) == (("10.0.0.2:80",), refused.problem)
+        assert max(pauses) == pause_s
+        assert not (await anext(responses)).problem
+        monkeypatch.undo()
+
+
+async def test_the_resolver_waits_as_long_as_a_refused_list_asks(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    paused: asyncio.Future[float] = asyncio.get_running_loop().create_future()
+
+    async def record_pause(seconds: float) -> None:
+        paused.set_result(seconds)
+        await asyncio.Event().wait()
+
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
+        api.status, api.headers = 429, {"Retry-After": "40"}
+        with monkeypatch.context() as patch:
+            patch.setattr(asyncio, "sleep", record_pause)
+            resolver = Resolver(lambda: None, DnsClient(), lambda _: responses)
+            resolver.watch([WEB])
+            assert await paused == 40.0
+        await resolver.close()
+
+
+async def test_the_resolver_logs_a_lasting_problem_once(caplog: pytest.LogCaptureFixture) -> None:
+    async def answers(_: str) -> AsyncGenerator[DnsAnswer]:
+        for address in ("10.0.0.1:80", "10.0.0.2:80"):
+            yield DnsAnswer((address,), 0.0, problem="cannot watch")
+        await asyncio.Event().wait()
+
+    resolver = Resolver(lambda: None, DnsClient(), answers)
+    resolver.watch([WEB])
+    assert await resolver.wait_first_lookups(60)
+
+    assert resolver.resolved[WEB] == ("10.0.0.2:80",)
+    assert resolver.lookup_problem(WEB) == "cannot watch"
+    assert caplog.messages == [f"{WEB}: cannot watch"]
+    await resolver.close()
 
 
 async def test_missing_service_and_unreachable_server_are_reported(

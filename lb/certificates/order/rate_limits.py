@@ -4,39 +4,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from datetime import UTC
-from email.utils import parsedate_to_datetime
 from typing import Final
 
 from lb.certificates.holds import ACCOUNT, NAME, UNKNOWN
+from lb.support.requested_wait import requested_wait_s
 
 # No known limit lasts longer than a week. A longer wait is taken for a fault, and could let
 # certificates expire, so the CA is asked again after `IMPLAUSIBLE_WAIT_S`.
 RETRY_AFTER_MAX_S: Final = 8 * 86_400.0
 IMPLAUSIBLE_WAIT_S: Final = 86_400.0
 
-_SECONDS: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 _URL: Final = re.compile(r"https?://\S+")
 _ABOUT_NAMES: Final = re.compile(r"\b(?:identifiers?|domains?|hostnames?|duplicate|failed)\b")
 _ABOUT_ACCOUNT: Final = re.compile(r"\b(?:account|orders|registrations|requests|pending)\b")
 
 
 def retry_after_s(headers: Mapping[str, str], now: float) -> float | None:
-    """
-    Return the seconds in a response's Retry-After (RFC 9110 10.2.3), or None if it has no valid one.
-
-    A date is compared with the response's Date, because the clocks may differ, or else with `now`,
-    which is Unix time.
-    """
-    text = headers.get("Retry-After", "").strip()
-    values = [each.strip() for each in text.split(",")]  # A proxy may have repeated the header.
-    if all(map(_SECONDS.fullmatch, values)):
-        seconds = max(map(float, values))
-    elif (at := _unix_time(text)) is not None:
-        seconds = max(0.0, at - (_unix_time(headers.get("Date", "")) or now))
-    else:
-        return None
-    return seconds if seconds <= RETRY_AFTER_MAX_S else IMPLAUSIBLE_WAIT_S
+    """Return the plausible wait that a CA's response asks for, or None. `now` is Unix time."""
+    seconds = requested_wait_s(headers, now)
+    return seconds if seconds is None or seconds <= RETRY_AFTER_MAX_S else IMPLAUSIBLE_WAIT_S
 
 
 def limit_scope(message: str, hostname: str) -> str:
@@ -52,11 +38,3 @@ def limit_scope(message: str, hostname: str) -> str:
     if not domains.isdisjoint(words) or _ABOUT_NAMES.search(text):
         return NAME
     return ACCOUNT if _ABOUT_ACCOUNT.search(text) else UNKNOWN
-
-
-def _unix_time(text: str) -> float | None:
-    try:
-        date = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
-        return None
-    return date.replace(tzinfo=date.tzinfo or UTC).timestamp()  # The asctime format has no zone.
