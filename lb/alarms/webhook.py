@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from base64 import b64encode
@@ -12,9 +13,10 @@ from urllib.parse import unquote_to_bytes, urlsplit
 import aiohttp
 import orjson
 
-from lb import __version__
 from lb.alarms.messages import WebhookBody, shorten
 from lb.config.values.secrets import reveal
+from lb.net.tls import client_context
+from lb.support.user_agent import USER_AGENT
 
 TIMEOUT_S: Final = 10.0
 TOO_LARGE: Final = (400, 413, 422)  # Few receivers use 413 for this.
@@ -40,7 +42,7 @@ async def post_message(url: str, body: WebhookBody) -> str:
 async def _post(url: str, body: WebhookBody) -> int | str:
     """Return the status of the response, or why there was none."""
     parts = urlsplit(reveal(url))
-    headers = {"User-Agent": f"accord/{__version__}", "Content-Type": "application/json"}
+    headers = {"User-Agent": USER_AGENT, "Content-Type": "application/json"}
     if parts.username or parts.password:
         # aiohttp would send these in Latin-1, but receivers expect UTF-8 (RFC 7617, section 2.1).
         credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
@@ -50,10 +52,12 @@ async def _post(url: str, body: WebhookBody) -> int | str:
     # A proxy would learn the secret URL, and could not reach a receiver on this machine.
     use_proxy = not _is_loopback(parts.hostname or "")
     try:
+        # Since Python 3.13, aiohttp's default context rejects many private CAs.
+        context = await asyncio.to_thread(client_context) if parts.scheme == "https" else True
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S), trust_env=use_proxy) as session,
             session.post(
-                parts.geturl(), data=orjson.dumps(body), headers=headers, allow_redirects=False
+                parts.geturl(), data=orjson.dumps(body), headers=headers, allow_redirects=False, ssl=context
             ) as response,
         ):
             return response.status

@@ -16,7 +16,6 @@ from collections.abc import Mapping
 from dataclasses import field, replace
 from typing import NamedTuple
 
-from lb import __version__
 from lb.config.sections.schema import Health
 from lb.config.values.secrets import reveal
 from lb.health import http1_probe, http2_probe, redis_probe
@@ -40,6 +39,7 @@ from lb.plugin.loader import (
     format_error,
     load_module,
 )
+from lb.support import user_agent
 from lb.support.fast_dataclass import dataclass
 from lb.support.host_port import join_host_port, split_host_port
 from lb.support.linux import is_local_resource_error
@@ -48,7 +48,7 @@ REASON_MAX = 300
 UNCONNECTED = "no connection"  # Exception note: the probe was cancelled before it connected.
 WRONG_REPLY = "wrong reply"  # Exception note: it was cancelled after a reply without the expected text.
 REDIRECT_MARKER = ", to "  # Precedes the redirect target in a probe's reason.
-USER_AGENT = f"accord-lb/{__version__} health"
+USER_AGENT = f"{user_agent.USER_AGENT} health"
 PROBE_HEADERS = {
     "User-Agent": USER_AGENT,
     "Accept": "*/*",

@@ -18,6 +18,7 @@ from lb.plugin.claims import ClaimPath, find_claim, first_match, first_unmet
 
 NAME_CHARS_MAX: Final = 256  # Logs and pages show only this much of a user's name.
 _NAME_CLAIMS: Final = ("preferred_username", "email", "name")
+_CLAIM_NAMES: Final = "_claim_names"  # Lists claims that are kept elsewhere (OpenID Connect Core 5.6.2).
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +57,14 @@ class Condition(NamedTuple):
         """Say why `claims` do not meet this condition, without quoting their values."""
         if self.path == ("email",) and "email" not in claims and claims.get("email_verified") is False:
             return f"{self.key} is not met, because the provider has not verified the email address"
-        if not any(find_claim(claims, self.path)):
-            return f"{self.key} is not met, because the user has no such claim"
-        return f"{self.key} is not met, because the user has none of its values"
+        if any(find_claim(claims, self.path)):
+            return f"{self.key} is not met, because the user has none of its values"
+        if self.path[0] in _omitted_claims(claims):
+            return (
+                f"{self.key} is not met, because the provider has left out this claim, as Microsoft Entra ID"
+                " does for a user with too many groups; have it send only the application's own groups"
+            )
+        return f"{self.key} is not met, because the user has no such claim"
 
 
 class AccessRule:
@@ -106,7 +112,8 @@ def claims_for_rules(claims: Mapping[str, Any], rules: Iterable[AccessRule]) -> 
     It has at most one value for each allowed value of a rule, however many groups the user is in.
     """
     kept: dict[ClaimPath, set[str]] = {}
-    for condition in {each for rule in rules for each in rule.conditions}:
+    conditions = {each for rule in rules for each in rule.conditions}
+    for condition in conditions:
         for path, values in find_claim(claims, condition.path):
             matches = (first_match(values, allowed) for allowed in condition.allowed)
             kept.setdefault(path, set()).update(filter(None, matches))
@@ -118,7 +125,18 @@ def claims_for_rules(claims: Mapping[str, Any], rules: Iterable[AccessRule]) -> 
         table.setdefault(path[-1], sorted(kept[path]))  # Keep a claim that holds other claims.
     if claims.get("email_verified") is False:
         result["email_verified"] = False  # For `describe_failure`.
+    if omitted := _omitted_claims(claims) & {each.path[0] for each in conditions}:
+        result.setdefault(_CLAIM_NAMES, {name: [] for name in sorted(omitted)})  # Likewise.
     return result
+
+
+def _omitted_claims(claims: Mapping[str, Any]) -> set[str]:
+    """Return the names of the claims that the user has, but that the issuer has not included."""
+    names = claims.get(_CLAIM_NAMES)
+    omitted = set(names) if isinstance(names, Mapping) else set()
+    if claims.get("hasgroups") in (True, "true"):  # Entra ID's form for a token that must fit into a URL.
+        omitted.add("groups")
+    return omitted
 
 
 def digest_of_rules(rules: Iterable[AccessRule]) -> str:

@@ -60,6 +60,8 @@ class Provider:
         return f"code={code}&state={asked['state']}"
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
+        if not request.headers.get("User-Agent", "").startswith("accord-lb/"):
+            return web.Response(status=403)  # As a web application firewall does.
         if not self.up:
             return web.Response(status=503)
         if request.path == "/.well-known/openid-configuration":

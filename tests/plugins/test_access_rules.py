@@ -82,6 +82,10 @@ def test_the_digest_that_sessions_store_is_stable_across_versions() -> None:
     [
         ("email", {"email_verified": False}, "allow.email", "has not verified the email address"),
         ("email", {"email_verified": False, "email": "b"}, "allow.email", "none of its values"),
+        ("groups", {"_claim_names": {"groups": "src1"}}, "allow.groups", "the application's own groups"),
+        ("groups", {"hasgroups": True}, "allow.groups", "the application's own groups"),
+        ("roles", {"_claim_names": {"groups": "src1"}}, "allow.roles", "no such claim"),
+        ("groups", {"_claim_names": 7}, "allow.groups", "no such claim"),
         ("email", {}, "allow.email", "no such claim"),
         ("my.role", {"email_verified": False}, 'allow."my.role"', "no such claim"),
     ],
