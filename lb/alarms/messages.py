@@ -19,6 +19,7 @@ from lb.alarms.impact import Impact
 from lb.alarms.outbox import ABSENCES, DOWN, NO_QUORUM, OVERLOADED, Notice, ReportedAlarm
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.registry.deploys import Deploy, DeployStage
+from lb.support.duration import format_duration_in_prose
 from lb.support.sanitize import sanitize
 from lb.telemetry.alarm_kinds import ALARMS, INFO, SEVERITIES, WARNING, AlarmKind
 
@@ -206,7 +207,7 @@ def _describe_start(notice: Notice, summary: str) -> str:
 
 
 def _describe_end(notice: Notice, summary: str) -> str:
-    alarm, duration = notice.alarm, _format_duration(notice.lasted_s)
+    alarm, duration = notice.alarm, format_duration_in_prose(notice.lasted_s)
     subject = _without_markup(alarm.subject)
     if notice.ending == "removed":
         upstream = _without_markup(alarm.upstream)
@@ -227,13 +228,6 @@ def _describe_end(notice: Notice, summary: str) -> str:
             f" for {notice.lasted_s:,.0f} s" if notice.lasted_s else ""
         )
     return summary
-
-
-def _format_duration(seconds: float) -> str:
-    minutes = round(seconds / 60)
-    if minutes >= 120:
-        return f"{minutes // 60:,} h {minutes % 60} min"
-    return f"{minutes} min" if seconds >= 120 else f"{seconds:.0f} s"
 
 
 def _on_members(notice: Notice) -> str:

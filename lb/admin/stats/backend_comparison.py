@@ -18,6 +18,7 @@ from lb.admin.stats.figures import BACKEND, Figures
 from lb.health.ejections import CAUSES
 from lb.registry.deploys import Deploy
 from lb.registry.values import UpstreamEntry
+from lb.support.duration import format_seconds
 from lb.support.fast_dataclass import dataclass
 from lb.telemetry.metrics import NO_OBSERVATIONS, Histogram
 
@@ -199,11 +200,6 @@ def find_slow(peers: Mapping[str, Histogram]) -> Iterator[tuple[str, Slowness]]:
             yield name, Slowness(Level.NOTICEABLE, median, usual)
         elif mean >= SLOWNESS[Level.SLIGHT].above(usual_mean):  # The buckets are too wide for this.
             yield name, Slowness(Level.SLIGHT, mean, usual_mean)
-
-
-def format_seconds(seconds: float) -> str:
-    """Return a response time with its unit."""
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1000:.3g} ms"
 
 
 def _hung(pool: Mapping[str, BackendTraffic]) -> Iterator[tuple[str, Symptom]]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from lb.admin.stats.backend_comparison import Level, find_slow, format_seconds
+from lb.admin.stats.backend_comparison import Level, find_slow
 from lb.admin.stats.figures import REQUEST, Figures
+from lb.support.duration import format_seconds
 from lb.telemetry.metrics import Histogram
 
 

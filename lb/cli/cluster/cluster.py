@@ -25,14 +25,7 @@ from lb.cli.toolkit.admin_client import (
 from lb.cli.toolkit.completion import member_names
 from lb.cli.toolkit.groups import LazyGroup
 from lb.cli.toolkit.options import api_options, note_option, query_param_option, yes_option
-from lb.cli.toolkit.output import (
-    colourize_state,
-    confirm,
-    echo,
-    format_short_duration,
-    print_result,
-    print_table,
-)
+from lb.cli.toolkit.output import colourize_state, confirm, echo, print_result, print_table
 from lb.cli.toolkit.writes import (
     finish_write,
     is_waiting,
@@ -42,6 +35,7 @@ from lb.cli.toolkit.writes import (
     write_options,
 )
 from lb.errors import OperatorError, UnconfirmedError
+from lb.support.duration import format_short_duration
 
 CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
 HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")

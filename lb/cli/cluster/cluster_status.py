@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.output import format_count, format_short_duration
+from lb.cli.toolkit.output import format_count
+from lb.support.duration import format_short_duration
 from lb.support.grouped_messages import labelled_lines, sentences
 
 LAG_WARN_ENTRIES = 100  # A member is reported if it lags by more than this many entries.

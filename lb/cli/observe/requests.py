@@ -14,18 +14,11 @@ from lb.cli.observe.explain import timing_phases
 from lb.cli.toolkit.admin_client import AdminClient, resolve_admin_client
 from lb.cli.toolkit.exit_codes import TEMPORARY
 from lb.cli.toolkit.options import ALL_INSTANCES, api_options, combine_options
-from lb.cli.toolkit.output import (
-    echo,
-    echo_err,
-    format_count,
-    format_ms,
-    print_result,
-    print_table,
-    wants_json,
-)
-from lb.cli.toolkit.param_types import DURATION, to_api_duration
+from lb.cli.toolkit.output import echo, echo_err, format_count, print_result, print_table, wants_json
+from lb.cli.toolkit.param_types import DURATION
 from lb.errors import OperatorError
 from lb.ipc.worker_reports import SLOW_S, SLOW_WINDOW_S, TAIL_LEASE_S, TAILS_MAX
+from lb.support.duration import format_ms, to_api_duration
 from lb.support.sanitize import to_safe_json
 from lb.support.wall_clock import wall_time
 

@@ -17,7 +17,8 @@ from lb.cli.toolkit.formats import (
     format_backend_state,
 )
 from lb.cli.toolkit.options import ALL_INSTANCES
-from lb.cli.toolkit.output import format_count, format_ms, format_short_duration, format_utc
+from lb.cli.toolkit.output import format_count, format_utc
+from lb.support.duration import format_ms, format_short_duration
 
 KEY_HELP: Final = "enter info  d drain  e enable  +- weight  / find  c clients  q quit"
 CLIENT_KEY_HELP: Final = "enter info  b block for an hour  u unblock  c backends  q quit"

@@ -5,7 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.output import format_short_duration, format_utc
+from lb.cli.toolkit.output import format_utc
+from lb.support.duration import format_short_duration
 
 STALE_STATE_S = 86_400.0  # Flag states older than this that were set without --for.
 

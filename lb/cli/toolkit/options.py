@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from lb.cli.toolkit.param_types import to_api_duration
+from lb.support.duration import to_api_duration
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -148,21 +148,3 @@ def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 def format_count(number: int, noun: str) -> str:
     """Return text such as "1 route" or "2 routes". The noun's plural must be regular."""
     return f"{number} {noun}{'s' * (number != 1)}"
-
-
-def format_short_duration(seconds: float) -> str:
-    """Format a duration like `4d 3h` or `8s`. A negative one, from clock skew, becomes `0s`."""
-    rest = max(0, int(seconds))
-    parts: list[str] = []
-    for unit, size in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-        count, rest = divmod(rest, size)
-        if count or (unit == "s" and not parts):
-            parts.append(f"{count}{unit}")
-    return " ".join(parts[:2])
-
-
-def format_ms(value: float | None) -> str:
-    """Format a latency in milliseconds, or "-" if there is no measurement."""
-    if value is None:
-        return "-"
-    return f"{value:.0f} ms" if value >= 10 else f"{value:.1f} ms"

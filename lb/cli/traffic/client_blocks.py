@@ -11,9 +11,10 @@ from lb.cli.toolkit.admin_client import api_path, resolve_admin_client, send_wri
 from lb.cli.toolkit.formats import format_actor
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import api_options, query_param_option
-from lb.cli.toolkit.output import echo_err, format_short_duration, format_utc, print_result, print_table
+from lb.cli.toolkit.output import echo_err, format_utc, print_result, print_table
 from lb.cli.toolkit.param_types import DURATION
 from lb.cli.toolkit.writes import print_write_result, write_options
+from lb.support.duration import format_short_duration
 
 
 @click.group(cls=SuggestingCommandGroup)

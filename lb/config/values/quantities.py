@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 from decimal import Decimal
-from functools import lru_cache
 from typing import Any
 
 from lb.config.values.value_errors import quote_value, suggestion_hint, value_error
 from lb.config.values.value_types import ValueType, is_number
-from lb.support.duration import UNIT_SECONDS, parse_duration
+from lb.support.duration import format_exact_duration, parse_duration
 
 POSITIVE_DURATION_MIN = 0.001  # The resolution of the event loop's timers, in seconds.
 DURATION_MAX = 366 * 24 * 3600.0
@@ -64,20 +63,10 @@ class Duration(ValueType):
 
     def serialize(self, value: float) -> str:
         """Format seconds in the largest unit that leaves no fraction."""
-        return _format_duration(value)
+        return format_exact_duration(value)
 
     def schema(self) -> dict[str, Any]:
         return {"type": "string", "pattern": r"^(0|(\d+(\.\d+)?(ms|s|m|h|d))+)$"}
-
-
-@lru_cache(maxsize=256)  # Thousands of upstreams share a few durations.
-def _format_duration(seconds: float) -> str:
-    exact = Decimal(repr(seconds))
-    for unit, least in (("d", 2), ("h", 1), ("m", 2), ("s", 1), ("ms", 1)):
-        count = exact / UNIT_SECONDS[unit]
-        if count >= least and count == count.to_integral_value():
-            return f"{int(count)}{unit}"
-    return f"{exact:f}s" if seconds else "0s"
 
 
 def _suggest_duration(text: str) -> str:
