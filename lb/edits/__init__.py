@@ -6,6 +6,8 @@ sockets, clocks or disks.
 
 - `file_edits`: which backend lists are edits, and the commands that propose them.
 - `host_map`: the route that serves a listener, host and path.
+- `redirects`: the routes that only redirect.
+- `hidden_values`: the identity of routes whose conditions are redacted.
 - `comparison`: where the same requests go before and after an edit.
 - `undone_commands`: the commands that an edit would undo.
 - `preview`: what `lb config diff` reports.

@@ -15,6 +15,7 @@ from lb.config.sections.schema import Config, Route
 from lb.http.routes.host_patterns import patterns_that_cover
 from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.http.routes.runtime_hosts import HostRules, is_runtime_pattern
+from lb.http.routes.value_patterns import redact_pattern_if_secret
 from lb.model import DENIED, TCP, RuntimeHostConfig, RuntimeSite, runtime_pattern
 from lb.registry.hosts import HostTable
 
@@ -23,10 +24,18 @@ DEFAULT_ROUTE: Final = ""  # Stands for a listener's default upstream.
 
 
 class Requests(NamedTuple):
-    """A kind of request: a normalised path pattern, and the route's other conditions as text."""
+    """
+    A kind of request.
+
+    Attributes:
+        path: A normalised path pattern.
+        conditions: The route's other conditions for display, so secrets appear as `***`.
+        hidden: The values of those secrets. They are compared, but never printed.
+    """
 
     path: str = "/"
     conditions: str = ""
+    hidden: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return ", ".join(filter(None, ("" if self.path == "/" else f"path {self.path}", self.conditions)))
@@ -85,8 +94,8 @@ def find_route(tables: Sequence[RouteTable], requests: Requests) -> str | None:
         prefix = prefix.rpartition("/")[0]
     for table in tables:
         for path in (*paths, "/"):
-            for conditions in (requests.conditions, ""):
-                if (name := table.get(Requests(path, conditions))) is not None:
+            for kind in (Requests(path, requests.conditions, requests.hidden), Requests(path)):
+                if (name := table.get(kind)) is not None:
                     return name
     return None
 
@@ -117,15 +126,21 @@ def _build_table(routes: Mapping[str, Route]) -> RouteTable:
 
     table = {}
     for name in sorted(routes, key=precedence):  # A later route replaces an earlier one.
-        conditions = _describe_conditions(routes[name])
+        conditions, hidden = describe_conditions(routes[name])
         for path in routes[name].paths():
-            table[Requests(normalise_path_pattern(path) or "/", conditions)] = name
+            table[Requests(normalise_path_pattern(path) or "/", conditions, hidden)] = name
     return table
 
 
-def _describe_conditions(route: Route) -> str:
+def describe_conditions(route: Route) -> tuple[str, tuple[str, ...]]:
+    """Return a route's conditions as `Requests.conditions` and `Requests.hidden`."""
+    hidden = []
     parts = [f"method {' or '.join(sorted(route.method))}"] if route.method else []
     headers = {name.lower(): value for name, value in route.header.items()}
     for kind, patterns in (("header", headers), ("cookie", route.cookie), ("query", route.query)):
-        parts += (f"{kind} {name} = {value}" for name, value in sorted(patterns.items()))
-    return ", ".join([*parts, "internal"] if route.internal else parts)
+        for name, value in sorted(patterns.items()):
+            shown = redact_pattern_if_secret(value)
+            parts.append(f"{kind} {name} = {shown}")
+            if shown != value:
+                hidden.append(value)
+    return ", ".join([*parts, "internal"] if route.internal else parts), tuple(hidden)

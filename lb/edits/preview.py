@@ -181,7 +181,11 @@ def _label_switching_hosts(old: Routing, new: Routing) -> dict[str, str]:
 
 def _effect(routing: Routing, destination: Destination) -> object:
     """Return a value that is equal for two destinations if `_describe_destination` shows no difference."""
-    upstreams = {name: (share, routing.serving(name)) for name, share in destination.shares}
+    if destination.redirect:
+        return destination.redirect.target, destination.is_in_maintenance
+    upstreams = {
+        name: (share, routing.serving(name), routing.regular(name)) for name, share in destination.shares
+    }
     return upstreams, destination.files, destination.status, destination.is_in_maintenance
 
 
@@ -192,12 +196,17 @@ def _addresses(routing: Routing, destination: Destination) -> list[frozenset[str
 def _describe_destination(routing: Routing, destination: Destination, others: list[frozenset[str]]) -> str:
     if destination is NOT_SERVED:
         return "not served"
+    mode = ", in maintenance mode" if destination.is_in_maintenance else ""
+    if destination.redirect:
+        return f"a redirect to {destination.redirect.target}{mode}"
     parts = [f"files in {destination.files}"] if destination.files else []
     parts += [f"a fixed response ({destination.status})"] if destination.status else []
     for name, share in destination.shares:
         addresses = sorted(routing.serving(name), key=lambda each: (any(each in x for x in others), each))
-        listed = ", ".join(addresses[:ADDRESSES_LISTED_MAX]) or "no active backend"
+        regular = routing.regular(name)
+        shown = (x if x in regular else f"{x} as a backup" for x in addresses[:ADDRESSES_LISTED_MAX])
+        listed = ", ".join(shown) or "no active backend"
         if len(addresses) > ADDRESSES_LISTED_MAX:
             listed += f" and {len(addresses) - ADDRESSES_LISTED_MAX:,} more"
         parts.append(f"{name} ({listed})" if share == 1 else f"{share * 100:g}% {name} ({listed})")
-    return ", ".join(parts) + (", in maintenance mode" if destination.is_in_maintenance else "")
+    return ", ".join(parts) + mode

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
+from itertools import product
 from math import isclose
 from typing import Final
 
@@ -70,7 +71,7 @@ def find_undone_commands(old: Routing, new: Routing) -> list[UndoneCommand]:
     if not check.has_runtime_state():
         return []
     found: dict[str, UndoneCommand] = {}
-    for each in compare(old, new):
+    for each in compare(old, new, follow_redirects=True):
         if each.after is not NOT_SERVED and not each.is_removed:
             for undone in check.find(each):
                 if (key := undone.command + undone.remedy) not in found:
@@ -96,6 +97,7 @@ class _Check:
         self._returning = cache(self._find_returning)
         self._revival = cache(self._describe_revival)
         self._upstream_loss = cache(self._find_upstream_loss)
+        self._promotions = cache(self._find_promotions)
         self._leased = cache(self._find_leased)
         self._known = cache(self._find_known)
         self._permanent = cache(lambda name: _permanent_addresses(old.entry(name)))
@@ -113,9 +115,8 @@ class _Check:
         ):
             return True
         is_deploying = any(each.is_running for each in registry.deploys.values())
-        return is_deploying or any(
-            _added_backends(self._old.entry(name)) for name in self._old.config.upstream
-        )
+        entries = map(self._old.entry, self._old.config.upstream)
+        return is_deploying or any(_added_backends(each) or _commanded_backups(each) for each in entries)
 
     def find(self, comparison: Comparison) -> Iterator[UndoneCommand]:
         """Yield the commands that these requests would lose."""
@@ -131,6 +132,7 @@ class _Check:
         ):
             for name in sorted(previous - targets) if targets - previous else ():
                 yield from self._upstream_loss(name, targets, self._may_be_rename(comparison, name))
+            yield from self._promotions(previous, targets)
         yield from self._lost_maintenance(comparison)
         yield from self._lost_split(before, after)
 
@@ -264,6 +266,31 @@ class _Check:
             return []
         return [_describe_lost_backend(name, each, keep) for each in added if each.address not in reached]
 
+    def _find_promotions(self, previous: frozenset[str], targets: frozenset[str]) -> list[UndoneCommand]:
+        """Return the backups that a command has made, and that would serve beside a former regular one."""
+        old, new, found = self._old, self._new, []
+        for name, target in product(sorted(previous), sorted(targets)):
+            backups = [x for x in _commanded_backups(old.entry(name)) if x.address in new.regular(target)]
+            if not backups or old.regular(name).isdisjoint(new.regular(target)):
+                continue  # A route or a switch to the backup alone is deliberate.
+            found += [
+                self._describe_promotion(name, backend, target)
+                for backend in backups
+                if all(backend.address not in old.regular(each) for each in previous)
+            ]
+        return found
+
+    def _describe_promotion(self, name: str, backend: BackendEntry, target: str) -> UndoneCommand:
+        remedies = [f"give {backend.address} the key `backup = true` in {target}"]
+        remedies += [self._keep_name(name)] if name != target else []
+        remedies.append(f"run `lb backend set {name} {backend.key} --no-backup` first")
+        author = describe_author(backend.changed)
+        return UndoneCommand(
+            f"reach {backend.address} as a regular backend of upstream {target}",
+            f"`lb backend set {name} {backend.key} --backup` (last changed {author})",
+            ", or ".join(remedies),
+        )
+
     def _lost_maintenance(self, comparison: Comparison) -> Iterator[UndoneCommand]:
         before, after = comparison.before, comparison.after
         if not before.is_in_maintenance or after.site in self._new.registry.maintenance:
@@ -286,9 +313,23 @@ class _Check:
             yield UndoneCommand(
                 "get the shares in the file",
                 f"`lb split set {route}` ({describe_author(before.split.changed)})",
-                f"keep the names of {route} and its upstreams, or write the current shares into the file, or"
-                f" run `lb split reset {route}` first",
+                self._keep_split(before, after),
             )
+
+    def _keep_split(self, before: Destination, after: Destination) -> str:
+        split, route = before.split_route, after.route
+        if route == before.route or before.route not in self._new.config.route:
+            return (
+                f"keep the names of {split} and its upstreams, or write the current shares into the file, or"
+                f" run `lb split reset {split}` first"
+            )
+        # Nothing was renamed, and a reset would move all other requests too.
+        remedy = f"write the current shares into route {route}"
+        if split == after.site:
+            return (
+                f"omit `upstream` from route {route}, so that it follows the split of its site, or {remedy}"
+            )
+        return remedy
 
     def _are_same_shares(self, before: Shares, after: Shares) -> bool:
         """Whether each service has the same fraction, even if its upstream has another name."""
@@ -322,6 +363,16 @@ def _added_backends(entry: UpstreamEntry) -> list[BackendEntry]:
     """Return the active backends that a command, a deploy or an agent has added."""
     listed = _listed_addresses(entry)
     return [each for each in entry.backends.values() if each.is_active and each.address not in listed]
+
+
+def _commanded_backups(entry: UpstreamEntry) -> list[BackendEntry]:
+    """Return the active backends that are backups only because of a command. A lease is its agent's."""
+    listed = entry.last_applied.declared if entry.last_applied else {}
+    return [
+        each
+        for key, each in entry.backends.items()
+        if each.backup and each.is_active and not each.ttl and not (key in listed and listed[key].backup)
+    ]
 
 
 def _describe_lost_backend(upstream: str, backend: BackendEntry, keep_name: str) -> UndoneCommand:

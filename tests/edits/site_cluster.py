@@ -127,6 +127,7 @@ class SiteCluster(DeployCluster):
             "disable": BackendFields(state=State.DISABLED),
             "enable": BackendFields(state=State.ACTIVE),
             "zero": BackendFields(weight=0),
+            "backup": BackendFields(backup=True),
             "add": BackendFields(),
             "lease": BackendFields(ttl=60.0),
         }

@@ -17,6 +17,7 @@ from lb.control.reload.edit_guard import UndoesCommandsError
 from lb.edits.comparison import Routing
 from lb.edits.file_edits import FileUpstreams
 from lb.edits.preview import find_traffic_changes
+from lb.edits.redirects import Redirect, find_redirect
 from lb.edits.undone_commands import find_undone_commands
 from lb.model import State
 from lb.registry.commands import BackendFields, PatchBackend, PutBackend
@@ -41,6 +42,9 @@ BLOG = site("blog", backends("ab"), "blog.test")
 READERS = '[listener.readers]\nprotocol = "tcp"\naddress = ":5433"\nupstream = "{}"\n'
 CONTAINERS = site("shop", 'upstream = "shop"') + upstream("shop", "") + upstream("api", "")
 AUTH = 'plugins = [{{ use = "forward_auth", upstream = "{}" }}]'
+KEY = "partner-key-0123456789abcdef"
+WITH_BACKUP = f'backends = ["{A}", {{ address = "{B}", backup = true }}]\n'
+MOVED = 'redirect_from = "shop.test"\n'
 
 
 def tcp(name: str, port: int = 5432, settings: str = "") -> str:
@@ -234,8 +238,71 @@ REFUSED = {
         site("shop", backends("c") + AUTH.format("idp")) + upstream("idp", "ab"),
         "drain sso",
     ),
+    "rename on a route with a secret condition": (
+        SHOP + route("shop", AB + f'query.key = "{KEY}"'),
+        "drain shop.api a",
+        STORE + route("store", AB + f'query.key = "{KEY}"'),
+        "shop.test (path /api, query key = ***) would reach",
+    ),
+    "rename with a backup": (SHOP, "backup shop b", STORE, f"`lb backend set shop {B} --backup`"),
+    "new route with a backup": (
+        SHOP,
+        "backup shop b",
+        SHOP + route("shop", AB),
+        "`backup = true` in shop.api",
+    ),
+    "new name for a backup": (
+        SHOP,
+        "backup shop b",
+        site("shop", f'backends = ["{A}", {{ address = "{B}", name = "spare" }}]'),
+        f"reach {B} as a regular backend of upstream shop",
+    ),
+    "new domain in maintenance": (
+        SHOP,
+        "maintenance shop",
+        site("store", backends("c") + MOVED, "store.test"),
+        "shop.test would be served again",
+    ),
+    "new domain with TLS after a deploy": (
+        SHOP,
+        "deploy shop c",
+        with_tls(site("store", AB + MOVED, "store.test")),
+        "deploy 2 of shop",
+    ),
+    "redirect to another site of the service": (
+        SHOP + BLOG,
+        "drain shop a",
+        site("blog", AB + MOVED, "blog.test"),
+        "drain shop",
+    ),
+    "redirect that follows a move": (
+        site("old", AB + MOVED, "old.test"),
+        "maintenance old",
+        site("new", AB + MOVED, "new.test"),
+        "maintenance on old",
+    ),
+    "new route that names the file's upstream during a split": (
+        site("shop", 'upstream = "stable"') + VERSIONS,
+        "split shop next",
+        site("shop", 'upstream = "stable"') + route("shop", 'upstream = "stable"') + VERSIONS,
+        "; omit `upstream` from route shop.api",
+    ),
 }
 APPLIED = {
+    "rename that lists the backup": (SHOP, "backup shop b", site("store", WITH_BACKUP)),
+    "rename that promotes the file's backup": (site("shop", WITH_BACKUP), "", STORE),
+    "route to the backup alone": (SHOP, "backup shop b", SHOP + route("shop", backends("b"))),
+    "switch to the backup and a new server": (SHOP, "backup shop b", site("store", backends("bc"))),
+    "new domain under the same name": (
+        SHOP,
+        "maintenance shop; drain shop a",
+        site("shop", AB + MOVED, "store.test"),
+    ),
+    "closed site that redirects to another service": (
+        SHOP + site("blog", backends("c"), "blog.test"),
+        "maintenance shop",
+        site("blog", backends("c") + MOVED, "blog.test"),
+    ),
     "rename without commands": (SHOP, "", STORE),
     "rename that keeps the upstream": (SHOP, "drain shop a; add shop c", KEPT),
     "rename that keeps the upstream of a route": (
@@ -509,6 +576,37 @@ async def test_the_preview_shows_where_the_requests_of_each_affected_host_would_
         ("shop.test", "", before, f"store ({A}, {B})"),
         ("shop.test", "path /api", before, "a fixed response (204)"),
     ]
+
+
+async def test_the_preview_names_redirects_and_backups() -> None:
+    cluster = SiteCluster("a")
+    [a] = await cluster.start_with(SHOP)
+
+    preview = await a.preview(with_tls(site("shop", WITH_BACKUP + MOVED, "store.test")))
+
+    assert {(each.host, *each.listeners): each.after for each in preview.traffic} == {
+        ("shop.test", "http"): "a redirect to HTTPS",
+        ("store.test", "http"): "a redirect to HTTPS",
+        ("shop.test", "https"): "a redirect to store.test",
+        ("store.test", "https"): f"shop ({A}, {B} as a backup)",
+    }
+
+
+@pytest.mark.parametrize(
+    ("entry", "expected"),
+    [
+        ('to = "https://{host}:8443{path}?{query}"', Redirect("HTTPS")),
+        ('to = "https://New.test:8443{path}?{query}"', Redirect("New.test", "new.test")),
+        ('to = "https://new.test/shop{path}?"', Redirect("https://new.test/shop{path}")),
+        ('to = "/login?token=1"', Redirect("/login")),
+        ('to = "/new", match = "^/old"', None),
+        ("https = true", None),
+    ],
+)
+def test_only_a_redirect_of_every_request_is_a_destination(entry: str, expected: Redirect | None) -> None:
+    config = load_text(site("shop", AB + f'plugins = {{ use = "redirect", {entry} }}')).config
+
+    assert find_redirect(config.route["shop"]) == expected
 
 
 def count_calls_for_renaming(count: int) -> int:

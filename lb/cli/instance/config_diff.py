@@ -24,6 +24,7 @@ from lb.config.partial_load import PartialConfig, find_secret_values, load_parti
 from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.values.secrets import ALLOW_REDACTED, redact_text
+from lb.edits.hidden_values import find_ambiguous_routes, restore_hidden_values
 from lb.edits.preview import Baseline, Preview, inheriting_routes, preview_reload
 from lb.errors import AccordError, ExitCode, MissingError, OperatorError, error_reason
 from lb.registry.describe import summarize_changes
@@ -113,7 +114,9 @@ def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
     running = _from_dump(active["config"], baseline.inheriting_routes if baseline else ())
     wanted = _from_dump(file.dump, inheriting_routes(file.config))
     changes = compare(running, wanted)
-    preview = preview_reload(baseline, running, wanted, now()) if baseline else Preview([], [], {}, {})
+    preview = Preview([], [], {}, {})
+    if baseline:
+        preview = preview_reload(baseline, *restore_hidden_values(running, wanted, file.config), now())
     data: api.ConfigPreview = {
         "changed": changes.changed,
         "needs_restart": changes.needs_restart,
@@ -138,6 +141,11 @@ def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
         "verdict": "accepted",
         "not_checked": list(_describe_limits(file, active, baseline, is_edited=bool(changes))),
     }
+    if ambiguous := find_ambiguous_routes(running, wanted):
+        data["not_checked"].append(
+            "these renamed routes differ only in values that the instance hides, so the verdict assumes that"
+            f" the file has them in the same order: {summarize_changes(ambiguous)}"
+        )
     status = (
         ExitCode.FAILURE if changes or data["live"] or data["unapplied"] or preview.traffic else ExitCode.OK
     )
