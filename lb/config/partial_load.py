@@ -7,17 +7,18 @@ Whatever cannot be read here is taken from the running config, so that it does n
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.files.certificates import check_certificates
-from lb.config.files.error_pages import read_error_pages
+from lb.config.files.error_pages import page_digests, read_error_pages
 from lb.config.files.list_files import check_list_files
 from lb.config.files.secret_files import read_secrets
 from lb.config.load import ConfigErrors, ValidatedFiles, complete_config, read_and_validate
 from lb.config.plugins.discovery import validate_plugins
+from lb.config.plugins.known_code import find_unknown_code
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.sections.schema import Config
 from lb.config.source.environment import VARIABLE_REFERENCE
@@ -49,13 +50,17 @@ class PartialConfig:
         unreadable_files: The files that the config needs, but that cannot be read here.
         unset_variables: The variables with secrets or file names that are not set here.
         missing_includes: The `include` patterns that match files on the instance, but none here.
+        unknown_code: The plugins that were not run, because the instance does not run that code.
+        pages: The `page_digests` of the readable error pages, by their file names on the instance.
     """
 
     config: Config
     dump: JsonDict
+    pages: Mapping[str, str]
     unreadable_files: tuple[str, ...] = ()
     unset_variables: tuple[str, ...] = ()
     missing_includes: tuple[str, ...] = ()
+    unknown_code: tuple[str, ...] = ()
 
 
 def load_partially(
@@ -63,6 +68,7 @@ def load_partially(
     environ: Mapping[str, str],
     running: JsonDict,
     running_files: list[str],
+    running_code: Mapping[str, str],
     *,
     is_strict: bool = False,
 ) -> PartialConfig:
@@ -72,7 +78,9 @@ def load_partially(
     Args:
         running: The redacted dump of the running config.
         running_files: The files of the running config, the main one first.
-        is_strict: Treat missing files and variables as errors, because this is the instance's own machine.
+        running_code: The `code_digests` of the running config. No other custom code runs.
+        is_strict: This is the instance's own file, so its code runs, and missing files and variables are
+            errors.
 
     Raises:
         ConfigErrors: The config has errors that no missing file or secret explains.
@@ -81,18 +89,23 @@ def load_partially(
     environ = {**environ, **placeholders}
     name = "" if is_strict else running["instance"]["name"]  # This machine need not be a member.
     validated = read_and_validate(path, environ, run_plugins=is_strict, default_name=name)
+    config = validated.config
+    unknown = [] if is_strict else find_unknown_code(config, running_code)
     unreadable: list[str] = []
-    try:
-        config = complete_config(validated, environ).config
-        dump = config.model_dump(mode="json")
-    except ConfigErrors:
-        if is_strict:
-            raise
-        config = validated.config
-        dump, unreadable = _dump_without_files(validated, running)
-        if not unreadable:
-            raise
+    if unknown:
+        dump, unreadable = _dump_incomplete(validated, running, unknown)
+    else:
+        try:
+            config = complete_config(validated, environ).config
+            dump = config.model_dump(mode="json")
+        except ConfigErrors:
+            if is_strict:
+                raise
+            dump, unreadable = _dump_incomplete(validated, running, ())
+            if not unreadable:
+                raise
     directories = validated.directory, os.path.dirname(running_files[0])
+    pages = page_digests(read_error_pages(config).config)
     missing = [
         pattern
         for pattern in validated.files.patterns
@@ -103,10 +116,12 @@ def load_partially(
     ]
     return PartialConfig(
         config,
-        _with_running_values(dump, running, directories, lacks_secrets=bool(unreadable)),
+        _with_running_values(dump, running, directories, lacks_secrets=bool(unreadable or unknown)),
+        {_name_on_instance(file, directories): digest for file, digest in pages.items()},
         tuple(each for each in unreadable if PLACEHOLDER not in each),
         tuple(placeholders),
         tuple(missing),
+        tuple(unknown),
     )
 
 
@@ -164,10 +179,12 @@ def _may_be_plugin_secret(path: Path) -> bool:
     return any(may_be_secret_plugin_key(each) for each in settings if isinstance(each, str))
 
 
-def _dump_without_files(validated: ValidatedFiles, running: JsonDict) -> tuple[JsonDict, list[str]]:
-    """Return the dump of a config that cannot be completed, and the unreadable files that explain that."""
+def _dump_incomplete(
+    validated: ValidatedFiles, running: JsonDict, unknown_code: Collection[str]
+) -> tuple[JsonDict, list[str]]:
+    """Return the dump of a config that cannot be completed, and the unreadable files that it needs."""
     config, files = validated.config, validated.files
-    plugins = validate_plugins(config, validated.directory)
+    plugins = validate_plugins(config, validated.directory, skipped=unknown_code)
     findings = [
         *read_secrets(config, files.tree).findings,
         *check_certificates(config, files.tree, 0.0, {})[0],
@@ -226,6 +243,11 @@ def _value_at(tree: Any, path: Path) -> Any:
     return tree
 
 
+def _name_on_instance(file: str, directories: tuple[str, str]) -> str:
+    here, there = directories
+    return f"{file}/".replace(f"{here}/", f"{there}/", 1).removesuffix("/")
+
+
 def _with_running_values(
     value: Any, running: Any, directories: tuple[str, str], *, lacks_secrets: bool
 ) -> Any:
@@ -246,9 +268,7 @@ def _with_running_values(
         if lacks_secrets and not own and other == REDACTED:
             return other
         if isinstance(own, str) and isinstance(other, str):
-            here, there = directories
-            is_same_file = f"{own}/".replace(f"{here}/", f"{there}/", 1) == f"{other}/"
-            return other if is_same_file or PLACEHOLDER in own else own
+            return other if _name_on_instance(own, directories) == other or PLACEHOLDER in own else own
         return own
 
     return merge(value, running)

@@ -11,6 +11,7 @@ from click.testing import Result
 
 from cli.harness import run
 from harness.admin_api import AdminHarness, admin_harness_in
+from lb.config.display.diff import diff as compare
 from lb.config.load import load
 from lb.errors import ExitCode
 
@@ -242,3 +243,111 @@ def test_a_shortened_secret_is_masked_although_another_has_its_prefix(
 
     assert "***..." in output
     assert "the-rest" not in output
+
+
+def test_an_edited_backend_appears_once_and_before_the_runtime_changes(admin_api: AdminHarness) -> None:
+    drain(admin_api)
+
+    lines = diff(admin_api, "9002", "9003").stdout.splitlines()
+
+    assert [each.split()[1:3] for each in lines[:2]] == [["-", "127.0.0.1:9002"], ["+", "127.0.0.1:9003"]]
+    assert lines[2] == "requests that would go elsewhere:"
+    assert lines[-2] == "runtime changes in the edited lists:"
+    assert "127.0.0.1:9001: state is draining" in lines[-1]
+
+
+def test_a_review_only_counts_the_runtime_changes_of_other_lists(admin_api: AdminHarness) -> None:
+    drain(admin_api)
+
+    result = diff(admin_api, "10/s", "20/s")
+
+    assert "draining" not in result.stdout
+    assert "other backend lists: 1;" in result.stderr
+    assert "draining" in diff(admin_api).stdout
+
+
+CUSTOM = """
+[plugins]
+dirs = "custom"
+[site.shop]
+host = "shop.test"
+tls = false
+backends = "127.0.0.1:9001"
+error_pages.503 = "busy.html"
+plugins = { use = "stamp", word = "running-secret" }
+"""
+STAMP = """
+from dataclasses import dataclass
+from lb.plugin import Plugin, Secret
+class Stamp(Plugin["Stamp.Config"]):
+    name = "stamp"
+    @dataclass
+    class Config:
+        word: Secret
+    def on_request(self, req):
+        return None
+"""
+
+
+@pytest.fixture
+def checkout(admin_api: AdminHarness, tmp_path: Path) -> Path:
+    """Give the instance and the checkout the same plugin and error page."""
+    for name in ("member", "checkout"):
+        (tmp_path / name / "custom").mkdir(mode=0o755)
+        (tmp_path / name / "custom" / "stamp.py").write_text(STAMP)
+        (tmp_path / name / "busy.html").write_text("Busy")
+    admin_api.instance.path.write_text(CUSTOM)
+    admin_api.instance.config = load(str(admin_api.instance.path), {}).config
+    admin_api.instance.included_files = ()
+    admin_api.run(admin_api.instance.apply_file())
+    return tmp_path / "checkout"
+
+
+@pytest.mark.usefixtures("checkout")
+def test_the_code_that_the_instance_runs_checks_its_settings(admin_api: AdminHarness) -> None:
+    assert diff(admin_api).exit_code == 0
+    assert diff(admin_api, "word", "phrase").exit_code == ExitCode.INVALID_CONFIG
+
+
+def test_edited_code_is_reported_but_does_not_run(admin_api: AdminHarness, checkout: Path) -> None:
+    (checkout / "custom" / "stamp.py").write_text(f"{STAMP}open({str(checkout / 'ran')!r}, 'w').close()")
+
+    result = diff(admin_api, "running-secret", "reviewed-secret")
+
+    assert (result.exit_code, result.stdout) == (1, "plugin stamp has new code\n")
+    assert "was not run here" in result.stderr
+    assert diff(admin_api, "tls =", "tsl =").exit_code == ExitCode.INVALID_CONFIG
+    assert not (checkout / "ran").exists()
+
+
+def test_a_new_balancer_does_not_run(admin_api: AdminHarness, checkout: Path) -> None:
+    source = "from lb.plugin import balancer\nraise SystemExit\n@balancer('first')\nclass First: ...\n"
+    (checkout / "custom" / "first.py").write_text(source)
+
+    result = diff(admin_api, "tls =", 'balance = "first"\ntls =')
+
+    assert result.exit_code == 1
+    assert "balancer:first" in result.stderr
+
+
+@pytest.mark.usefixtures("checkout")
+def test_code_that_an_instance_does_not_report_is_no_difference(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lb.admin.endpoints.reads.code_digests", lambda _: {})
+
+    result = diff(admin_api)
+
+    assert (result.exit_code, result.stdout) == (0, "")
+    assert "was not run here" in result.stderr
+
+
+def test_an_edited_error_page_is_named(admin_api: AdminHarness, checkout: Path) -> None:
+    page, running = admin_api.instance.path.parent / "busy.html", admin_api.instance.config
+    for each in (checkout / "busy.html", page):
+        each.write_text("Very busy")
+
+    result = diff(admin_api)
+
+    assert (result.exit_code, result.stdout) == (1, f"error page {page} has new content\n")
+    assert compare(running, load(str(admin_api.instance.path), {}).config).changed == [result.stdout.strip()]

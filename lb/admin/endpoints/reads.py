@@ -43,6 +43,8 @@ from lb.admin.views import (
     upstream_names,
 )
 from lb.cluster.transport.rpc import Replies
+from lb.config.files.error_pages import page_digests
+from lb.config.plugins.known_code import code_digests
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.model import Health
 from lb.registry.serialize import to_dict
@@ -180,7 +182,12 @@ class ReadHandlers:
         if baseline is None:
             return respond(data, ETag=f'"{status.generation}"')
         state = await run_in_thread(lambda: orjson.dumps(to_dict(baseline)))
-        data["baseline"] = {"version": __version__, "state": cast(Any, orjson.Fragment(state))}
+        data["baseline"] = {
+            "version": __version__,
+            "state": cast(Any, orjson.Fragment(state)),
+            "code": code_digests(config.plugins.code),
+            "error_pages": page_digests(config),
+        }
         return respond(data)
 
     @Operation("GET", "/v1/changes", Permission.READ, params="since limit")

@@ -17,10 +17,13 @@ from lb.cli.toolkit.admin_client import resolve_admin_client
 from lb.cli.toolkit.formats import now
 from lb.cli.toolkit.options import api_options, get_option
 from lb.cli.toolkit.output import echo, echo_err, print_result
+from lb.config.display.diff import ConfigDiff, describe_code_changes, describe_edited_pages
 from lb.config.display.diff import diff as compare
 from lb.config.display.drift import find_backend_drift
 from lb.config.display.toml_writer import format_value
 from lb.config.partial_load import PartialConfig, find_secret_values, load_partially
+from lb.config.plugins.discovery import find_custom_code
+from lb.config.plugins.known_code import code_digests
 from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.values.secrets import ALLOW_REDACTED, redact_text
@@ -46,8 +49,9 @@ def diff() -> None:
     rollout apply`.
 
     Without -c, the command reads the instance's own config file, even if the running config came from `lb
-    rollout`. With -c, it needs none of the files with secrets and certificates. It changes nothing, does not
-    send the file to the instance, and needs only a token with the role read.
+    rollout`. With -c, it needs none of the files with secrets and certificates, and runs no custom plugin
+    code other than that which the instance runs. It changes nothing, does not send the file to the instance,
+    and needs only a token with the role read.
 
     \b
     Examples:
@@ -109,18 +113,20 @@ def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
     upstreams = instance.get(api.Upstreams, "/v1/upstreams")["upstreams"]
     given, environ = get_option("config"), _instance_environment(active)
     path = given or active["files"][0]
-    file = load_partially(path, environ, active["config"], active["files"], is_strict=not given)
+    code = active["baseline"].get("code", {}) if "baseline" in active else {}
+    file = load_partially(path, environ, active["config"], active["files"], code, is_strict=not given)
     baseline = _read_baseline(active)
     running = _from_dump(active["config"], baseline.inheriting_routes if baseline else ())
     wanted = _from_dump(file.dump, inheriting_routes(file.config))
     changes = compare(running, wanted)
+    changes.changed.extend(_describe_edited_files(file, active))
     preview = Preview([], [], {}, {})
     if baseline:
         preview = preview_reload(baseline, *restore_hidden_values(running, wanted, file.config), now())
     data: api.ConfigPreview = {
         "changed": changes.changed,
         "needs_restart": changes.needs_restart,
-        "live": find_backend_drift(wanted, upstreams),
+        "live": _find_runtime_changes(running, wanted, changes, upstreams),
         "unapplied": active.get("unapplied", []),
         "traffic": [
             {
@@ -156,6 +162,24 @@ def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
     return data, status
 
 
+def _describe_edited_files(file: PartialConfig, active: api.ActiveConfig) -> Iterator[str]:
+    """Name the plugins and error pages that have new content, which a dump does not show."""
+    if "baseline" in active:
+        running, wanted = active["baseline"].get("code", {}), code_digests(find_custom_code(file.config))
+        shared = sorted(running.keys() & wanted.keys())
+        yield from describe_code_changes({x: running[x] for x in shared}, {x: wanted[x] for x in shared})
+        yield from describe_edited_pages(active["baseline"].get("error_pages", {}), file.pages)
+
+
+def _find_runtime_changes(
+    running: Config, wanted: Config, changes: ConfigDiff, upstreams: Sequence[api.Upstream]
+) -> list[str]:
+    """Return the differences between the backends and the file that are not the edit's own."""
+    listed = {name for name, each in running.upstream.items() if each.backends is not None}
+    existing = [each for each in upstreams if each["name"] in listed]
+    return find_backend_drift(wanted, existing, set(changes.backend_by_line.values()))
+
+
 def _read_baseline(active: api.ActiveConfig) -> Baseline | None:
     """Return the instance's runtime state, or None if this version of Accord cannot read it."""
     if "baseline" not in active:
@@ -187,6 +211,11 @@ def _describe_limits(
     if file.unset_variables:
         names = summarize_changes(file.unset_variables)
         yield f"these variables are not set here, so their settings were not checked: {names}"
+    if file.unknown_code:
+        yield (
+            "the instance is not known to run this code, so it was not run here, and its settings were not"
+            f" checked or compared; `lb check` checks them: {summarize_changes(file.unknown_code)}"
+        )
     for pattern in file.missing_includes:
         yield f"the instance includes files that match {pattern}, but none exists here; copy them there"
     version = active["baseline"]["version"] if "baseline" in active else "unknown"
@@ -235,9 +264,27 @@ def _print_effects(data: api.ConfigPreview) -> None:
             echo(f"the backend list of {upstream} would be {outcome}: {reason}")
 
 
+def _print_runtime_changes(data: api.ConfigPreview) -> None:
+    """Print the backends that differ from the file. A review needs only those of the edited lists."""
+    if not data["changed"] and not data["needs_restart"]:
+        for line in data["live"]:
+            echo(line)
+        return
+    edited = {line.partition(".backends ")[0] for line in data["changed"]}
+    related = [line for line in data["live"] if line.partition(".backends ")[0] in edited]
+    if related:
+        echo("runtime changes in the edited lists:")
+    for line in related:
+        echo(f"  {line}")
+    if others := len(data["live"]) - len(related):
+        echo_err(f"runtime changes in other backend lists: {others:,}; -o json lists them")
+
+
 def _print_preview(data: api.ConfigPreview, status: ExitCode) -> None:
-    print_config_diff(data)
+    print_config_diff({"changed": data["changed"], "needs_restart": data["needs_restart"]})
     _print_effects(data)
+    _print_runtime_changes(data)
+    print_config_diff({"changed": [], "unapplied": data["unapplied"]})
     for text in data["not_checked"]:
         echo_err(f"warning: {text}")
     if data["verdict"] == "refused":

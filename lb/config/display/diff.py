@@ -9,6 +9,7 @@ from typing import Any
 
 from lb.config.display import toml_writer
 from lb.config.display.sites_grouping import SiteParts, group_routes_by_site
+from lb.config.files.error_pages import page_digests
 from lb.config.sections.schema import Config, Route
 from lb.config.validation.validate import section_class_at_path
 from lb.config.values.secrets import DUMP_DIGESTS, redact_passwords, strip_secret_fingerprints
@@ -64,7 +65,13 @@ def diff(old: Config, new: Config) -> ConfigDiff:
                 changes.needs_restart.append(line)
             else:
                 changes.changed.append(line)
+    changes.changed.extend(describe_edited_pages(page_digests(old), page_digests(new)))
     return changes
+
+
+def describe_edited_pages(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    """Name the error pages whose content differs between two results of `page_digests`."""
+    return [f"error page {file} has new content" for file in new if old.get(file, new[file]) != new[file]]
 
 
 def keys_needing_restart(running: Config, wanted: Config) -> list[str]:
@@ -152,7 +159,7 @@ def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
     if path == TOKENS_KEY:
         yield from _diff_tokens(old, new)
     elif path == CODE_KEY:
-        yield from _diff_plugin_code(old, new)
+        yield from ((path, line) for line in describe_code_changes(old, new))
     elif path.endswith(".tls") and isinstance(old, list) and isinstance(new, list):
         yield from ((path, line) for line in _diff_certificates(path, old, new))
     elif path.endswith((".plugins", "plugins.use")) and _lists_plugins(old) and _lists_plugins(new):
@@ -235,13 +242,13 @@ def _entries_by_label(entries: Any) -> dict[str, Any]:
     return labelled
 
 
-def _diff_plugin_code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
-    """Describe code changes. "health_check:greeting" is a health check, and "tea" a plugin."""
+def describe_code_changes(old: dict[str, str], new: dict[str, str]) -> Iterator[str]:
+    """Compare digests of code by name. "health_check:greeting" is a health check, and "tea" a plugin."""
     for name in old | new:
         if old.get(name) != new.get(name):
             kind, _, short_name = name.rpartition(":")
             change = "removed" if name not in new else "added" if name not in old else "has new code"
-            yield CODE_KEY, f"{kind.replace('_', ' ') or 'plugin'} {short_name} {change}"
+            yield f"{kind.replace('_', ' ') or 'plugin'} {short_name} {change}"
 
 
 def _diff_backends(path: str, old: Any, new: Any) -> Iterator[tuple[str, str | None]]:

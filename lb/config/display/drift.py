@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final
 
 from lb.config.sections.schema import Config
@@ -10,11 +10,14 @@ from lb.config.sections.schema import Config
 FIELDS: Final = ("address", "weight", "state", "backup")
 
 
-def find_backend_drift(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> list[str]:
+def find_backend_drift(
+    config: Config, upstreams: Iterable[Mapping[str, Any]], edited: Container[tuple[str, str]] = ()
+) -> list[str]:
     """
     Return one line per difference. `upstreams` has the format of the admin API.
 
-    Backends with a lease register themselves, so they are not expected in the file.
+    Backends with a lease register themselves, so they are not expected in the file. `edited` has the
+    upstream and key of each backend that differs because of an edit, of which only the state is compared.
     """
     lines = []
     for upstream in upstreams:
@@ -25,9 +28,9 @@ def find_backend_drift(config: Config, upstreams: Iterable[Mapping[str, Any]]) -
         live = {each["name"] or each["address"]: each for each in upstream["backends"]}
         prefix = f"upstream.{upstream['name']}.backends"
         for key, backend in live.items():
-            in_file = declared.get(key)
+            in_file, is_edited = declared.get(key), (upstream["name"], key) in edited
             if in_file is None:
-                if backend["ttl"] is None:
+                if backend["ttl"] is None and not is_edited:
                     lines.append(
                         f"{prefix} {key}: in the running instance, but not in the config"
                         f" file{_format_changed_by(backend)}"
@@ -39,13 +42,13 @@ def find_backend_drift(config: Config, upstreams: Iterable[Mapping[str, Any]]) -
                 f"{prefix} {key}: {name} is {_format_value(backend[name])} in "
                 "the running instance, but"
                 f" {_format_value(expected[name])} in the config file{_format_changed_by(backend)}"
-                for name in FIELDS
+                for name in (("state",) if is_edited else FIELDS)
                 if backend[name] != expected[name]
             ]
         lines += [
             f"{prefix} {key}: in the config file, but not in the running instance"
             for key in declared
-            if key not in live
+            if key not in live and (upstream["name"], key) not in edited
         ]
     return lines
 
