@@ -37,6 +37,7 @@ DECISION_MENTION = re.compile(
     re.IGNORECASE,
 )
 DECISION_FILE = re.compile(r"\b(0\d{3})-[a-z0-9-]+\.md")
+LB_IMPORT = re.compile(r"^ *(from lb\b[\w.]* import (?:\([^)]*\)|.*)|import lb\b.*)", re.MULTILINE)
 FRAGMENT = re.compile(r"[a-z0-9-]+\.(security|breaking|feature|fix|speed)\.md")
 
 
@@ -172,6 +173,15 @@ def test_documented_benchmark_options_exist(script: str) -> None:
 
     assert lines
     assert set(re.findall(r"--[a-z-]+", " ".join(lines))) <= set(re.findall(r"--[a-z-]+", known))
+
+
+def test_documented_imports_work() -> None:
+    files = [*PAGES, *(ROOT / "examples").glob("*/plugins/*.py")]
+    statements = {each for file in files for each in LB_IMPORT.findall(file.read_text())}
+
+    assert any("lb.plugin.external" in each for each in statements)
+    for statement in statements:
+        exec(statement, {})
 
 
 def test_the_readme_says_how_to_start() -> None:
