@@ -149,13 +149,18 @@ def _parse_label_set(
     )
 
 
+def listed_host_names(text: str) -> list[str]:
+    """Return the distinct names in the value of a `host` label, without checking them."""
+    # An unset variable in a Compose file, as in "example.org,${ALIAS}", leaves an empty entry.
+    entries = filter(None, map(str.strip, text.split(",")))
+    return list(dict.fromkeys(map(canonical_host_name, entries)))
+
+
 def _host_names(labels: Mapping[str, str], label: str) -> list[str]:
     """Return the comma-separated names in a label, or `[""]` if it is not set."""
     if label not in labels:
         return [""]
-    # An unset variable in a Compose file, as in "example.org,${ALIAS}", leaves an empty entry.
-    entries = filter(None, map(str.strip, labels[label].split(",")))
-    names = list(dict.fromkeys(map(canonical_host_name, entries)))
+    names = listed_host_names(labels[label])
     if not names:
         raise LabelError(f"the label {label} is empty", "set it to the name that the container serves")
     if len(names) > HOSTS_MAX:

@@ -22,6 +22,7 @@ from lb.discovery.container_labels import (
     parse_backends,
     started_at,
 )
+from lb.discovery.image_claims import Claim, Claims, inherited_claim, lost_claim_error, read_claims
 from lb.registry.validate import NAME_LENGTH_MAX
 from lb.support.fast_dataclass import dataclass
 from lb.support.json_types import JsonDict
@@ -34,6 +35,7 @@ STATE_ACTIONS = frozenset({"start", "restart", "kill", "die", "stop", "pause", "
 DEFAULT_STOP_TIMEOUT_S = 10  # Docker's default for the time between the stop signal and SIGKILL.
 STOP_MARGIN_S = 60  # Added to the stop timeout, because `docker stop --timeout` can extend it.
 EXITED = -1  # Takes the place of a signal's number for a `die` event.
+SWARM_TASK_LABEL = "com.docker.swarm.task.id"
 
 BackendKey = tuple[str, str]  # The upstream and the backend's name.
 
@@ -64,6 +66,7 @@ class Container:
         stop_timeout_s: The time that `docker stop` waits before it sends SIGKILL, which may be infinite.
         health: "starting", "healthy" or "unhealthy", or "" if it has no HEALTHCHECK.
         status: "running", or a state such as "paused" in which it cannot serve requests.
+        claims: The upstreams and host names that its labels ask for.
     """
 
     name: str
@@ -75,6 +78,7 @@ class Container:
     stop_timeout_s: float
     health: str
     status: str
+    claims: Claims
 
 
 @dataclass(slots=True)
@@ -105,6 +109,10 @@ class ContainerTracker:
         self._unlisted: set[str] = set()  # Podman shows a stop only by omitting the container from its list.
         self._start_count = 0
         self._latest_start: dict[str, int] = {}  # The value of `_start_count` after a container's start.
+        # The inherited claims that a container has lost, each with the winner's name. They stay lost until it
+        # is restarted, because it would otherwise get the requests whenever the winner is being replaced.
+        self._lost_claims: dict[str, dict[Claim, str]] = {}
+        self._unread: dict[str, Claims] = {}  # What the listed containers without details may claim.
 
     def apply_event(self, event: JsonDict) -> list[str]:
         """
@@ -166,11 +174,16 @@ class ContainerTracker:
         `expected` is the result of `known_runs` from before the list was requested. Each of these
         containers that the list lacks is stopping, unless it has been started again since then.
         """
-        listed = [each["Id"] for each in summaries if _has_lb_label(each.get("Labels") or {})]
+        listed = {each["Id"]: each for each in summaries if _has_lb_label(each.get("Labels") or {})}
         exited_since = set(expected or ()).difference(self.known_ids())
         for container_id in listed:
             if container_id not in exited_since:
                 self._containers.setdefault(container_id, None)
+        self._unread = {
+            key: read_claims(each.get("Image") or "", each["Labels"], {})
+            for key, each in listed.items()
+            if key in self._containers and self._containers[key] is None
+        }
         same_run = {each for each, run in (expected or {}).items() if run == self._latest_start.get(each, 0)}
         self._unlisted = same_run.difference(listed)
         return self.known_ids()
@@ -181,21 +194,39 @@ class ContainerTracker:
         details: JsonDict | None,
         inspected_at: float = 0.0,
         owner: JsonDict | None = None,
+        image_labels: Mapping[str, str] | None = None,
     ) -> None:
         """
         Record a container's details, or None if it does not exist any more.
 
         `inspected_at` is the Unix time of the response on Docker's clock, or 0 if it is unknown.
         `owner` has the details of the container whose network it uses, if any.
+        `image_labels` is None if its image cannot be read.
         """
-        container = details and parse_container(details, self._policy, inspected_at, owner)
+        container = details and parse_container(details, self._policy, inspected_at, owner, image_labels)
+        self._unread.pop(container_id, None)
         if container:
+            self._compare_claims(container_id, container)
             self._containers[container_id] = container
             self._signalled_at.get(container_id, {}).pop(EXITED, None)  # It has been restarted.
         else:
             self._containers.pop(container_id, None)
             self._latest_start.pop(container_id, None)
             self._signalled_at.pop(container_id, None)
+            self._lost_claims.pop(container_id, None)
+
+    def _compare_claims(self, container_id: str, container: Container) -> None:
+        """Record the claims that a container loses to the others, and those that they lose to it."""
+        known = self._containers.get(container_id)
+        if known is None or known.started_at != container.started_at:
+            self._lost_claims[container_id] = {}
+        elif known.claims == container.claims:
+            return
+        for key, other in self._containers.items():
+            if other is not None and key != container_id:
+                lost, won = container.claims.lost_to(other.claims), other.claims.lost_to(container.claims)
+                self._lost_claims[container_id].update(dict.fromkeys(lost, other.name))
+                self._lost_claims[key].update(dict.fromkeys(won, container.name))
 
     def plan(
         self,
@@ -223,14 +254,22 @@ class ContainerTracker:
             elif state := self._unavailable_state(container_id, container):
                 plan.waiting.append((container.name, state))
             else:
+                if self._may_lose_claim(container):
+                    unknown.add(container_id[:SHORT_ID_LENGTH])
+                    continue
                 for backend in container.backends:
-                    checked = _check_host(backend, upstreams, divided)
+                    checked = _check_claim(backend, container.claims, self._lost_claims[container_id])
+                    checked = _check_host(checked, upstreams, divided)
                     _plan_backend(plan, container, name, checked, upstreams, registered)
         plan.add = [key for key, backend in plan.wanted.items() if registered.get(key) != backend.address]
         plan.remove = [
             key for key in registered if key not in plan.wanted and unknown.isdisjoint(key[1].split("-"))
         ]
         return plan
+
+    def _may_lose_claim(self, container: Container) -> bool:
+        """Whether a container depends on the details of another one, which have not arrived yet."""
+        return bool(container.claims.inherited) and any(map(container.claims.lost_to, self._unread.values()))
 
     def _unavailable_state(self, container_id: str, container: Container) -> str:
         """Return why a container cannot serve requests, such as "paused", or "" if it can."""
@@ -247,6 +286,15 @@ class ContainerTracker:
         if container_id in self._unlisted:
             return "stopping"
         return "" if container.health == "healthy" else container.health
+
+
+def _check_claim(
+    backend: LabelledBackend | LabelError, claims: Claims, lost: Mapping[Claim, str]
+) -> LabelledBackend | LabelError:
+    """Return the backend, or an error if only the image asks for what another container was given."""
+    if isinstance(backend, LabelledBackend) and (claim := inherited_claim(backend, claims)) and claim in lost:
+        return lost_claim_error(backend, claim, lost[claim])
+    return backend
 
 
 def _check_host(
@@ -326,7 +374,11 @@ def default_agent_name(host_name: str) -> str:
 
 
 def parse_container(
-    details: JsonDict, policy: AddressPolicy, inspected_at: float = 0.0, owner: JsonDict | None = None
+    details: JsonDict,
+    policy: AddressPolicy,
+    inspected_at: float = 0.0,
+    owner: JsonDict | None = None,
+    image_labels: Mapping[str, str] | None = None,
 ) -> Container | None:
     """Parse a container's details. Return None if it has exited, or is a `docker compose run` job."""
     state, config = details["State"], details["Config"]
@@ -337,6 +389,8 @@ def parse_container(
     ):
         return None
     stop_timeout_s = DEFAULT_STOP_TIMEOUT_S if config.get("StopTimeout") is None else config["StopTimeout"]
+    if SWARM_TASK_LABEL in labels:
+        stop_timeout_s = -1  # Swarm does not show its grace period, but always ends the task.
     return Container(
         details["Name"].removeprefix("/"),
         parse_backends(details, owner, policy),
@@ -347,6 +401,7 @@ def parse_container(
         inf if stop_timeout_s < 0 else stop_timeout_s,
         _health(state.get("Health") or {}),
         state["Status"],
+        read_claims(config.get("Image") or "", labels, image_labels),
     )
 
 

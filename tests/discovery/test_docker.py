@@ -165,6 +165,22 @@ def test_a_stop_signal_expires_if_the_container_is_seen_running_well_after_its_s
     assert bool(addresses(tracker)) is is_registered
 
 
+def test_a_swarm_task_stays_out_after_its_stop_signal() -> None:
+    """Swarm passes its grace period only to the stop call."""
+    step = load_steps("docker")["reload"]
+    [(container_id, details)] = step["details"].items()
+    [kill] = [event for event in step["events"] if event["Action"] == "kill"]
+    details["Config"] |= {"StopSignal": "15", "StopTimeout": None}
+    details["Config"]["Labels"]["com.docker.swarm.task.id"] = "a1"
+    kill["Actor"]["Attributes"]["signal"] = "15"
+    tracker = ContainerTracker(PUBLISHED)
+    apply_events(tracker, step)
+
+    tracker.apply_details(container_id, details, kill["timeNano"] / 1e9 + 3_600)
+
+    assert not addresses(tracker)
+
+
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_second_network_neither_removes_nor_moves_a_backend(engine: str) -> None:
     steps = load_steps(engine)

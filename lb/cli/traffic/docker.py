@@ -41,6 +41,7 @@ from lb.discovery.docker import (
 from lb.errors import AccordError, OperatorError, UsageError, error_reason
 from lb.model import AGENT_LABEL, HOST_LABEL
 from lb.support.json_types import JsonDict
+from lb.support.user_agent import USER_AGENT
 
 TTL_S = 15
 RENEW_INTERVAL_S = 5.0
@@ -54,6 +55,7 @@ ADMIN_TIMEOUT_S = 3.0  # Short enough to get past two unresponsive instances bef
 DOCKER_TIMEOUT_S = 20.0
 REPLAY_S = 600  # Events of this age are read again, to find the containers that are already stopping.
 DOCKER_CONNECTIONS_MAX = 16
+IMAGES_MAX = 1_024  # Images whose labels are cached.
 EVENT_BYTES_MAX = 32 << 20  # An event contains all labels of its container, whose size Docker does not limit.
 INVALID_JSON_ERRORS = (ValueError, LookupError, TypeError, AttributeError)  # From unexpected responses.
 DOCKER_ERRORS = (aiohttp.ClientError, OSError, HttpProcessingError, *INVALID_JSON_ERRORS)
@@ -235,6 +237,7 @@ class DockerWatcher:
         self.changed = asyncio.Event()
         self.listed = asyncio.Event()
         self._host = host
+        self._image_labels: dict[str, dict[str, str]] = {}  # By ID, which changes with an image's labels.
         self._inspections: dict[str, asyncio.Task[None]] = {}
         self._outage = ProblemLog()
 
@@ -335,20 +338,40 @@ class DockerWatcher:
         for _ in range(NETWORK_OWNERS_MAX):
             if owner and (reference := network_owner(owner)):
                 owner = (await _get_details(session, reference))[0]
+        image_labels = await self._read_image_labels(session, details.get("Image")) if details else None
         self.containers.apply_details(
-            container_id, details, inspected_at, None if owner is details else owner
+            container_id, details, inspected_at, None if owner is details else owner, image_labels
         )
         self.changed.set()
+
+    async def _read_image_labels(
+        self, session: aiohttp.ClientSession, image_id: str | None
+    ) -> dict[str, str] | None:
+        """Return an image's `lb.` labels, or None if it was deleted, or a socket proxy hides it."""
+        if not image_id or image_id in self._image_labels:
+            return self._image_labels.get(image_id or "")
+        try:
+            image = await self._get(session, api_path("images", image_id, "json"))
+        except aiohttp.ClientResponseError:
+            return None
+        if len(self._image_labels) >= IMAGES_MAX:
+            self._image_labels.clear()
+        labels = (image.get("Config") or {}).get("Labels") or {}
+        found = self._image_labels[image_id] = {k: v for k, v in labels.items() if k.startswith("lb.")}
+        return found
 
     def _new_session(self) -> aiohttp.ClientSession:
         self._inspections.clear()
         timeout = aiohttp.ClientTimeout(sock_connect=DOCKER_TIMEOUT_S, sock_read=DOCKER_TIMEOUT_S)
+        headers = {"User-Agent": USER_AGENT}
         scheme, _, address = self._host.partition("://")
         if scheme == "unix":
             connector = aiohttp.UnixConnector(address, limit=DOCKER_CONNECTIONS_MAX)
-            return aiohttp.ClientSession("http://localhost", connector=connector, timeout=timeout)
+            return aiohttp.ClientSession(
+                "http://localhost", connector=connector, timeout=timeout, headers=headers
+            )
         tcp = aiohttp.TCPConnector(limit=DOCKER_CONNECTIONS_MAX)
-        return aiohttp.ClientSession(f"http://{address}", connector=tcp, timeout=timeout)
+        return aiohttp.ClientSession(f"http://{address}", connector=tcp, timeout=timeout, headers=headers)
 
     async def _get(self, session: aiohttp.ClientSession, path: str) -> Any:
         async with session.get(path) as response:

@@ -86,6 +86,7 @@ class ReplayHandler(BaseHTTPRequestHandler):
         docker = self.server
         documents = {f"/containers/{key}/json": details for key, details in docker.step["details"].items()}
         documents |= {"/containers/json": docker.step["list"], "/info": {"Name": "host1"}}
+        documents |= {f"/images/{key}/json": each for key, each in docker.step.get("images", {}).items()}
         with suppress(OSError):
             if docker.is_down:
                 return
@@ -203,6 +204,26 @@ def test_the_registry_follows_the_containers(
 
     assert agent.stop() == 0
     assert "cannot" not in agent.log()
+
+
+def test_a_container_whose_image_claims_another_ones_upstream_is_skipped(
+    instance: Daemon, docker: ReplayedDocker, start_agent: StartAgent
+) -> None:
+    step = step_with_labels({})
+    [own] = step["details"].values()
+    labels, other_id = own["Config"]["Labels"], "f" * 64
+    own["Image"] = "plain"
+    other = {"Name": "/other", "Image": "labelled", "Config": own["Config"] | {"Image": "third-party"}}
+    step["details"][other_id] = own | other
+    step["list"].insert(0, {"Id": other_id, "Labels": labels})
+    step["images"] = {"plain": {"Config": {"Labels": None}}, "labelled": {"Config": {"Labels": labels}}}
+    docker.play(step)
+
+    agent = start_agent()
+
+    agent.wait_for_log("skipping container other: only its image sets lb.upstream to app")
+    wait_for_ports(instance, agent, {8001})
+    assert [each["labels"]["container"] for each in backends(instance).values()] == ["web"]
 
 
 def test_a_restart_keeps_operator_changes_and_removes_only_this_hosts_stale_backends(
