@@ -257,6 +257,8 @@ def test_status_warns_while_a_public_site_reaches_a_protected_container(
 
     [text] = until(warnings, "the warning")
     assert "app:80 and staff:80 both resolve to the container at 127.0.0.3:80" in text
+    assert "avoids a protected container" in text
+    assert "127.0.0.3:80 is a container of the protected upstream" in one.admin("/v1/upstreams/blog").text
 
     docker.records["app.", "A"] = ["127.0.0.2"]
     until(lambda: not warnings(), "the end of the warning")
