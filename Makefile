@@ -126,11 +126,12 @@ fmt: $(VENV)/.installed-dev ## Fix style and formatting automatically
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-docs: $(VENV)/.installed-dev ## Regenerate the reference pages and the role tables from the code
+docs: $(VENV)/.installed-dev ## Regenerate the reference pages, the role tables and the table of plugin traits from the code
 	for page in access_log alarms cli decisions metrics plugin_api role_tables; do \
 	  PYTHONPATH=tools $(BIN)/python -m reference.$$page || exit 1; \
 	done
 	$(BIN)/python -m lb.config.display.reference > docs/reference/config.md
+	$(BIN)/python tools/traits_table.py > lb/traits/table.py
 
 site: $(TOOLS)/.installed ## Build the documentation site into out/site; any warning is an error
 	$(BIN)/python tools/build_site.py $(TOOLS)/bin/zensical

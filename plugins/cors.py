@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from lb.http.header_lists import split_list_header
 from lb.plugin import Duration, HeaderChanges, HeaderName, Plugin, Reply, Request, Response, option, reply
+from lb.traits import PluginTraits
 
 ORIGIN_CACHE_SIZE: Final = 1024  # Memoised origin checks.
 ORIGIN_LENGTH_MAX: Final = 512
@@ -29,6 +30,13 @@ class Cors(Plugin["Cors.Config"]):
     """Responds to preflight requests, and adds CORS headers to other responses."""
 
     name = "cors"
+    traits = PluginTraits(
+        access="none",
+        grants_by_path=False,
+        answers_requests=True,
+        runs_in_maintenance=True,
+        sees_limit_replies=True,
+    )
 
     @dataclass
     class Config:

@@ -9,6 +9,7 @@ from typing import Final
 
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Share, option, reply
 from lb.plugin.setting_checks import check_readable_header
+from lb.traits import PluginTraits
 
 DELAY_MAX: Final = 25.0  # Seconds. This must be below the time limit of a hook.
 DEFAULT_DELAY_S: Final = 1.0
@@ -19,6 +20,7 @@ class Fault(Plugin["Fault.Config"]):
     """Injects the configured delays and errors."""
 
     name = "fault"
+    traits = PluginTraits(access="none", grants_by_path=False)
 
     @dataclass
     class Config:

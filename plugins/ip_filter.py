@@ -20,7 +20,9 @@ from lb.net.address_lists import AddressList
 from lb.net.ip import client_network
 from lb.net.packed_networks import ALLOW_FILE, DENY_FILE, V6
 from lb.plugin import File, Network, Networks, Plugin, Reply, Request, option, reply
+from lb.plugin.builtin_api import ExplainsVerdict, FiltersAddresses
 from lb.plugin.message_state import relayed_clients_of, report_stranger
+from lb.traits import PluginTraits
 
 CACHE_SIZE: Final = 8192  # Memoised decisions.
 NETWORKS_MAX: Final = 100_000
@@ -29,10 +31,11 @@ _SINGLE: Final = ("/32", "/128")  # The ends of the networks that may have only 
 Span = tuple[int, int, bool]
 
 
-class IpFilter(Plugin["IpFilter.Config"]):
+class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
     """Filters requests by client address."""
 
     name = "ip_filter"
+    traits = PluginTraits(access="address", grants_by_path=False)
     _files: tuple[AddressList, ...] = ()
 
     @dataclass
@@ -138,6 +141,10 @@ class IpFilter(Plugin["IpFilter.Config"]):
         # A loaded file has only merged ranges, so an address is single if its neighbour is missing.
         address, lists = ip_to_int(sender), [each.networks for each in self._allow_files]
         return any(each and each.has(address) and not each.has(address ^ 1) for each in lists)
+
+    def admits_only_listed(self) -> bool:
+        """Whether the settings list who may enter."""
+        return bool(self.config.allow) or self.is_allowlist
 
     def explain(self, req: Request) -> str:
         """Name the file or the exemption that decides about a request, for `lb explain`, or return ""."""

@@ -20,6 +20,7 @@ from lb.plugin import Duration, HeaderName, Plugin, Request, Result, Share, Size
 from lb.plugin.setting_checks import check_writable_header
 from lb.plugin.web import AUTO_HEADERS, Web, check_url
 from lb.support.log_throttle import LogThrottle
+from lb.traits import PluginTraits
 
 CONCURRENT_MAX: Final = 500
 BUFFERED_BYTES_MAX: Final = 256 * 1024 * 1024  # All buffered bodies together, per worker.
@@ -52,6 +53,7 @@ class Mirror(Plugin["Mirror.Config"]):
     """Sends copies of requests, with limited concurrency."""
 
     name = "mirror"
+    traits = PluginTraits(access="none", grants_by_path=False, service_url_keys=("url",))
 
     @dataclass
     class Config:

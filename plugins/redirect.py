@@ -11,6 +11,7 @@ from lb.http.routes.pattern_prefixes import common_start
 from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
 from lb.plugin.message_state import search_path
 from lb.plugin.setting_checks import reject_dollar_variables
+from lb.traits import PluginTraits
 
 STATUSES: Final = (301, 302, 303, 307, 308)
 HTTPS_PORT: Final = 443
@@ -31,6 +32,7 @@ class Redirect(Plugin["Redirect.Config"]):
     """Redirects all requests, or only those whose path matches."""
 
     name = "redirect"
+    traits = PluginTraits(access="none", grants_by_path=False, redirects=True, answers_requests=True)
 
     @dataclass
     class Config:

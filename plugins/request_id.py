@@ -8,6 +8,7 @@ from typing import Final, Literal
 from uuid import UUID
 
 from lb.plugin import HeaderName, Network, Networks, Plugin, Request, Response, option, reply
+from lb.traits import PluginTraits
 
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9._:+/=-]{8,128}")
 
@@ -16,6 +17,7 @@ class RequestId(Plugin["RequestId.Config"]):
     """Accepts the client's request ID, or generates one in the configured format."""
 
     name = "request_id"
+    traits = PluginTraits(access="none", grants_by_path=False)
 
     @dataclass
     class Config:

@@ -13,6 +13,7 @@ from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option
 from lb.plugin.external import normalise_setting_path
 from lb.plugin.message_state import search_path
 from lb.plugin.setting_checks import reject_dollar_variables
+from lb.traits import PluginTraits
 
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
 _REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next
@@ -89,6 +90,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
     """Rewrites the forwarded request. The route is still chosen by the original path."""
 
     name = "rewrite"
+    traits = PluginTraits(access="none", grants_by_path=False, rewrites_path=True)
 
     @dataclass
     class Config:

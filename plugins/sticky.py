@@ -33,6 +33,7 @@ from lb.plugin import (
     option,
 )
 from lb.plugin.setting_checks import check_readable_header, check_writable_header
+from lb.traits import PluginTraits
 
 TOKEN_BYTES: Final = 18
 SEPARATOR: Final = ".lb-"  # Separates the session ID from the affinity token.
@@ -45,6 +46,7 @@ class Sticky(Plugin["Sticky.Config"]):
     """Issues affinity cookies, and prefers the endpoint that a request's cookie identifies."""
 
     name = "sticky"
+    traits = PluginTraits(access="none", grants_by_path=False, chooses_backend=True)
 
     @dataclass
     class Config:

@@ -242,7 +242,7 @@ def _upstreams_with_affinity(config: Config) -> set[str]:
         if each.balance == "hash" or each.balance not in POLICIES
     }
     for (table, name, *_), entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        if entry.use == "sticky":
+        if entry.traits.chooses_backend:
             names.update(config.route[str(name)].upstream_names() if table == "route" else config.upstream)
     return names
 

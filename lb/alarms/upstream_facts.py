@@ -28,7 +28,7 @@ def upstreams_in_maintenance(config: Config, registry: Registry) -> set[str]:
     for name in registry.splits.keys() & by_route.keys():
         by_route[name].update(dict(registry.splits[name].shares))
     for (table, owner, *_), entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        if entry.use == "forward_auth" and isinstance(service := entry.settings.get("upstream"), str):
+        if (service := entry.service_upstream) is not None:
             (by_route[str(owner)] if table == "route" else in_use).add(service)
     for name, route in config.route.items():
         if route.site in registry.maintenance and not route.skips_maintenance:

@@ -485,7 +485,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     bouncing = [
         route.key_path(name)
         for name, route in config.route.items()
-        if route.split_by == "request" and any(use.use == "sticky" for use in route.plugins)
+        if route.split_by == "request" and any(use.traits.chooses_backend for use in route.plugins)
     ]
     yield from _warn_for_each(
         bouncing,

@@ -64,7 +64,7 @@ def check_exposed_targets(config: Config) -> tuple[list[ConfigErrorAtKey], list[
         or route.exposes
         or mounts[route.site] > 1
         or config.uses_fastcgi(route)
-        or any(each.use == "rewrite" for each in route.plugins)
+        or any(each.traits.rewrites_path for each in route.plugins)
     }
     within_site = config.upstream_aliases({})
     across_sites = config.upstream_aliases({}, across_sites=True)

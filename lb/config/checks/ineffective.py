@@ -325,9 +325,9 @@ def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Ite
         entry.use == "rewrite" and entry is route.plugins[-1] and "redirects" not in entry.settings
     )
     replaces_host = upstreams and all(each.host_header != "preserve" for each in upstreams)
-    if entry.use == "sticky" and not upstreams:
+    if entry.traits.chooses_backend and not upstreams:
         yield IneffectiveSetting(
-            (), "the sticky plugin has no effect on a route without an upstream", _REMOVE
+            (), f"the {entry.use} plugin has no effect on a route without an upstream", _REMOVE
         )
     elif only_rewrites and route.respond is not None:
         yield IneffectiveSetting(
@@ -353,7 +353,7 @@ def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[In
         *(use for each in listeners for use in each.plugins),
         *route.plugins[:index],
     ]
-    if any(use.use == "rewrite" or config.plugins.dirs or config.plugins.enable for use in earlier):
+    if any(use.traits.rewrites_path or config.plugins.dirs or config.plugins.enable for use in earlier):
         return  # An earlier plugin may change the path.
     try:
         prefix = _canonical_url_prefix(normalise_path(written))

@@ -18,15 +18,6 @@ from lb.http.header_policy import is_identity_header, is_url_override_header, pu
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern
 from lb.http.routes.routing import Router
 
-# Access control plugins by what they check. Plugins of one class count as equivalent.
-AUTH_PLUGINS: Final = {
-    "basic_auth": "login",
-    "forward_auth": "login",
-    "jwt": "login",
-    "oidc": "login",
-    "authorize": "rule",
-    "ip_filter": "address",
-}
 _PROBE_SUFFIX: Final = ".php"  # the most common suffix that follows without a slash
 # Rails, Laravel and Symfony run a POST as one of these if a header or a form field asks for it.
 _OVERRIDING_METHODS: Final = ("PUT", "PATCH", "DELETE")
@@ -73,7 +64,7 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
             bypass = next(_find_bypasses(config, router, route, path), None)
             if bypass is not None:
                 handler, fix = bypass
-                plugins = ", ".join(use.use for use in route.plugins if use.use in AUTH_PLUGINS)
+                plugins = ", ".join(use.use for use in route.plugins if use.traits.controls_access)
                 yield (
                     f'{route.key_path(name)}: {plugins} protects "{path}" and the paths below it but,'
                     f' unlike in nginx, not "{path}{_PROBE_SUFFIX}": {handler} '
@@ -117,7 +108,7 @@ def _lacks_protection_of(route: Route, other: Route) -> bool:
     if route.responds_with_error():
         return bool(other.upstream_names())
     shares_backends = not set(route.upstream_names()).isdisjoint(other.upstream_names())
-    required = {check_key(each) for each in route.plugins if each.use in AUTH_PLUGINS}
+    required = {check_key(each) for each in route.plugins if each.traits.controls_access}
     return shares_backends and not required <= {check_key(each) for each in other.plugins}
 
 
@@ -181,9 +172,9 @@ def _is_bypassable_prefix(path: str) -> bool:
 def _auth_kinds(uses: Iterable[PluginEntry]) -> set[str]:
     """Return the classes of access control. A filter that admits strangers is equivalent only to itself."""
     return {
-        check_key(use) if is_public_filter(use.use, use.settings) else AUTH_PLUGINS[use.use]
+        check_key(use) if is_public_filter(use.use, use.settings) else use.traits.access
         for use in uses
-        if use.use in AUTH_PLUGINS
+        if use.traits.controls_access
     }
 
 

@@ -15,7 +15,6 @@ from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import Route, RouteMatch
 from lb.config.values.value_errors import quote_value
-from lb.http.routes.match import NON_AUTH_PLUGINS
 from lb.http.routes.pattern_prefixes import common_start, matches_all_from
 from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern, path_matches
@@ -24,7 +23,7 @@ from lb.http.routes.value_patterns import PatternKind
 
 def access_control(plugins: Iterable[PluginEntry]) -> list[PluginEntry]:
     """Return the entries that may control access, which includes all plugins that are not built in."""
-    return [each for each in plugins if each.use not in NON_AUTH_PLUGINS]
+    return [each for each in plugins if each.traits.may_control_access]
 
 
 def is_public_filter(plugin: str, settings: Mapping[str, object]) -> bool:
@@ -71,8 +70,9 @@ def describe_protection(route: Route) -> str:
     if route.respond is None or not route.responds_with_error():
         return ""
     # With a plugin such as `redirect`, the fixed response is only a fallback.
-    answering = (each.use for each in route.plugins if not each.settings.get("https"))
-    is_fallback = any(use in ("redirect", "cors") for use in answering)
+    is_fallback = any(
+        each.traits.answers_requests and not each.settings.get("https") for each in route.plugins
+    )
     return "" if is_fallback else f"{route.respond.status} response"
 
 

@@ -13,7 +13,7 @@ import json
 import os
 from bisect import bisect
 from collections.abc import Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_overlap import is_below, is_public_filter, paths_overlap
@@ -28,8 +28,7 @@ from lb.http.routes.match import CLIENT_AUTH, Check, missing_checks
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.model import DENIED, PHP_INDEX, Listener, Route, route_key_path
-
-_IDENTITY_CHECKS: Final = ("authorize", "basic_auth", "forward_auth", "jwt", "oidc", CLIENT_AUTH)
+from lb.traits import traits_of
 
 
 class _ScriptRule(NamedTuple):
@@ -294,7 +293,7 @@ def _excludes_strangers(check: Check) -> bool:
     """Whether a check is known to admit only certain clients, unlike a block list."""
     name, settings = check
     if name != "ip_filter":
-        return name in _IDENTITY_CHECKS
+        return name == CLIENT_AUTH or traits_of(name).checks_identity
     return not is_public_filter(name, json.loads(settings))
 
 

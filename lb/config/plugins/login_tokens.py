@@ -25,8 +25,6 @@ from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import path_matches
 from lb.model import TCP
 
-# A plugin calls the first of its URLs that is set.
-_URL_KEYS: Final = {"forward_auth": ("url",), "jwt": ("jwks_url",), "oidc": ("internal_url", "issuer")}
 # Only the discovery document names the token endpoint, which is usually next to it.
 _PROVIDER_PATHS: Final = ("/.well-known/openid-configuration", "/token")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
@@ -65,7 +63,7 @@ def _provider_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> 
     """Yield each upstream through which users reach a login's provider, with the plugin. They may repeat."""
     serving: dict[tuple[str, str], set[str]] = {}
     for path, entry in entries.items():
-        for key in _URL_KEYS.get(entry.use, ()):
+        for key in _login_url_keys(entry):
             if not (url := (entry.values or {}).get(key)):
                 continue
             if (key, url) not in serving:
@@ -91,12 +89,16 @@ def _server_key(host: str, port: int) -> tuple[str, int]:
     return "localhost" if host in _LOOPBACK else host, port
 
 
+def _login_url_keys(entry: PluginEntry) -> tuple[str, ...]:
+    return entry.traits.service_url_keys if entry.traits.access == "login" else ()
+
+
 def _login_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> Iterator[tuple[str, str, str]]:
     """Yield each upstream that serves a login's URL, with the plugin and the URL's key. They may repeat."""
     serving: dict[tuple[str, str], set[str]] = {}
     for path, entry in entries.items():
         values = entry.values or {}
-        key = next((each for each in _URL_KEYS.get(entry.use, ()) if values.get(each)), None)
+        key = next((each for each in _login_url_keys(entry) if values.get(each)), None)
         if key is None:
             continue
         url = values[key]

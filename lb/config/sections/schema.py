@@ -366,7 +366,7 @@ class Config(Section):
         """
         chains = [each.plugins for each in self.route.values()]
         chains += [self.plugins.use, *(each.plugins for each in self.listener.values())]
-        has_rewrite = any(entry.use == "rewrite" for chain in chains for entry in chain)
+        has_rewrite = any(entry.traits.rewrites_path for chain in chains for entry in chain)
         if not has_rewrite and all(each.protocol != FASTCGI for each in self.upstream.values()):
             return {}
         first: dict[tuple[str, str], str] = {}
@@ -452,8 +452,8 @@ class Config(Section):
     def auth_upstreams(self) -> set[str]:
         """Return the names of the upstreams that are the service of a `forward_auth` plugin."""
         entries = iter_plugin_entries(self.plugins, self.listener, self.route)
-        names = (entry.settings.get("upstream") for _, entry in entries if entry.use == "forward_auth")
-        return {name for name in names if isinstance(name, str) and name in self.upstream}
+        names = (entry.service_upstream for _, entry in entries)
+        return {name for name in names if name is not None and name in self.upstream}
 
     @model_serializer(mode="wrap")
     def _dump(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:

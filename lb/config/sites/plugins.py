@@ -47,7 +47,7 @@ def inherited_plugins(
     overridden = {name for each in own if each.use == "headers" for name in _replaced_headers(each)}
     found = []
     for entry, written in plugins:
-        if any(entry is each for each in skipped) or (entry.use == "sticky" and not has_upstream):
+        if any(entry is each for each in skipped) or (entry.traits.chooses_backend and not has_upstream):
             continue
         table = written.value
         if entry.use == "headers" and overridden:

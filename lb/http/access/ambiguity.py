@@ -50,13 +50,14 @@ from lb.http.paths import (
     unmerged_readings,
 )
 from lb.http.routes.host_readings import other_host_readings
-from lb.http.routes.match import NON_AUTH_PLUGINS, Match, MatchKind
+from lb.http.routes.match import Match, MatchKind
 from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.http.routes.route_tables import UNNAMED_PATH
 from lb.http.routes.routing import Router
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge, current_budget
 from lb.model import PHP_INDEX, Route
+from lb.traits import traits_of
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how a backend reads"
@@ -70,8 +71,6 @@ AMBIGUOUS_VALUE: Final = (
 )
 _PLAIN_HEAD_BYTES_MAX: Final = 2048
 _DEFAULT_ROUTE: Final = Route("")  # Stands for a listener's own upstream.
-# Built-in plugins that do not grant access by path. Any other plugin is assumed to.
-_PATH_BLIND_PLUGINS: Final = NON_AUTH_PLUGINS | {"authorize", "basic_auth", "ip_filter", "jwt", "oidc"}
 # A path with nothing that servers differ on, except for dot segments or else a leading `//`.
 _SIMPLE_PATH: Final = re.compile(
     r"(?>(?://?[\w~-][\w.~-]*+(?<!\.))+)/?|(?>(?:/(?:\.\.?|[\w.~-]++(?<!\.)))+)/?"
@@ -290,8 +289,8 @@ class PathReadings:
         if not match.may_reach_backend:
             return False
         restructured = is_restructured(received)
-        if not _PATH_BLIND_PLUGINS.issuperset(plugins) and (
-            restructured or _NEEDLESS_ESCAPE.search(received) is not None
+        if (restructured or _NEEDLESS_ESCAPE.search(received) is not None) and any(
+            traits_of(name).grants_by_path for name in plugins
         ):
             return True  # The plugin judges only the normal form, but many routers match the raw path.
         if self._may_hide_page(received, match, restructured=restructured):
@@ -408,7 +407,7 @@ def _destination(match: Match) -> object:
     route = match.route or _DEFAULT_ROUTE
     files = route.files and replace(route.files, cache_control="")
     prefix = mount_prefix(route.mount_path) if route.files or route.fastcgi else ""
-    rewrites = [use.settings for use in route.plugins if use.plugin in ("redirect", "rewrite")]
+    rewrites = [use.settings for use in route.plugins if use.traits.redirects or use.traits.rewrites_path]
     return match.kind, match.upstream, route.split, files, route.fastcgi, prefix, rewrites
 
 

@@ -144,7 +144,7 @@ class FileGuardFactory:
         routes, route = self._routes_on(listener), self._with_maintenance_check(route)
         plugins = self.plugins_of(listener, route)
         # An authentication service has path rules of its own, which a misplaced script name would avoid.
-        if not any(use.plugin == "forward_auth" for use in plugins) and not any(
+        if not any(use.traits.asks_service for use in plugins) and not any(
             refuses_or_checks(each, route) or extra_rate_limits(each, route) for each in routes
         ):
             return None

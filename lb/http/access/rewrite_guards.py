@@ -235,11 +235,11 @@ class RewriteGuardFactory:
         routes = [each for each in self._sites.get(site, []) if applies_to_listener(each, listener.name)]
         if not site:
             routes.append(Route("", upstream=listener.upstream))
-        if all(use.plugin != "rewrite" for each in routes for use in self.plugins_of(listener, each)):
+        if not any(use.traits.rewrites_path for each in routes for use in self.plugins_of(listener, each)):
             return {}
         groups: dict[tuple[str, str, str], list[Route]] = {}
         for route in routes:
-            rewrites = "".join([use.settings for use in route.plugins if use.plugin == "rewrite"])
+            rewrites = "".join([use.settings for use in route.plugins if use.traits.rewrites_path])
             for root in target_roots(route, on_disk=on_disk):
                 prefix = mount_prefix(route.mount_path) if on_disk else ""
                 groups.setdefault((root, prefix, rewrites), []).append(route)
@@ -486,7 +486,7 @@ def split_at_forward_auth(
     plugins: Sequence[PluginUse],
 ) -> tuple[list[PathRewriteRule], list[PathRewriteRule]]:
     """Return the rewrites that run before any `forward_auth`, and those whose result its service misses."""
-    first = next((at for at, use in enumerate(plugins) if use.plugin == "forward_auth"), len(plugins))
+    first = next((at for at, use in enumerate(plugins) if use.traits.asks_service), len(plugins))
     return path_rewrite_rules(plugins[:first]), path_rewrite_rules(plugins[first:])
 
 

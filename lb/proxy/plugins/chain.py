@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from lb.errors import ClientError
 from lb.http.reply import Reply
-from lb.model import LIMIT_PLUGINS
 from lb.net.ip import subscriber_network
 from lb.plugin.api import Plugin, Request, RequestHook, Response, ResponseHook, Result
+from lb.plugin.builtin_api import FiltersAddresses
 from lb.plugin.identity import AccessRule
 from lb.plugin.loader import PLUGIN_FAILURES, DeclaredNames, format_error, innermost_line_number_in_file
 from lb.plugin.message_state import RequestState
@@ -30,6 +30,7 @@ from lb.proxy.plugins.declarations import Removals
 from lb.support.log_throttle import LogThrottle
 from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter
 from lb.telemetry.request_record import Record, delays_of
+from lb.traits import traits_of
 
 SLOW_S: Final = 0.005  # A hook call that blocks the event loop for longer than this is slow.
 SLOW_WINDOW_S: Final = 10.0
@@ -322,7 +323,7 @@ class PluginChain:
         before = monotonic()
         last = state.request_index if after is None else after - 1
         for hook, loaded, at in self._response_hooks:
-            if at > last and not (after is None and self._is_cors_after_limit(loaded, last)):
+            if at > last and not (after is None and self._sees_limit_reply(loaded, last)):
                 continue
             state.response_index = state.plugin_index = at
             try:
@@ -341,9 +342,9 @@ class PluginChain:
             before = now
         return None
 
-    def _is_cors_after_limit(self, loaded: LoadedPlugin, last: int) -> bool:
-        """Whether `cors` must see the 429 of an earlier plugin, which a browser would hide from the page."""
-        return loaded.name == "cors" and self.plugins[last].name in LIMIT_PLUGINS
+    def _sees_limit_reply(self, loaded: LoadedPlugin, last: int) -> bool:
+        """Whether a plugin that the request has not reached must see the 429 of the plugin at `last`."""
+        return traits_of(loaded.name).sees_limit_replies and traits_of(self.plugins[last].name).is_limit
 
     def run_finish_hooks(self, req: Request, result: Result) -> None:
         """Run `on_finish` in reverse order, for the plugins that saw the request."""
@@ -373,8 +374,8 @@ class PluginChain:
 def _restricts_clients(loaded: LoadedPlugin) -> bool:
     """Whether a plugin admits only certain clients. A site that merely blocks some clients is public."""
     plugin = loaded.plugin
-    if loaded.name == "ip_filter":
-        return bool(getattr(plugin.config, "allow", ()) or getattr(plugin, "is_allowlist", False))
+    if isinstance(plugin, FiltersAddresses):
+        return plugin.admits_only_listed()
     return bool(plugin.authenticates)
 
 
