@@ -8,6 +8,7 @@ The first of these rules that applies wins:
 3. A directory runs its `index.php`, or else serves its `index.html`.
 4. Everything else runs the fallback. If that is not a script, the path counts as a missing static file.
 
+If the directory is a whole project (see `project_layout`), only the scripts in its public part may run.
 A route without `files` cannot see the directory, so it applies only rules 1 and 4, to the name alone.
 """
 
@@ -18,6 +19,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
+from lb.http.files.project_layout import is_outside_web_roots, project_web_roots
 from lb.http.files.script_call import ScriptCall
 from lb.http.files.static_mounts import Mount, unread_prefix
 from lb.http.files.static_paths import INDEX, target_path
@@ -91,7 +93,7 @@ class ScriptFinder:
         name, info = _split_at_script(rest, 0)
         while name:
             real = name if self._files is None else locate(name)
-            if self._may_run(name, real):
+            if self._may_run(name, real) and not self._is_private(name, locate):
                 return ScriptChoice(ScriptAction.RUN, self._call(prefix, name, real, root, info))
             if not real.endswith("/"):
                 break
@@ -133,7 +135,9 @@ class ScriptFinder:
         if real.endswith("/"):
             directory = name.rstrip("/") + "/" if name else ""
             index = locate(directory + PHP_INDEX)
-            if self._may_run(directory + PHP_INDEX, index):
+            if self._may_run(directory + PHP_INDEX, index) and not self._is_private(
+                directory + PHP_INDEX, locate
+            ):
                 action = ScriptAction.RUN if rest.endswith("/") else ScriptAction.ADD_SLASH
                 return ScriptChoice(action, self._call(prefix, directory + PHP_INDEX, index, root, ""))
             if not locate(directory + INDEX):
@@ -152,6 +156,12 @@ class ScriptFinder:
         if real[0] == "/":
             return not _is_upload(_after_common_directory(real, self._files))
         return real in (name, self._fallback) or self._is_listed(real)
+
+    def _is_private(self, name: str, locate: Locate) -> bool:
+        """Whether a script is outside the public directory of a project."""
+        if self._files is None or name == self._fallback:
+            return False
+        return is_outside_web_roots(name, project_web_roots(self._fallback, locate))
 
     def _is_listed(self, name: str) -> bool:
         """Whether `scripts` allows a name. Only a pattern that contains "uploads" allows an uploaded file."""

@@ -93,9 +93,8 @@ APP = '[upstream.app]\nbackends = ["127.0.0.1:1"]\n[route.app]\npath = "/app/"\n
 API = 'route.api = { path = "/api/", backends = "127.0.0.1:1" }\n'
 
 
-@pytest.mark.parametrize("index", ["index.php", "public/INDEX.PHP"])
 @pytest.mark.parametrize(
-    ("text", "is_withheld"),
+    ("text", "has_backends"),
     [
         (SITE, False),
         (SITE + 'backends = "127.0.0.1:1"', True),
@@ -115,25 +114,12 @@ API = 'route.api = { path = "/api/", backends = "127.0.0.1:1" }\n'
         ),
     ],
 )
-def test_php_is_withheld_beside_backends_and_otherwise_causes_a_warning(
-    tmp_path: Path, text: str, is_withheld: bool, index: str
-) -> None:
-    (tmp_path / "site/public").mkdir(parents=True)
-    (tmp_path / "site" / index).touch()
-
-    result = loaded(tmp_path, text)
-
-    routes = build_worker_config(result.config, "a", "lb").routes
-    assert [each.files.withholds_php for each in routes if each.files] == [is_withheld]
-    assert any(f"download the source of {index}" in each for each in result.warnings) != is_withheld
-
-
-@pytest.mark.parametrize("setting", ['types.php = "text/plain"', "deny = '~[.]php$'"])
-def test_php_that_is_published_or_denied_explicitly_causes_no_warning(tmp_path: Path, setting: str) -> None:
+def test_a_route_knows_whether_its_site_has_backends(tmp_path: Path, text: str, has_backends: bool) -> None:
     (tmp_path / "site").mkdir()
-    (tmp_path / "site/index.php").touch()
 
-    assert not loaded(tmp_path, SITE + setting).warnings
+    routes = build_worker_config(loaded(tmp_path, text).config, "a", "lb").routes
+
+    assert [each.files.beside_backends for each in routes if each.files] == [has_backends]
 
 
 def test_withheld_fallback_causes_a_warning(tmp_path: Path) -> None:

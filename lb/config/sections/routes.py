@@ -334,8 +334,8 @@ class RouteHandling(Section):
     )
     ignore_htaccess: OneOrMany[Annotated[str, PathPattern()]] = setting(
         list,
-        "Path patterns, relative to `files`, of the `.htaccess` files that `lb check` should not warn about."
-        " Accord never applies the rules in such a file.",
+        "Path patterns, relative to `files`, of the `.htaccess` files to ignore: their denials do not apply,"
+        " and `lb check` does not warn about their other rules.",
         ["/.htaccess", "/uploads/"],
     )
     x_accel_redirect: OneOrMany[NameStr] = setting(

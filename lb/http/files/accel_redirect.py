@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from lb.errors import ClientError
+from lb.http.files.static_paths import UNKNOWN_TYPE
 from lb.http.local_reply import REASONS
 from lb.http.message import ResponseHead, build_response_head, header_values
 from lb.http.paths import normalise_path
@@ -24,6 +25,8 @@ _NOT_FOR_THE_FILE: Final = re.compile(
     re.IGNORECASE,
 )
 _CONTENT_TYPE: Final = re.compile(rb"\r\nContent-Type:[^\r]*")
+_HTML_TYPE: Final = re.compile(rb"\r\ncontent-type:[ \t]*+text/html(?![^; \t\r])[^\r]*+", re.IGNORECASE)
+_UNKNOWN_TYPE: Final = f"\r\nContent-Type: {UNKNOWN_TYPE}".encode()
 _CACHE_CONTROL: Final = re.compile(rb"\r\nCache-Control:[^\r]*")
 
 
@@ -57,8 +60,13 @@ def merge_response_heads(backend: ResponseHead, file: ResponseHead) -> ResponseH
 
     The backend's headers are retained, and its Content-Type and Cache-Control take precedence. The
     validators are the file's. An error status is retained, and any other valid status becomes 200.
+
+    `text/html` is the default of PHP and Django, and would make a browser run the markup in an upload. It
+    therefore gives way if the file's extension has another known type.
     """
     kept, own = _NOT_FOR_THE_FILE.sub(b"", backend.fields.forwarded), file.fields.forwarded
+    if _UNKNOWN_TYPE not in own and _HTML_TYPE.search(own) is None:
+        kept = _HTML_TYPE.sub(b"", kept)
     if header_values(kept, b"content-type"):
         own = _CONTENT_TYPE.sub(b"", own)
     if header_values(kept, b"cache-control") or header_values(kept, b"expires"):

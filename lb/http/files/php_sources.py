@@ -1,7 +1,8 @@
 """
-Recognises PHP source files, which a site with backends never serves.
+Recognises PHP source files, which are not served unless `types` lists them.
 
-A PHP application keeps its scripts, and the passwords in them, next to its static files.
+A PHP application keeps its scripts, and the passwords in them, next to its static files. A site without
+backends may offer downloads, so its `.phar` files are served, and its `.inc` files unless they are PHP.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from lb.model import Files
 
 # Copies have names such as `a.phpbak`, `a.php_old` and `a.php~`.
 _EXTENSION: Final = re.compile(r"\.(php[a-z0-9]*+|pht(?:ml?)?|phar|inc)(?![a-z0-9])")
+_SCRIPT_EXTENSION: Final = re.compile(r"\.(?:php[a-z0-9]*+|pht(?:ml?)?)(?![a-z0-9])")
 # These extensions are not part of other names, as in `acme.inc.png` or `logo.phpbb.png`.
 _CERTAIN_EXTENSION: Final = re.compile(r"php[0-9s]?|pht(?:ml?)?|phar")
 _OPENING_TAG: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+(?:#![^\n]*+\n)?<\?php\s", re.IGNORECASE)
@@ -41,7 +43,7 @@ def is_php_source(path: str, types: Mapping[str, str]) -> bool:
 
 def is_withheld_php_source(files: Files, path: str) -> bool:
     """Whether a route with these settings must treat a file as missing, because its name is PHP source's."""
-    if not files.withholds_php:
+    if not files.beside_backends and _SCRIPT_EXTENSION.search(path.rpartition("/")[2].lower()) is None:
         return False
     types = dict(files.types)
     if files.beside_fastcgi:  # The site is known to run PHP, so `a.php.txt` counts too.
@@ -61,7 +63,10 @@ def has_withheld_php_content(files: Files, path: str, read_start: Callable[[], b
         read_start: Returns the file's first `START_BYTES` bytes. It is called only if they matter.
     """
     _, dot, extension = path.rpartition("/")[2].lower().rpartition(".")
-    if not files.withholds_php or not dot or any(each in ("php", extension) for each, _ in files.types):
+    if not dot or any(each in ("php", extension) for each, _ in files.types):
         return False
-    may_be_copy = mime_type(path, {}) == UNKNOWN_TYPE or (files.beside_fastcgi and extension == "txt")
+    if extension == "txt":  # Only HTTP backends show that the site is something other than PHP's directory.
+        may_be_copy = files.beside_fastcgi or not files.beside_backends
+    else:
+        may_be_copy = extension != "phar" and mime_type(path, {}) == UNKNOWN_TYPE
     return may_be_copy and _OPENING_TAG.match(read_start()) is not None

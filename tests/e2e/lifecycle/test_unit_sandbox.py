@@ -17,7 +17,8 @@ pytestmark = [
     pytest.mark.timeout(600),
 ]
 
-FILES = 200  # Together, they exceed `BUSY_BYTES_MAX`, but not `MEMORY_BYTES_MAX`.
+FILES = 600  # Together, they exceed `MEMORY_BYTES_MAX`.
+FEW = 200  # These fit.
 CONFIG = """\
 [instance]
 workers = 1
@@ -36,9 +37,9 @@ chmod -R a+rX /srv
 """
 
 
-def lookups_after_requests(host: Machine) -> dict[str, float]:
-    """Request every file, compare the bodies, and return the counts of lookups by their source."""
-    host.run(f"curl -fsS 'http://127.0.0.1/[1-{FILES}].jpg' | cmp - <(cat $(seq -f /srv/%g.jpg {FILES}))")
+def lookups_after_requests(host: Machine, count: int) -> dict[str, float]:
+    """Request so many files, compare the bodies, and return the counts of lookups by their source."""
+    host.run(f"curl -fsS 'http://127.0.0.1/[1-{count}].jpg' | cmp - <(cat $(seq -f /srv/%g.jpg {count}))")
     metrics = host.run("curl -fsS http://127.0.0.1:9900/metrics")
     found = re.findall(r'^lb_file_lookups_total\{.*source="(\w+)".*\} (\S+)', metrics, re.MULTILINE)
     return {source: float(count) for source, count in found}
@@ -50,10 +51,10 @@ def test_remembered_files_need_no_thread_under_the_unit(tmp_path: Path) -> None:
         host.put("/etc/lb/lb.toml", CONFIG)
         host.run(f"{CREATE_FILES}\nsystemctl start lb")
 
-        until(lambda: lookups_after_requests(host).get("page_cache"), "reads from the page cache")
+        until(lambda: lookups_after_requests(host, FILES).get("page_cache"), "reads from the page cache")
 
         # With a sandbox that denies openat2, the files are still served, and kept in memory instead.
         host.put("/etc/systemd/system/lb.service.d/strict.conf", "[Service]\nRestrictSUIDSGID=yes\n")
         host.run("systemctl daemon-reload; systemctl kill -s KILL lb; systemctl restart lb")
-        until(lambda: lookups_after_requests(host).get("memory", 0) >= 2 * FILES, "files in memory")
-        assert not lookups_after_requests(host)["page_cache"]
+        until(lambda: lookups_after_requests(host, FEW).get("memory", 0) >= 2 * FEW, "files in memory")
+        assert not lookups_after_requests(host, FEW)["page_cache"]

@@ -1,4 +1,4 @@
-"""A site with backends does not serve PHP scripts, by any URL."""
+"""A site does not serve PHP scripts, by any URL."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ SCRIPTS = (
     *("config.phpbak", "config.php_old", "config.php74", "view.pht", "config.inc", "tool.phar"),
     *("config.old", "user.module"),
 )
+DOWNLOADS = ("macros.inc", "tool.phar.sha256", "tool.phar.gz")
 
 
 def application(connection: Connection, _: int) -> None:
@@ -61,9 +62,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
         "a.php.d/a.txt",
         "php",
         "a.inc.png",
+        "notes.txt",
     ):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(SOURCE)
+    for name in DOWNLOADS:
+        (root / name).write_text("no script")
     (root / "config.php.gz").write_bytes(gzip.compress(SOURCE.encode()))
     for link in ("link.txt", "page.html", "sub/index.html"):
         (root / link).symlink_to(root / "config.php")
@@ -90,6 +94,17 @@ def test_no_url_yields_a_script(site: Daemon, path: str) -> None:
     assert site.ask(f"/static{path}", fields=fields).status == 404
 
 
+def test_a_site_without_backends_withholds_scripts_but_not_downloads(site: Daemon) -> None:
+    scripts = [each for each in SCRIPTS if each != "tool.phar"]
+    served = [
+        each
+        for each in (*scripts, "config.php.gz", "link.txt", "notes.txt", *DOWNLOADS)
+        if site.ask(f"/{each}", fields={"Host": "mirror"}).status != 404
+    ]
+
+    assert served == list(DOWNLOADS)
+
+
 @pytest.mark.parametrize("path", ["/exact.php", "/app/missing", "/download"])
 def test_exact_route_fallback_and_backend_cannot_name_a_script(site: Daemon, path: str) -> None:
     assert site.ask(path, fields={"Host": "blog", "Accept": "text/html"}).status == 404
@@ -102,7 +117,7 @@ def test_exact_route_fallback_and_backend_cannot_name_a_script(site: Daemon, pat
             ("blog", path)
             for path in ("/a.php.js", "/a.php.d/a.txt", "/php", "/a.inc.png", "/source/UPPER.PHP")
         ),
-        ("mirror", "/config.php"),
+        ("mirror", "/tool.phar"),
     ],
 )
 def test_other_files_and_published_scripts_are_served(site: Daemon, host: str, path: str) -> None:

@@ -44,6 +44,25 @@ def redirecting(routes: list[Route], *headers: bytes, status: bytes = b"200 OK")
         yield proxy
 
 
+@pytest.mark.parametrize(
+    ("name", "sent", "expected"),
+    [
+        ("a.pdf", "text/html", "application/pdf"),
+        ("a.png", "Text/HTML;charset=UTF-8", "image/png"),
+        ("a.png", "text/html-fragment", "text/html-fragment"),
+        ("a.html", "text/html; charset=big5", "text/html; charset=big5"),
+        ("a1b2", "text/html; charset=big5", "text/html; charset=big5"),
+    ],
+)
+def test_html_gives_way_to_the_known_type_of_a_file(
+    routes: list[Route], tmp_path: Path, name: str, sent: str, expected: str
+) -> None:
+    (tmp_path / name).write_bytes(b"<script>")
+    lines = f"X-Accel-Redirect: /protected/{name}".encode(), f"content-type: {sent}".encode()
+    with Origin(response_script(response(b"", *lines))) as origin, Proxy([origin], routes=routes) as proxy:
+        assert ask(proxy, "/")[1]["content-type"] == expected
+
+
 def test_backend_headers_are_kept_except_those_about_its_own_body(routes: list[Route]) -> None:
     preserved = {
         "content-disposition": "attachment; filename=a.pdf",

@@ -1,0 +1,32 @@
+"""Reads the `.htaccess` file of a served directory. This may block."""
+
+from __future__ import annotations
+
+import errno
+import os
+from typing import Final
+
+from lb.fs.safe_open import read_regular_file
+
+HTACCESS: Final = ".htaccess"
+HTACCESS_BYTES_MAX: Final = 256 * 1024
+_NOT_A_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.EINVAL, errno.ELOOP)
+
+
+def read_htaccess(top: str, directory: str) -> bytes:
+    """
+    Return the directives for a subdirectory of `top`, which is "" or ends with a slash. May raise OSError.
+
+    An unreadable or oversized file denies everything, as in Apache. The one at the top does not, because it
+    mostly has rewrite rules, is often readable only by its owner, and would close the whole site.
+    """
+    try:
+        content = read_regular_file(os.path.join(top, directory + HTACCESS), HTACCESS_BYTES_MAX)
+        if len(content) <= HTACCESS_BYTES_MAX:
+            return content
+    except OSError as error:
+        if error.errno in _NOT_A_FILE:
+            return b""
+        if not isinstance(error, PermissionError):
+            raise
+    return b"Require all denied" if directory else b""

@@ -1,0 +1,45 @@
+"""Decides whether a PHP application keeps a static file private, by an `.htaccess` file or by its layout."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from urllib.parse import quote
+
+from lb.fs.htaccess_file import HTACCESS
+from lb.http.files.htaccess_rules import HtaccessRules
+from lb.http.files.project_layout import is_outside_web_roots
+from lb.http.routes.route_patterns import path_matches
+from lb.model import Files
+
+
+def reason_for_privacy(
+    files: Files, name: str, roots: tuple[str, ...], rules_of: Callable[[str], HtaccessRules | None]
+) -> str:
+    """
+    Return why a file is private, or "" if it may be served.
+
+    Args:
+        files: The route's settings.
+        name: The file's name, relative to the route's directory.
+        roots: The result of `project_web_roots`.
+        rules_of: Returns the rules of a directory, whose name is "" or ends with a slash.
+    """
+    if is_outside_web_roots(name, roots):
+        return f"files is a whole PHP project, of which only {' and '.join(roots)} is public"
+    end = name.rfind("/") + 1
+    base = name[end:]
+    while True:
+        rules = rules_of(name[:end])
+        verdict = None if rules is None else rules.denies(base)
+        if verdict and not _is_ignored(files, name[:end]):
+            return f"/{name[:end]}{HTACCESS} denies it or is unreadable, and is not in ignore_htaccess"
+        # An ignored file still grants, because it may be listed only to end a warning.
+        if verdict is False or not end:
+            return ""
+        end = name.rfind("/", 0, end - 1) + 1
+
+
+def _is_ignored(files: Files, directory: str) -> bool:
+    url = quote(os.fsencode(f"/{directory}{HTACCESS}"))
+    return any(path_matches(each, url) for each in files.ignore_htaccess)

@@ -1,0 +1,83 @@
+"""A PHP site does not serve what its `.htaccess` files or its layout keep private."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from e2e.conftest import Shared
+from harness.daemons.daemon import Daemon, until
+
+# No pool listens, so a request for a script fails, and only a static file gets 200.
+CONFIG = """
+[listener.web]
+address = "127.0.0.1:{port}"
+[site.shop]
+host = "*"
+tls = false
+files = "ROOT"
+backends = "unix:ROOT/missing.sock"
+protocol = "fastcgi"
+ignore_htaccess = ["/themes/.htaccess", "/data/images/.htaccess"]
+"""
+DENY = "Require all denied"
+
+
+def write(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def served(site: Daemon, *names: str) -> list[str]:
+    return [each for each in names if site.ask(f"/{each}").status == 200]
+
+
+def reason(site: Daemon, name: str) -> str:
+    return site.admin("/v1/explain", "POST", body={"method": "GET", "url": f"http://a/{name}"}).json()[
+        "reason"
+    ]
+
+
+def test_the_nearest_rule_decides(shared: Shared, tmp_path: Path) -> None:
+    closed = ("data/a.css", "data/a.css.gz", "data/old/a.sql", "data/index.html", "data/report.html")
+    public = ("a.css", "data/images/a.png", "themes/a.css")
+    write(tmp_path, dict.fromkeys(("index.php", *closed, *public), "text"))
+    write(tmp_path, {"data/.htaccess": DENY, "data/old/.htaccess": "Options -Indexes"})
+    write(tmp_path, {"data/images/.htaccess": "Require all granted", "themes/.htaccess": DENY})
+
+    site = shared(CONFIG.replace("ROOT", str(tmp_path)))
+
+    assert served(site, *closed, "data/", "data/report", "d%61ta/a.css", *public) == list(public)
+    assert "/data/.htaccess denies it" in reason(site, "data/a.css")
+    until(lambda: "/data/.htaccess denies it" in site.log())
+
+
+def test_a_denial_that_appears_later_closes_remembered_files(shared: Shared, tmp_path: Path) -> None:
+    write(tmp_path, {"index.php": "", "exports/2024/a.csv": "text"})
+    site = shared(CONFIG.replace("ROOT", str(tmp_path)))
+
+    def is_remembered() -> bool:
+        assert served(site, "exports/2024/a.csv")
+        lines = site.admin("/metrics").text.splitlines()
+        return any('source="memory"' in each and float(each.split()[-1]) > 20 for each in lines)
+
+    until(is_remembered)
+    write(tmp_path, {"exports/.htaccess": DENY})
+    until(lambda: not served(site, *["exports/2024/a.csv"] * 5))
+    (tmp_path / "exports/.htaccess").unlink()
+    until(lambda: served(site, "exports/2024/a.csv"))
+
+
+def test_a_project_keeps_all_but_its_public_directory_private(shared: Shared, tmp_path: Path) -> None:
+    names = ("public/a.css", "package.json", "storage/a.png", "storage/app.log")
+    write(tmp_path, dict.fromkeys((*names, "public/index.php", "bin/tool.php", "bin/index.php"), "text"))
+    site = shared(CONFIG.replace("ROOT", str(tmp_path)))
+    assert served(site, *names) == list(names)
+    assert "bin/tool.php" in reason(site, "bin/tool.php")
+
+    write(tmp_path, {"composer.json": "{}"})
+
+    until(lambda: served(site, *names * 2, "composer.json") == ["public/a.css"] * 2)
+    for name in ("bin/tool.php", "bin/tool.php/x", "bin/", "bin"):
+        assert f"it runs {tmp_path}/index.php" in reason(site, name)
+    assert "public/index.php" in reason(site, "public/")
