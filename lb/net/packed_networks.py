@@ -20,7 +20,7 @@ from typing import Final
 from zlib import crc32
 
 from lb.net.ip import client_cidr
-from lb.support.text_files import NOT_UTF8, decode_lines, is_garbled
+from lb.support.text_files import NOT_UTF8, decode_lines, is_blank, is_garbled
 
 DENY_FILE: Final = "deny_file"
 ALLOW_FILE: Final = "allow_file"
@@ -88,11 +88,6 @@ def pack_list(content: bytes, setting: str) -> bytes:
     high, low = array("Q", [each >> 64 for each in ipv6]), array("Q", [each & _LOW_64 for each in ipv6])
     body = b"".join((header, high, low, array("I", ipv4)))
     return body + _CHECKSUM.pack(crc32(body))
-
-
-def is_blank(content: bytes) -> bool:
-    """Whether a file has nothing but white space. A failed download leaves this, unlike a comment."""
-    return not any(map(str.strip, decode_lines(content)))
 
 
 def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:

@@ -23,3 +23,8 @@ def decode_lines(content: bytes, errors: str = "replace") -> Iterator[str]:
 def is_garbled(line: str) -> bool:
     """Whether the error about an invalid line should blame another encoding, such as UTF-16."""
     return "\0" in line or "\ufffd" in line
+
+
+def is_blank(content: bytes) -> bool:
+    """Whether a file has nothing but white space. A failed command leaves this, unlike a comment."""
+    return not any(map(str.strip, decode_lines(content)))

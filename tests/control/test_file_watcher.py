@@ -377,3 +377,26 @@ async def test_keys_that_need_a_restart_follow_the_file(tmp_path: Path) -> None:
         await watcher.poll()
         await watcher.poll()
         assert watcher.needs_restart == keys
+
+
+@pytest.mark.parametrize("name", ["site.toml", "down.html"])
+async def test_reload_waits_while_a_file_that_had_content_is_empty(tmp_path: Path, name: str) -> None:
+    main, site, file = tmp_path / "lb.toml", tmp_path / "site.toml", tmp_path / name
+    main.write_text('include = "s*.toml"\n[listener.web]\naddress = ":8080"\nerror_pages.502 = "down.html"\n')
+    main.write_text(main.read_text() + "[route.a]\nrespond.status = 200")
+    site.write_text('[route.b]\npath = "/b"\nrespond.status = 200')
+    (tmp_path / "down.html").write_text("down")
+    (tmp_path / "spare.toml").touch()  # It has always been empty.
+    watched = WatchedFile(main)
+    watched.read = lambda: load(str(main), {})
+    watched.follow()
+    content = file.read_text()
+
+    file.write_text("\n")
+    assert (await watched.rest(), watched.notifications) == ("changed", [])
+
+    file.write_text(content + "\n")
+    await watched.rest()
+    site.unlink()
+    await watched.rest()
+    assert watched.notifications == ["changed", "changed"]
