@@ -11,6 +11,7 @@ from lb.http.routes.pattern_prefixes import common_start
 from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
 from lb.plugin.message_state import search_path
 from lb.plugin.setting_checks import reject_dollar_variables
+from lb.support.regex_typos import reject_regex_typos
 from lb.traits import PluginTraits
 
 STATUSES: Final = (301, 302, 303, 307, 308)
@@ -64,6 +65,7 @@ class Redirect(Plugin["Redirect.Config"]):
                 raise ValueError("https_port has no effect without `https = true`; write the port in `to`")
             try:
                 groups = -1 if self.match is None else compile_regex(self.match).groups
+                reject_regex_typos(self.match or "")
             except ValueError as error:
                 raise ValueError(f"`match` is not a valid regular expression: {error}") from None
             if self.to is not None:

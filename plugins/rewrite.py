@@ -13,6 +13,7 @@ from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option
 from lb.plugin.external import normalise_setting_path
 from lb.plugin.message_state import search_path
 from lb.plugin.setting_checks import reject_dollar_variables
+from lb.support.regex_typos import reject_regex_typos
 from lb.traits import PluginTraits
 
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
@@ -219,6 +220,7 @@ def _check_match(match: str, to: str) -> None:
     """Raise ValueError if `match` is invalid or expects a query, or if it lacks a group that `to` uses."""
     try:
         compile_regex(match)
+        reject_regex_typos(match)
     except ValueError as error:
         raise ValueError(f"`match` is not a valid regular expression: {error}") from None
     if any(each in ("\\?", "[?]", "[?&]", "[&?]") for each in re.findall(r"\\.|\[[^][]*\]", match)):

@@ -195,7 +195,7 @@ def _dump_incomplete(
     needed = [file for path, file in unreadable.items() if path[:2] == ("plugins", "dirs")]
     if not needed:  # Otherwise it is not known which plugins exist.
         if plugins.problems:
-            raise ConfigErrors(plugins.problems)
+            raise ConfigErrors(map(files.redact_variables, plugins.problems))
         findings += plugins.findings
     errors: list[ConfigErrorAtKey] = []
     by_owner: dict[Path, list[str]] = {}

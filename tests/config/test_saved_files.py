@@ -97,3 +97,20 @@ def test_env_file_loses_only_matching_outer_quotes(workdir: ConfigDir, line: str
 def test_env_file_never_drops_quoted_spaces_in_silence(workdir: ConfigDir) -> None:
     write_key(workdir, 'A="a "')
     assert "line 1: a value cannot start or end with a space" in workdir.errors(PHP)[0].message
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        ("a = {\n  b = 1 }", "on one line"),
+        ("a = [{ b = 1 # Why.\n}]", "on one line"),
+        ("a = { b = 1, }", "remove the last comma"),
+        ("a = \u201cb\u201d", "curly quotes"),
+        ("a =\u00a01", "invisible character U+00A0"),
+        ("# Title\ra = 1\r", "line endings"),
+        ("```toml\na = 1\n```", "code fence"),
+        ("// Title", 'start a comment with "#"'),
+    ],
+)
+def test_toml_error_names_its_cause(workdir: ConfigDir, text: str, hint: str) -> None:
+    assert hint in workdir.errors(text.encode())[0].hint

@@ -37,7 +37,11 @@ Relative file names are relative to the directory of the config file.
 Any string can contain `${VAR}` or `${VAR:-default}`.
 To set a number from a variable, put the variable in quotes: `workers = "${WORKERS}"`.
 With `${VAR:-default}`, Accord uses `default` if the variable is unset or empty.
-Without a default, an unset variable is an error, and an empty one causes a warning.
+Without a default, an unset variable is an error.
+So is an empty one in a route's `header`, `cookie` or `query`.
+The same holds for the last segment of `files`, `fastcgi.root` or `path`.
+Elsewhere, an empty variable causes a warning; to allow it anywhere, write `${VAR:-}`.
+Errors show the reference instead of the variable's value.
 For a literal `${`, write `$${`.
 Accord sees a variable's new value only after a restart.
 To change a secret without a restart, store it in a file, and use a key such as `secret_file`.

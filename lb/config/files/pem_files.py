@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Final
 
 from lb.support.lazy_import import LazyModule
@@ -15,14 +16,16 @@ else:
     x509 = LazyModule("cryptography.x509")
 
 _BEGIN: Final = re.compile(rb"-----BEGIN (?:X509 )?CERTIFICATE-----")
+# OpenSSL skips a block that does not start its line, except after the mark of a file that was appended.
+_BEFORE_BLOCK: Final = (b"\n", b"-----\n" + BOM_UTF8, b"-----\r\n" + BOM_UTF8)
 _DER_SEQUENCE: Final = b"\x30"
 
 
 def has_issuer(leaf: x509.Certificate, others: list[x509.Certificate], pem: bytes) -> bool:
     """Whether clients receive the issuer of `leaf`, given the further certificates in the file `pem`."""
     starts = [found.start() for found in _BEGIN.finditer(pem)][1:]
-    # OpenSSL skips a block that does not start its line.
-    sent = (each for each, start in zip(others, starts, strict=False) if pem[start - 1 : start] == b"\n")
+    blocks = zip(others, starts, strict=False)
+    sent = (each for each, start in blocks if pem.endswith(_BEFORE_BLOCK, 0, start))
     return any(each.subject == leaf.issuer and _may_have_signed(each, leaf) for each in sent)
 
 

@@ -17,6 +17,7 @@ from pydantic import (
 from lb.config.sections.fastcgi import FallbackPath, FastCgi
 from lb.config.sections.plugin_sections import GeneratedKey, PluginEntry, SectionWithInternalFields
 from lb.config.sections.runtime_hosts import RuntimeHosts
+from lb.config.values.cache_control import CacheControl
 from lb.config.values.http_types import (
     CookieOrQueryNamePattern,
     ErrorStatus,
@@ -29,10 +30,9 @@ from lb.config.values.http_types import (
     UpgradeProtocolName,
 )
 from lb.config.values.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
-from lb.config.values.quantities import Percentage
+from lb.config.values.quantities import BodyLimit, Percentage, Size
 from lb.config.values.section import (
     Bool,
-    Bytes,
     File,
     NameStr,
     OneOrMany,
@@ -43,7 +43,7 @@ from lb.config.values.section import (
     internal_field,
     setting,
 )
-from lb.config.values.static_file_types import ContentType, DotfilePattern, FileExtension, HeaderValue
+from lb.config.values.static_file_types import ContentType, DotfilePattern, FileExtension
 from lb.config.values.value_errors import quote_value, suggestion_hint, value_error
 from lb.config.values.value_types import Choice, Integer, Name, PublicText
 from lb.http.files.static_paths import non_hidden_file_name
@@ -111,7 +111,7 @@ class RouteCache(Section):
         " entries. A name that ends in `*` matches by prefix.",
         ["utm_*", "gclid", "fbclid"],
     )
-    body_max: Bytes | None = setting(
+    body_max: Annotated[int, Size(minimum=1)] | None = setting(
         None,
         "Maximum size of a response body to cache. Larger responses are forwarded but not cached. Defaults to"
         " 1 MiB, or to a quarter of `cache.disk` if that is more.",
@@ -314,7 +314,7 @@ class RouteHandling(Section):
         "Settings for FastCGI backends.",
         {"root": "/var/www/html", "scripts": "=/index.php"},
     )
-    cache_control: Annotated[str, HeaderValue()] | None = setting(
+    cache_control: Annotated[str, CacheControl()] | None = setting(
         None, "Cache-Control header to send with static files.", "public, max-age=31536000, immutable"
     )
     types: dict[Annotated[str, FileExtension()], Annotated[str, ContentType()]] = setting(
@@ -345,7 +345,7 @@ class RouteHandling(Section):
         " proxy, and returns 502 to any other client.",
         ["downloads"],
     )
-    body_max: Bytes | None = setting(
+    body_max: Annotated[int, BodyLimit()] | None = setting(
         None,
         "Maximum size of a request body. Larger requests get a 413 response. By default, there is no limit.",
         "10MiB",

@@ -61,11 +61,10 @@ def has_variables(text: str) -> bool:
     return any(found["name"] is not None for found in _VARIABLE.finditer(text))
 
 
-def variable_values(text: str, environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield the value of each environment variable that `text` references."""
-    for found in _VARIABLE.finditer(text):
-        if found["name"] is not None:
-            yield environ.get(found["name"], "")
+def variable_values(text: str, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the value of each environment variable that `text` references, by name."""
+    names = (found["name"] for found in _VARIABLE.finditer(text))
+    return {name: environ.get(name, "") for name in names if name is not None}
 
 
 def empty_variables(text: str, environ: Mapping[str, str]) -> Iterator[str]:

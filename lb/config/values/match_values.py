@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from lb.config.values.http_types import TOKEN, HeaderName
 from lb.config.values.redaction import REDACTED
 from lb.config.values.secrets import Secret
@@ -9,9 +11,11 @@ from lb.config.values.value_errors import quote_value, value_error
 from lb.config.values.value_types import Text, ValueType
 from lb.http.headers import CLIENT_CERT_HEADERS
 from lb.http.routes.value_patterns import PatternKind, ValuePattern, redact_pattern_if_secret
+from lb.support.regex_typos import reject_regex_typos
 from lb.telemetry.query_mask import PARAMETER_PREFIX
 
 _LITERAL_HINT = 'to match the value exactly as it is written, put "=" in front of it'
+_IDENTIFIER = re.compile(r"\|(?=[A-Za-z]*+[0-9])[A-Za-z0-9]{16}")  # As in Auth0's users, or Sanctum's tokens.
 
 
 class CookieName(ValueType):
@@ -150,6 +154,7 @@ def _check_regex(pattern: ValuePattern) -> None:
         )
     try:
         pattern.compile()
+        reject_regex_typos(pattern.text)
     except ValueError as error:
         raise value_error(f"invalid regular expression: {error}") from None
 
@@ -164,6 +169,11 @@ def _check_wildcards(text: str, pattern: ValuePattern) -> None:
         raise value_error(
             "this value looks like a regular expression, but would not be matched as one",
             f'start a regular expression with "~"; {_LITERAL_HINT}',
+        )
+    if "|" in text.strip("|") and not _IDENTIFIER.search(text):
+        raise value_error(
+            '"|" separates alternatives only in a regular expression, so this value would match none of them',
+            f'write "~^(a|b)$", or "~a|b" to match a part of the value; {_LITERAL_HINT}',
         )
     if "*" in pattern.text or text == "**" or text.endswith("*/*"):
         raise value_error(

@@ -122,6 +122,21 @@ class Size(ValueType):
         return f'write "{found[1]}{found[2].upper()}{"iB" if found[2] else "B"}"'
 
 
+class BodyLimit(Size):
+    """The maximum size of a request body."""
+
+    def parse(self, value: object) -> int:
+        """Parse a size other than 0, which could mean either no limit or no body."""
+        size = 0 if is_number(value) and not value else Size.parse(self, value)
+        if not size:
+            raise value_error(
+                "a limit of 0 would refuse every form and upload, although it means no limit in nginx",
+                'for no limit, remove body_max, or write "1TiB" to lift the site\'s limit on a route;'
+                ' to refuse bodies, write "1B"',
+            )
+        return size
+
+
 class ByteRate(ValueType):
     """Bytes per second, written as `10KiB/s`. `0` means no limit."""
 

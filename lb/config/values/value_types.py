@@ -21,6 +21,7 @@ from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 from lb.config.values.value_errors import quote_value, value_error
 from lb.support.error_text import did_you_mean
 from lb.support.fast_dataclass import dataclass
+from lb.support.regex_typos import CONTROL_HINT
 
 CORRECTIONS_MAX = 4  # successive corrections that `ValueType._correct_or_drop_hint` tries
 NAME_MAX = 63
@@ -155,7 +156,8 @@ class Text(ValueType):
         if not text and not self.allow_empty:
             raise value_error("this value must not be empty", "remove the key, or give it a value")
         if not self.multiline and not text.isprintable():
-            raise value_error("this value must not contain control characters")
+            hint = "retype it, in case it has an invisible character" if not text.isascii() else CONTROL_HINT
+            raise value_error("this value must not contain control characters", hint)
         if 0 < self.bytes_max < len(text.encode()):
             raise value_error("this value is too long", f"the maximum is {self.bytes_max} bytes")
         return text

@@ -1,0 +1,63 @@
+"""Names the likely cause of a TOML syntax error."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_UNQUOTED_STRING: Final = re.compile(r"=\s*[\w.:/*~-]")
+_CURLY_QUOTES: Final = "\u2018\u2019\u201a\u201c\u201d\u201e"
+
+
+def toml_hint(message: str, line: str, at: int) -> str:
+    """Return a hint for tomli's `message` about the character at index `at` of `line`, or ""."""
+    return (
+        _pasted_text_hint(line[at:])
+        or _inline_table_hint(message, line, at)
+        or _value_hint(message, line, at)
+    )
+
+
+def _pasted_text_hint(rest: str) -> str:
+    """Recognise what editors, word processors and web pages add."""
+    char = rest[:1]
+    if char in ("\r", "\0"):
+        return "save the file as UTF-8, with LF or CRLF line endings"
+    if char and char in _CURLY_QUOTES:
+        return "replace the curly quotes with straight ones"
+    if not char.isascii() and not char.isprintable():
+        return f"remove the invisible character U+{ord(char):04X}, or replace it with a plain space"
+    if rest.startswith("```"):
+        return "remove this Markdown code fence"
+    if rest.startswith(("//", "/*")) and not rest[2:3].isalnum():
+        return 'start a comment with "#"'
+    return ""
+
+
+def _inline_table_hint(message: str, line: str, at: int) -> str:
+    before, rest = line[:at].rstrip(), line[at:].strip()
+    if not message.startswith(("Invalid initial character for a key", "Unclosed inline table")):
+        return ""
+    if rest.startswith("}") and before.endswith(","):
+        return "remove the last comma: an inline table must be on one line, without a comma before its }"
+    if (not rest or rest.startswith("#")) and not before.startswith("["):
+        return (
+            "write { ... } on one line, including its closing brace, or use a [table] with a key on each line"
+        )
+    return ""
+
+
+def _value_hint(message: str, line: str, at: int) -> str:
+    """Recognise unquoted or unclosed strings, and Python or JSON syntax left by templates."""
+    for word in ("True", "False"):
+        if line.startswith(word, at):
+            return f"write {word.lower()}, in lower case"
+    if message.startswith("Expected '='") and line.startswith(":", at):
+        return 'use "=" between a key and its value'
+    if message.startswith(("Expected newline", "Invalid value")) and _UNQUOTED_STRING.search(line):
+        return "put strings in quotes"
+    if message.endswith(r"character '\n'"):
+        return "add the closing quote"
+    if message.startswith("Unescaped"):
+        return r"put a regular expression in single quotes, as in '~\.php$', or double each backslash"
+    return ""
