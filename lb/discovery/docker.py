@@ -22,7 +22,7 @@ from lb.discovery.container_labels import (
     parse_backends,
     started_at,
 )
-from lb.discovery.image_claims import Claim, Claims, inherited_claim, lost_claim_error, read_claims
+from lb.discovery.image_claims import Claims, LabelClaim, inherited_claim, lost_claim_error, read_claims
 from lb.registry.validate import NAME_LENGTH_MAX
 from lb.support.fast_dataclass import dataclass
 from lb.support.json_types import JsonDict
@@ -111,7 +111,7 @@ class ContainerTracker:
         self._latest_start: dict[str, int] = {}  # The value of `_start_count` after a container's start.
         # The inherited claims that a container has lost, each with the winner's name. They stay lost until it
         # is restarted, because it would otherwise get the requests whenever the winner is being replaced.
-        self._lost_claims: dict[str, dict[Claim, str]] = {}
+        self._lost_claims: dict[str, dict[LabelClaim, str]] = {}
         self._unread: dict[str, Claims] = {}  # What the listed containers without details may claim.
 
     def apply_event(self, event: JsonDict) -> list[str]:
@@ -289,7 +289,7 @@ class ContainerTracker:
 
 
 def _check_claim(
-    backend: LabelledBackend | LabelError, claims: Claims, lost: Mapping[Claim, str]
+    backend: LabelledBackend | LabelError, claims: Claims, lost: Mapping[LabelClaim, str]
 ) -> LabelledBackend | LabelError:
     """Return the backend, or an error if only the image asks for what another container was given."""
     if isinstance(backend, LabelledBackend) and (claim := inherited_claim(backend, claims)) and claim in lost:

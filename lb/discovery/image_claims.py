@@ -15,7 +15,7 @@ from lb.discovery.container_labels import LabelError, LabelledBackend, listed_ho
 from lb.support.fast_dataclass import dataclass
 
 
-class Claim(NamedTuple):
+class LabelClaim(NamedTuple):
     """What a label set asks for: a host name (the key `host`) or, without one, an upstream (`upstream`)."""
 
     key: str
@@ -34,10 +34,10 @@ class Claims:
     """
 
     repository: str = ""
-    own: frozenset[Claim] = frozenset()
-    inherited: frozenset[tuple[str, Claim]] = frozenset()
+    own: frozenset[LabelClaim] = frozenset()
+    inherited: frozenset[tuple[str, LabelClaim]] = frozenset()
 
-    def lost_to(self, other: Claims) -> set[Claim]:
+    def lost_to(self, other: Claims) -> set[LabelClaim]:
         """Return the inherited claims that the other container makes itself."""
         # One application's labels may move into its image from one version to the next.
         if self.repository and self.repository == other.repository:
@@ -54,16 +54,16 @@ def read_claims(image: str, labels: Mapping[str, str], image_labels: Mapping[str
     return Claims(_repository(image), frozenset(claim for _, claim in found - inherited), inherited)
 
 
-def _claims_with_labels(labels: Mapping[str, str]) -> Iterator[tuple[str, Claim]]:
+def _claims_with_labels(labels: Mapping[str, str]) -> Iterator[tuple[str, LabelClaim]]:
     for label, upstream in labels.items():
         if label.startswith("lb.") and label.endswith(".upstream"):
             host_label = label.removesuffix("upstream") + "host"
             if host_label in labels:
                 yield from (
-                    (host_label, Claim("host", each)) for each in listed_host_names(labels[host_label])
+                    (host_label, LabelClaim("host", each)) for each in listed_host_names(labels[host_label])
                 )
             else:
-                yield label, Claim("upstream", upstream)
+                yield label, LabelClaim("upstream", upstream)
 
 
 def _repository(image: str) -> str:
@@ -74,13 +74,13 @@ def _repository(image: str) -> str:
     return directory + slash + name.partition(":")[0]
 
 
-def inherited_claim(backend: LabelledBackend, claims: Claims) -> Claim | None:
+def inherited_claim(backend: LabelledBackend, claims: Claims) -> LabelClaim | None:
     """Return the claim of one of a container's backends, if it comes from the image."""
-    claim = Claim("host", backend.host) if backend.host else Claim("upstream", backend.upstream)
+    claim = LabelClaim("host", backend.host) if backend.host else LabelClaim("upstream", backend.upstream)
     return claim if (backend.prefix + claim.key, claim) in claims.inherited else None
 
 
-def lost_claim_error(backend: LabelledBackend, claim: Claim, owner: str) -> LabelError:
+def lost_claim_error(backend: LabelledBackend, claim: LabelClaim, owner: str) -> LabelError:
     """Explain why a backend is skipped. `owner` names the container that has made the claim itself."""
     return LabelError(
         f"only its image sets {backend.prefix}{claim.key} to {claim.name},"
