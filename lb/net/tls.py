@@ -151,7 +151,8 @@ def client_context(
     elif ca_certs is None:
         context.load_default_certs()
     elif ca_certs:
-        context.load_verify_locations(cadata=ca_certs.decode())
+        # The parser rejects other characters, such as a byte order mark or those of a comment.
+        context.load_verify_locations(cadata=ca_certs.decode("ascii", "ignore") or "\n")
     if pair:
         load_cert_and_key(context, pair)
     context.set_alpn_protocols(ALPN)

@@ -15,6 +15,7 @@ from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsag
 
 from config.harness import ConfigDir
 from lb.config.values.match_values import MatchedHeaderName
+from lb.net.tls import client_context
 
 SITE = """
 [listener.web]
@@ -117,3 +118,12 @@ def test_certificate_in_another_format_is_explained(workdir: ConfigDir, content:
     workdir.write(content, "other.pem")
 
     assert remedy in workdir.errors(SITE.format(cert="other"))[0].hint
+
+
+def test_byte_order_marks_of_joined_files_are_harmless(workdir: ConfigDir) -> None:
+    as_certbot_leaves_them(workdir.path)
+    whole = (workdir.path / "fullchain.pem").read_text().replace("-----BEGIN", "\ufeff-----BEGIN")
+    workdir.write(whole.encode(), "joined.pem")
+
+    assert not workdir.load(SITE.format(cert="joined")).warnings
+    assert client_context(ca_certs=whole.encode()).cert_store_stats()["x509"] == 2

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from click.testing import CliRunner
 
 from config.harness import SMALLEST, ConfigDir
+from lb.builtin.basic_auth.hashes import verify_password
+from lb.cli.instance.hash_password import hash_password
 from lb.config.files.list_files import parse_proxy_list
 from lb.config.source.rollout import inline_includes
 from lb.config.values.secrets import reveal, token_digest
@@ -114,3 +117,8 @@ def test_env_file_never_drops_quoted_spaces_in_silence(workdir: ConfigDir) -> No
 )
 def test_toml_error_names_its_cause(workdir: ConfigDir, text: str, hint: str) -> None:
     assert hint in workdir.errors(text.encode())[0].hint
+
+
+def test_byte_order_mark_is_no_part_of_a_piped_password() -> None:
+    result = CliRunner().invoke(hash_password, input="\ufeffsecret\r\n".encode())
+    assert verify_password(result.stdout.strip(), b"secret")

@@ -12,6 +12,7 @@ import click
 from lb.cli.toolkit.options import output_option
 from lb.cli.toolkit.output import echo, print_result
 from lb.errors import UsageError
+from lb.support.text_files import ENCODING, decode_text
 
 COST: Final = 12  # Verifying such a hash takes about a quarter of a second.
 PASSWORD_BYTES_MAX: Final = 72  # bcrypt ignores the rest.
@@ -62,5 +63,6 @@ def _read_password() -> bytes:
             "Password", default="", show_default=False, hide_input=True, confirmation_prompt=True, err=True
         )
         return os.fsencode(typed)
-    line = sys.stdin.buffer.read(PASSWORD_BYTES_MAX + len(b"\r\n") + 1)
-    return line.removesuffix(b"\n").removesuffix(b"\r")
+    line = sys.stdin.buffer.read(PASSWORD_BYTES_MAX + len("\r\n".encode(ENCODING)) + 1)
+    text = decode_text(line, "surrogateescape").removesuffix("\n").removesuffix("\r")
+    return text.encode(errors="surrogateescape")
