@@ -195,7 +195,7 @@ def test_a_secret_from_the_environment_is_not_printed(
     result = run("config", "diff", "-c", str(path), *output, admin_api=admin_api, **variables)
 
     assert result.exit_code == status, result.output
-    assert "***" in result.output
+    assert (f"${{{variable}:-1/s}}" if status == ExitCode.INVALID_CONFIG else "***") in result.output
     assert "0123456789" not in result.output
 
 
@@ -217,7 +217,7 @@ def test_a_secret_that_starts_with_a_slash_is_masked_unless_it_names_a_file(admi
     [
         ("/health", "/health?v=${API_KEY}", f"{TOKEN[:10]}-and-the-rest", '"/health?v=***"'),
         ("/health", "/health?v=${API_KEY}", 'a"quote-and-the-rest', '"/health?v=***"'),
-        ("10/s", "${API_KEY}", "backslash\\and-the-rest", '"***" is not a rate'),
+        ("10/s", "${API_KEY}", "backslash\\and-the-rest", '"${API_KEY}" is not a rate'),
         ("shop.test", "${API_KEY}.test", "lower-case-AND-THE-REST", "***.test"),
     ],
 )
@@ -241,7 +241,7 @@ def test_a_shortened_secret_is_masked_although_another_has_its_prefix(
 
     output = run("config", "diff", "-c", str(path), admin_api=admin_api, **variables).output
 
-    assert "***..." in output
+    assert ('"${B_KEY}" is not a rate' if old == "10/s" else "***...") in output
     assert "the-rest" not in output
 
 
