@@ -355,7 +355,8 @@ class FakeCloudflare(HTTPServer):
         """Return the status, and the result or the error code."""
         match method, path.split("/")[1:]:
             case "GET", ["zones"]:
-                return 200, [{"id": "z1", "name": ZONE}] if query["name"] == ZONE else []
+                zones = [{"id": "z0", "status": "moved"}, {"id": "z1", "status": "active"}]
+                return 200, zones if query["name"] == ZONE else []
             case "GET", ["zones", "z1", "dns_records"]:
                 return 200, [each for each in self.records.values() if query.items() <= each.items()]
             case "POST", ["zones", "z1", "dns_records"]:

@@ -106,7 +106,9 @@ def _update_cloudflare(settings: DnsSettings, action: Action, record: TxtRecord)
             f"Cloudflare lists no zone {zone} for this token; give the token the permissions"
             " Zone:Read and DNS:Edit for that zone"
         )
-    path = f"/zones/{zones[0]['id']}/dns_records"
+    # A domain that has changed accounts also has a zone with the status "moved", which nobody queries.
+    served = next((each for each in zones if each.get("status") == "active"), zones[0])
+    path = f"/zones/{served['id']}/dns_records"
     if action == "present":
         body = {"type": "TXT", "name": name, "content": f'"{record.value}"', "ttl": CLOUDFLARE_TTL_S}
         _call_cloudflare(token, "POST", path, json=body)
