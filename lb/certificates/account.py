@@ -107,6 +107,17 @@ def acme_account_for(config: Config) -> AcmeAccount | None:
         return None
 
 
+def is_derived_from_cluster_secret(config: Config) -> bool:
+    """Return whether the account belongs to the cluster alone, and so follows a rotation of its secret."""
+    return config.cluster is not None and bool(config.cluster.secret) and not config.acme.secret
+
+
+def second_account_for(config: Config) -> AcmeAccount | None:
+    """Return the keys from the second cluster secret, which may own the account. This blocks likewise."""
+    listed = config.cluster.secret if config.cluster and is_derived_from_cluster_secret(config) else ()
+    return _cached_account(listed[1].encode()) if len(listed) > 1 and acme_account_for(config) else None
+
+
 _cached_account = lru_cache(maxsize=SEEDS_MAX)(AcmeAccount)
 
 

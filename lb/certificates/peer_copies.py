@@ -8,8 +8,10 @@ from dataclasses import replace
 from typing import Final
 
 from lb.certificates.account import AcmeAccount
+from lb.certificates.ca_requests import order_request
 from lb.certificates.holds import Hold
 from lb.certificates.managed import ManagedCertificates, OrderFailure
+from lb.certificates.order.order_process import OrderProcess
 from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import Call
 from lb.config.files.certificates import CertKeyPair
@@ -28,6 +30,8 @@ class SharedCertificate:
     The reply is empty if the member's config lacks the hostname. The times are Unix times, or 0 if
     there is no certificate. `encrypted_pem` contains the certificate and its key. `holds` are the
     rate limits and cached challenge records that may delay an order for the hostname.
+    `encrypted_stand_in` is what the member serves until the first certificate arrives. `awaited_ca` is the
+    CA that is still working on the member's order.
     """
 
     challenge: str = ""
@@ -37,6 +41,8 @@ class SharedCertificate:
     not_after: float = 0.0
     encrypted_pem: str = ""
     holds: tuple[Hold, ...] = ()
+    encrypted_stand_in: str = ""
+    awaited_ca: str = ""
 
 
 class GetCertificate(Call[SharedCertificate], method="certificate"):
@@ -59,16 +65,22 @@ def is_newer_certificate(response: SharedCertificate, ours: CertKeyPair | None, 
 
 @dataclass(frozen=True, slots=True)
 class CopyResult:
-    """Whether a certificate was copied, and if not, the members whose config lacks the hostname."""
+    """
+    Whether a certificate was copied, and if not, the members whose config lacks the hostname.
+
+    `is_ordered_elsewhere` means that only another member has an unfinished order for it.
+    """
 
     copied: bool
     without_hostname: Sequence[str] = ()
+    is_ordered_elsewhere: bool = False
 
 
 class PeerCopies:
     """Answers the other members' queries for a certificate, and queries them."""
 
-    def __init__(self, cluster: ClusterMember, managed: ManagedCertificates) -> None:
+    def __init__(self, cluster: ClusterMember, managed: ManagedCertificates, orders: OrderProcess) -> None:
+        self._orders = orders
         self._managed, self._holds, self._wall_clock = managed, managed.holds, managed.wall_clock
         self._cluster = cluster
 
@@ -80,6 +92,7 @@ class PeerCopies:
         if account is None or name not in self._managed.paths():
             return SharedCertificate()
         pair, failure = self._managed.served(name), self._managed.last_failure(name)
+        stand_in = self._managed.stand_in(name)
         return SharedCertificate(
             challenge=self._managed.challenge_type(name),
             profile=self._managed.acme.profile,
@@ -88,7 +101,12 @@ class PeerCopies:
             not_after=pair.not_after if pair else 0.0,
             encrypted_pem=account.encrypt(pair.pem, name) if pair else "",
             holds=self._holds.for_peer(name),
+            encrypted_stand_in=account.encrypt(stand_in.pem, name) if stand_in else "",
+            awaited_ca=self._managed.acme.directory if self._has_unfinished_order(name, account) else "",
         )
+
+    def _has_unfinished_order(self, name: str, account: AcmeAccount) -> bool:
+        return self._orders.has_unfinished(order_request(self._managed.acme, name, account, None))
 
     async def copy_newer(self, name: str, account: AcmeAccount) -> CopyResult:
         """Query the other members, install a newer certificate if one has it, and adopt their holds."""
@@ -106,10 +124,19 @@ class PeerCopies:
                     )
                 elif await self._managed.install(name, pem):
                     log.info("%s: copied the certificate from member %s", name, member)
+                    self._orders.unfinished.forget(name)
                     return CopyResult(copied=True)
+            stand_in = account.decrypt(response.encrypted_stand_in, name)
+            if stand_in and await self._managed.install_stand_in(name, stand_in):
+                log.info("%s: using the previous certificate of member %s for the time being", name, member)
             self._adopt_refusal(name, response)
         without_hostname = sorted(member for member, response in responses.items() if not response.challenge)
-        return CopyResult(copied=False, without_hostname=without_hostname)
+        is_awaited = any(each.awaited_ca == self._managed.acme.directory for each in responses.values())
+        return CopyResult(
+            copied=False,
+            without_hostname=without_hostname,
+            is_ordered_elsewhere=is_awaited and not self._has_unfinished_order(name, account),
+        )
 
     def _adopt_refusal(self, name: str, response: SharedCertificate) -> None:
         """Apply a member's backoff, unless its order differed from the one that this instance would place."""

@@ -158,11 +158,11 @@ class AcmeManager:
         self._reservations = reservations
         self._wall_clock = wall
         self._clock = asyncio.get_running_loop().time
-        self.orders = OrderProcess()
+        self.orders = OrderProcess(lambda: certificates.former_account)
         self._managed = ManagedCertificates(certificates, config, wall)
         self.holds = self._managed.holds
         self.advice = RenewalAdvice(self._managed, self.orders)
-        self.copies = PeerCopies(cluster, self._managed)
+        self.copies = PeerCopies(cluster, self._managed, self.orders)
         self._deferred: dict[str, str] = {}  # The challenge record that each hostname has had to wait for.
         self._last_check: dict[str, float] = {}  # When each hostname was last checked (loop clock).
         self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
@@ -367,10 +367,10 @@ class AcmeManager:
         Query the other members, and return True if no order should be placed now.
 
         That is the case if a newer certificate was copied from a member, if a backoff or a hold
-        applies, or if a member cannot serve the challenge yet.
+        applies, or if a member awaits its own order or cannot serve the challenge yet.
         """
         peers = await self.copies.copy_newer(name, account)
-        if peers.copied:
+        if peers.copied or peers.is_ordered_elsewhere:
             return True
         if hold := self._hold_on(name):
             self._report_hold(name, hold)

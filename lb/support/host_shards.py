@@ -9,6 +9,7 @@ from zlib import crc32
 
 SHARDS: Final = 256
 FILE_STEM_LENGTH_MAX: Final = 200  # A host name and a suffix can exceed the limit for a file name.
+REMOVED: Final = ".removed"  # The suffix of a removed name's file, which was last modified at the removal.
 
 
 def shard_of(name: str) -> int:
@@ -28,5 +29,18 @@ def shard_directory(acme_directory: str, shard: int) -> str:
 
 def certificate_path(acme_directory: str, name: str) -> str:
     """Return the path of the file with the certificate and key of a valid runtime host name."""
-    stem = name if len(name) <= FILE_STEM_LENGTH_MAX else sha256(name.encode()).hexdigest()
-    return f"{shard_directory(acme_directory, shard_of(name))}/{stem}.pem"
+    return f"{shard_directory(acme_directory, shard_of(name))}/{_file_stem(name)}.pem"
+
+
+def stand_in_directory(acme_directory: str) -> str:
+    """Return the directory with the certificates that runtime names use until they have their own."""
+    return f"{acme_directory}/stand-ins"
+
+
+def stand_in_path(acme_directory: str, name: str) -> str:
+    """Return the path of the stand-in certificate and key for a valid host name or wildcard."""
+    return f"{stand_in_directory(acme_directory)}/{_file_stem(name)}.pem"
+
+
+def _file_stem(name: str) -> str:
+    return name if len(name) <= FILE_STEM_LENGTH_MAX else sha256(name.encode()).hexdigest()

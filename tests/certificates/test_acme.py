@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from time import monotonic
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -14,11 +15,14 @@ import pytest
 from acme import errors
 from requests import Response
 
+from certificates.test_acme_invalid_responses import account
 from harness.daemons.daemon import WAIT_TIMEOUT_S
 from harness.waiting import async_until
 from lb.certificates.account import AcmeAccount, acme_account_for
+from lb.certificates.ca_requests import order_request
 from lb.certificates.managed import ManagedCertificates, OrderFailure
 from lb.certificates.order.order import format_error
+from lb.certificates.order.order_messages import Unfinished
 from lb.certificates.order.order_process import CaRefusedError, TransientError
 from lb.certificates.peer_copies import GetCertificate, SharedCertificate
 from lb.certificates.renewal import AcmeManager, hostnames_by_urgency
@@ -198,7 +202,7 @@ class Member:
     def __init__(self, **sections: Any) -> None:
         self.configure(**sections)
         certificates: Any = SimpleNamespace(
-            account=object(), has_file_error=lambda _: True, served_cert=lambda _: None
+            account=account(), has_file_error=lambda _: True, served_cert=lambda _: None
         )
         self.manager = AcmeManager(
             cast(Any, self), certificates, lambda: self.config, lambda: True, lambda: NOW
@@ -218,7 +222,18 @@ class Member:
         return Replies({str(number): reply for number, reply in enumerate(replies)}, {})
 
     async def defers_order(self) -> bool:
-        return await self.manager._copy_from_peers_or_defer("a.example", cast(Any, None))
+        return await self.manager._copy_from_peers_or_defer("a.example", account())
+
+
+async def test_member_waits_for_the_unfinished_order_of_another() -> None:
+    first, second = Member(), Member()
+    second.peers = [first]
+    request = order_request(first.config.acme, "a.example", account(), None)
+    assert not await second.defers_order()
+
+    for member, defers in ((first, True), (second, False)):  # With two orders, neither waits for the other.
+        member.manager.orders.unfinished.add(request, Unfinished("url", "key"), monotonic())
+        assert await second.defers_order() is defers
 
 
 HOOK = {"provider": "command", "command": "/hook"}

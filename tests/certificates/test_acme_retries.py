@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -21,6 +22,7 @@ from certificates.test_acme_invalid_responses import (
 from lb.certificates.order import order
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order.order import RetryingAcmeHttpClient, run_order
+from lb.net.x509_builder import generate_key, key_to_pem
 
 __all__ = ["faulty_ca"]
 
@@ -156,3 +158,18 @@ def test_failed_validation_is_classified(faulty_ca: FaultyCa, code: str, cause: 
     require_a_challenge(faulty_ca, code)
 
     assert run_order(order_request(faulty_ca)) == msg.OrderFailed(cause, f"because ({code})")
+
+
+@pytest.mark.parametrize("status", [400, 429, 500])
+def test_order_goes_ahead_if_the_ca_refuses_a_key_change(faulty_ca: FaultyCa, status: int) -> None:
+    directory = json.loads(faulty_ca.say("/dir", b"")[2]) | {"keyChange": f"{faulty_ca.url}/key"}
+    faulty_ca.overrides["/dir"] = lambda: answer(directory)
+    faulty_ca.overrides["/key"] = lambda: answer(problem("malformed"), status)
+    known = partial(answer, {"status": "valid"}, Location=f"{faulty_ca.url}/account/0")
+    fail_first(faulty_ca, "/account", known, partial(answer, problem("accountDoesNotExist"), 400))
+    request = replace(order_request(faulty_ca), former_account_key=key_to_pem(generate_key()).decode())
+    events = list[msg.Progress]()
+
+    assert isinstance(run_order(request, events.append), msg.Issued)
+    assert "/key" in faulty_ca.asked
+    assert "cannot move the ACME account" in str(events)

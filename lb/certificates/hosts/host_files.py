@@ -17,16 +17,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from lb.certificates.managed import KEY_MARKER
 from lb.certificates.renewal import RESERVED_BYTES
+from lb.certificates.stand_ins import KEY_MARKER
 from lb.registry.hosts import HostCertificate
 from lb.storage.atomic_file import AtomicFileIo
 from lb.storage.data_dir import DIRECTORY_MODE
-from lb.support.host_shards import certificate_path, shard_directory
+from lb.support.host_shards import REMOVED, certificate_path, shard_directory
 
 FILE_BYTES_MAX: Final = 24 * 1024  # A chain and its key need about 4 KiB.
 RETAINED_S: Final = 7 * 86_400.0  # A name that is added again within this time needs no order.
-REMOVED: Final = ".removed"  # The suffix of a removed name's file, which was last modified at the removal.
 
 _HEADER: Final = re.compile(rb"# obtained ([0-9]{1,11}) from ([0-9a-f]{1,16})\n")
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # These errors say nothing about a file.

@@ -37,6 +37,7 @@ from lb.certificates.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order.dns_challenge import DnsChallenge
 from lb.certificates.order.dns_providers import DnsChallengeError, root_cause, system_ca_file
+from lb.certificates.order.key_change import move_account
 from lb.certificates.order.rate_limits import limit_scope, retry_after_s
 from lb.certificates.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
@@ -78,6 +79,14 @@ class SizeLimitedAdapter(HTTPAdapter):
 
 class CaUnavailableError(errors.Error):
     """The response reports a fault of the CA or a proxy in front of it, not of the order."""
+
+
+class NotFoundError(CaUnavailableError):
+    """The CA does not know a URL, although it may do so in a moment."""
+
+
+class OrderPendingError(errors.Error):
+    """The CA is still working on the order of an earlier attempt."""
 
 
 class CaLimitError(errors.Error):
@@ -155,16 +164,17 @@ class RetryingAcmeHttpClient(client.ClientNetwork):
             or status == HTTPStatus.REQUEST_TIMEOUT
             or (status == HTTPStatus.NOT_FOUND and response.request.method == "POST")
         )
+        unavailable = NotFoundError if status == HTTPStatus.NOT_FOUND else CaUnavailableError
         try:
             checked = super()._check_response(response, content_type)
         except errors.Error as error:
             _raise_if_limited(response, error)
             if transient or response.ok:
-                raise CaUnavailableError(format_error(error)) from None
+                raise unavailable(format_error(error)) from None
             raise
         except (AttributeError, TypeError):  # The body is JSON, but not a problem document.
             _raise_if_limited(response, errors.ClientError(response))
-            kind = CaUnavailableError if transient else errors.Error
+            kind = unavailable if transient else errors.Error
             raise kind(format_error(errors.ClientError(response))) from None
         is_page = response.headers.get("Content-Type", "").startswith("text/html")
         if is_page and response.content.lstrip().startswith(b"<"):
@@ -251,6 +261,7 @@ def is_transient(error: Exception) -> bool:
 
 _TRANSIENT: Final = (
     CaUnavailableError,
+    OrderPendingError,
     errors.NonceError,
     errors.TimeoutError,
     exceptions.Timeout,
@@ -290,21 +301,27 @@ class CaSession:
         self._opened_at = 0.0
         self._client: tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC] | None = None
 
-    def open(self, request: msg.OrderRequest) -> tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC]:
+    def open(
+        self, request: msg.OrderRequest, report: Callable[[msg.Progress], None]
+    ) -> tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC]:
         """Return a client that is ready for a new order, and the account key."""
-        settings = replace(request, name="", replaces=None, dns=None, dns_time_s=0.0, cached_records=())
+        settings = replace(
+            request, name="", replaces=None, dns=None, dns_time_s=0.0, cached_records=(), unfinished=None
+        )
         if settings != self._settings or time.monotonic() - self._opened_at > SESSION_MAX_S:
             self.close()
         if self._client is None:
-            self._client = self._register(request)
+            self._client = self._register(request, report)
             self._settings, self._opened_at = settings, time.monotonic()
         ca, net, _ = self._client
         net.reset()
         ca.replaces = ""
         return self._client
 
-    def _register(self, request: msg.OrderRequest) -> tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC]:
-        signer = JWKEC(key=load_pem_private_key(request.account_key.encode(), None))
+    def _register(
+        self, request: msg.OrderRequest, report: Callable[[msg.Progress], None]
+    ) -> tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC]:
+        signer = _load_signer(request.account_key)
         try:
             ca, net = _connect(request, signer)
             profile, offered = request.profile, ca.directory.meta.profiles or {}
@@ -312,6 +329,8 @@ class CaSession:
                 choices = f"choose one of {', '.join(sorted(offered))}" if offered else "remove acme.profile"
                 raise ValueError(f'the CA does not offer the profile "{profile}"; {choices}')
             with self._registering():
+                if request.former_account_key:
+                    _try_to_move_account(ca, request.former_account_key, report)
                 _register_account(ca, signer, request)
         except CaLimitError as error:
             error.scope = ACCOUNT  # The CA has not seen the hostname yet.
@@ -329,17 +348,31 @@ def order_certificate(
     request: msg.OrderRequest, report: Callable[[msg.Progress], None], session: CaSession | None = None
 ) -> msg.Issued | msg.Deferred:
     """Place the order, unless the CA may have cached its challenge record. `report` receives events."""
-    dns = None
+    session, dns = session or CaSession(), None
+    if request.unfinished:
+        ca, net, _ = session.open(request, report)
+        if issued := _resume_order(ca, net, request.name, request.unfinished, report):
+            return issued
     if request.dns:
         dns = DnsChallenge(request.dns, request.name, lambda text: report(msg.OrderWarning(text)), report)
         if dns.record_name in request.cached_records:
             return msg.Deferred(dns.record_name)
-    ca, net, signer = (session or CaSession()).open(request)
+    return _place_order(request, session, dns, report)
+
+
+def _place_order(
+    request: msg.OrderRequest,
+    session: CaSession,
+    dns: DnsChallenge | None,
+    report: Callable[[msg.Progress], None],
+) -> msg.Issued:
+    ca, net, signer = session.open(request, report)
     if request.replaces and hasattr(ca.directory, "renewalInfo"):
         ca.replaces = ari_identifier(request.replaces)
     key = key_to_pem(generate_key())
     placed = ca.new_order(make_csr(key, [request.name]), request.profile)
     net.patience_s = ORDER_LIMIT_WAIT_MAX_S
+    unfinished = msg.Unfinished(placed.uri, key.decode()) if request.reports_unfinished else None
     try:
         with ExitStack() as records:
             for challenge in _pending_challenges(placed, challenges.DNS01 if dns else challenges.HTTP01):
@@ -350,7 +383,11 @@ def order_certificate(
                     ca.answer_challenge(challenge, challenge.response(signer))
                 time.sleep(FIRST_POLL_S)
             until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
+            if unfinished and not dns:  # Workers answer HTTP-01 at any time, but a DNS record is removed.
+                report(unfinished)
             placed = ca.poll_authorizations(placed, until)
+        if unfinished and dns:
+            report(unfinished)
         net.delays = FINALIZE_DELAYS_S
         with _ignore_order_state_errors(net):
             ca.begin_finalization(placed)
@@ -360,6 +397,41 @@ def order_certificate(
             raise CaLimitError(error, net.last_wait_s) from None
         raise
     return msg.Issued(_validate_chain(done.fullchain_pem, key, request.name) + key.decode())
+
+
+def _resume_order(
+    ca: AcmeClient,
+    net: RetryingAcmeHttpClient,
+    name: str,
+    order: msg.Unfinished,
+    report: Callable[[msg.Progress], None],
+) -> msg.Issued | None:
+    """
+    Return the certificate of an earlier attempt's order, or None if that order has failed.
+
+    Raises:
+        OrderPendingError: The CA needs more time. Waiting for it would hold up the orders of other names.
+    """
+    key = order.key.encode()
+    try:
+        body = messages.Order.from_json(ca._post_as_get(order.url).json())
+        if body.status == messages.STATUS_READY:
+            placed = messages.OrderResource(uri=order.url, body=body, csr_pem=make_csr(key, [name]))
+            with _ignore_order_state_errors(net):
+                ca.begin_finalization(placed)
+            body = messages.Order.from_json(ca._post_as_get(order.url).json())
+        if body.status == messages.STATUS_VALID and body.certificate:
+            return msg.Issued(_validate_chain(ca._post_as_get(body.certificate).text, key, name) + order.key)
+    except errors.Error as error:
+        if isinstance(error, CaLimitError) or (is_transient(error) and not isinstance(error, NotFoundError)):
+            raise
+        reason = format_error(error)
+    else:
+        if body.status != messages.STATUS_INVALID:
+            raise OrderPendingError("the CA is still working on the order")
+        reason = format_error(body.error) if body.error else "it is invalid"
+    report(msg.OrderWarning(f"the previous order has failed, so a new one is placed: {reason}"))
+    return None
 
 
 def _pending_challenges(
@@ -459,6 +531,21 @@ def _validate_chain(chain: str, key: bytes, name: str) -> str:
     return b"".join(map(cert_to_pem, found)).decode()
 
 
+def _load_signer(pem: str) -> JWKEC:
+    return JWKEC(key=load_pem_private_key(pem.encode(), None))
+
+
+def _try_to_move_account(ca: AcmeClient, former_key: str, report: Callable[[msg.Progress], None]) -> None:
+    """Some CAs refuse every key change, with any status, and that must not prevent certificates."""
+    try:
+        move_account(ca, _load_signer(former_key))
+    except errors.TimeoutError:
+        raise
+    except errors.Error as error:
+        problem = "cannot move the ACME account to the key from the new cluster secret, so it is replaced"
+        report(msg.OrderWarning(f"{problem}: {format_error(error)}"))
+
+
 def _register_account(ca: client.ClientV2, signer: JWKEC, request: msg.OrderRequest) -> None:
     """Register the account, or use the existing one: any member may have registered it."""
     binding = None
@@ -507,10 +594,13 @@ def run_order(
     report: Callable[[msg.Progress], None] = lambda _: None,
     session: CaSession | None = None,
 ) -> msg.Success | msg.Failure:
-    """Place an order or fetch renewal information. Return the result, or the reason for the failure."""
+    """Run a request. Return the result, or the reason for the failure."""
     try:
         if isinstance(request, msg.RenewalInfoRequest):
             return fetch_renewal_info(request)
+        if isinstance(request, msg.MoveAccount):
+            ca, _ = _connect(request, _load_signer(request.account_key))
+            return msg.AccountChecked(move_account(ca, _load_signer(request.former_account_key)))
         return order_certificate(request, report, session)
     except CaLimitError as error:
         name = request.name if isinstance(request, msg.OrderRequest) else ""

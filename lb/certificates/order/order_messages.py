@@ -29,6 +29,13 @@ class DnsSettings(TypedDict):
     propagation_check: bool
 
 
+class Unfinished(Message):
+    """The order at `url` needs nothing more than time and its finalisation. `key` is the certificate's."""
+
+    url: str
+    key: str  # In PEM format.
+
+
 class OrderRequest(Message):
     """Order a certificate for the hostname `name`. Fields without a comment are keys of `[acme]`."""
 
@@ -44,6 +51,19 @@ class OrderRequest(Message):
     dns: DnsSettings | None = None  # None selects the HTTP-01 challenge.
     dns_time_s: float = 0.0  # The additional time that the DNS steps may take.
     cached_records: tuple[str, ...] = ()  # Challenge records that the CA may have in its cache.
+    former_account_key: str = ""  # The key that may still own the account; see `MoveAccount`.
+    unfinished: Unfinished | None = None  # An earlier attempt's order, to ask about first.
+    # After an installation, the controller can be of an older version that rejects `Unfinished`.
+    reports_unfinished: bool = False
+
+
+class MoveAccount(Message):
+    """Give the account of `former_account_key` to `account_key`, unless that has one. Both are PEM."""
+
+    directory: str
+    ca: str | None
+    account_key: str
+    former_account_key: str
 
 
 class RenewalInfoRequest(Message):
@@ -86,6 +106,12 @@ class Deferred(Message):
     record: str
 
 
+class AccountChecked(Message):
+    """The former key has no account to pass on any more. `moved` tells whether it had one."""
+
+    moved: bool
+
+
 class Advice(Message):
     """The renewal window in Unix time and the seconds until the next query, if the CA gave them."""
 
@@ -116,7 +142,7 @@ class RateLimited(Message):
     scope: str
 
 
-Request = OrderRequest | RenewalInfoRequest
-Progress = RecordInUse | CacheWait | OrderWarning
-Success = Issued | Deferred | RenewalAdvice
+Request = OrderRequest | RenewalInfoRequest | MoveAccount
+Progress = RecordInUse | CacheWait | OrderWarning | Unfinished
+Success = Issued | Deferred | RenewalAdvice | AccountChecked
 Failure = OrderFailed | RateLimited

@@ -10,9 +10,13 @@ import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
+from time import monotonic
 from typing import Final, NamedTuple
 
+from lb.certificates.account import AcmeAccount
 from lb.certificates.order import order_messages as msg
+from lb.certificates.order.unfinished_orders import UnfinishedOrders
 from lb.errors import OperatorError, error_reason
 from lb.ipc.build_id import BUILD_ID, build_id_on_disk
 from lb.ipc.message import decode_message, encode_message
@@ -65,9 +69,13 @@ class OrderProcess:
 
     After an installation, the process runs the new code under the old controller. Requests are still
     tried, because refusing them would let certificates expire on an instance that is never upgraded.
+
+    `former_account` returns the key that may still own the account, after a rotation of the cluster secret.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, former_account: Callable[[], AcmeAccount | None] = lambda: None) -> None:
+        self.unfinished = UnfinishedOrders()
+        self._former_account = former_account
         self._process: asyncio.subprocess.Process | None = None
         self._control: socket.socket | None = None  # Passes new connections to the process.
         self._stderr: asyncio.Task[str] | None = None
@@ -88,11 +96,33 @@ class OrderProcess:
         self._running += 1
         try:
             async with self._slots:
+                if isinstance(request, msg.OrderRequest):
+                    return check_result(await self._run_order(request, on_record))
                 return check_result(await self._run_on_connection(request, on_record))
         finally:
             self._running -= 1
             if not self._running:
                 self._idle_timer = asyncio.get_running_loop().call_later(IDLE_S, self._disconnect)
+
+    def has_unfinished(self, request: msg.OrderRequest) -> bool:
+        """Return whether `request` would continue an order that the CA is still working on."""
+        return self.unfinished.find(request, monotonic()) is not None
+
+    async def _run_order(
+        self, request: msg.OrderRequest, on_record: RecordHandler | None
+    ) -> msg.Success | msg.Failure:
+        former = self._former_account()
+        request = replace(
+            request,
+            former_account_key=former.pem if former else "",
+            unfinished=self.unfinished.find(request, monotonic()),
+            reports_unfinished=True,
+        )
+        result = await self._run_on_connection(request, on_record)
+        is_transient = isinstance(result, msg.OrderFailed) and result.cause == "transient"
+        if not is_transient and not isinstance(result, msg.RateLimited):
+            self.unfinished.forget(request.name)
+        return result
 
     async def close(self) -> None:
         """Kill the process and its forks. Cancel the requests first, so that they can clean up."""
@@ -116,7 +146,7 @@ class OrderProcess:
         result = None
         try:
             async with asyncio.timeout(timeout_s) as time_limit:
-                result = await _exchange(connection, request, time_limit, on_record)
+                result = await _exchange(connection, request, time_limit, on_record, self.unfinished)
         except TimeoutError:
             raise TransientError(f"the CA did not respond within {timeout_s:.0f} s") from None
         finally:
@@ -198,6 +228,7 @@ async def _exchange(
     request: msg.Request,
     time_limit: asyncio.Timeout,
     on_record: RecordHandler | None,
+    unfinished: UnfinishedOrders,
 ) -> msg.Success | msg.Failure | None:
     """Send the request and handle the events. Return the result, or None if the process sent none."""
     with suppress(OSError, RuntimeError):  # If the process has died already, the caller reports why.
@@ -216,6 +247,11 @@ async def _exchange(
                     message.record,
                 )
                 time_limit.reschedule((time_limit.when() or 0.0) + message.wait_s)
+            case msg.Unfinished():
+                assert isinstance(request, msg.OrderRequest), (
+                    "internal error: only an order can be unfinished"
+                )
+                unfinished.add(request, message, monotonic())
             case msg.RecordInUse():
                 if on_record is not None:
                     await on_record(message)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from lb.certificates.account_mover import AccountMover
 from lb.certificates.hosts.host_dns import lookup_uncached
 from lb.certificates.hosts.host_files import HostFiles
 from lb.certificates.hosts.host_orders import HostOrders
@@ -51,6 +52,7 @@ class AcmeComponents:
 
         self._reservations = ChallengeReservations(member, store.set_reserved_hosts, publish)
         self.manager = AcmeManager(member, store, config, is_ready, wall_time, self._reservations)
+        self.account_mover = AccountMover(store, lambda: config().acme, self.manager.orders.run)
         host_deps = HostDeps(
             cluster=member,
             files=HostFiles(acme_directory_in(config().instance.data_dir)),

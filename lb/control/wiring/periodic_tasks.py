@@ -84,5 +84,5 @@ class PeriodicTasks:
         assert acme is not None, "internal error: the ACME components are not built yet"
         self._begin_once_used(acme.manager.run, acme.manager.has_hostnames)
         self._begin_once_used(acme.manager.advice.run, acme.manager.has_hostnames)
-        for task in acme.host_orders.tasks:
+        for task in (acme.account_mover.run, *acme.host_orders.tasks):
             self._begin(task)
