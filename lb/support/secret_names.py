@@ -17,6 +17,18 @@ _HEADER_PARTS: Final = (
 )  # fmt: skip
 # Most headers that end in "key" hold an API key.
 _KEY_HEADER: Final = re.compile(rb".*(?<!idempotency)(?<!surrogate)(?<!cache)(?<!websocket)-key")
+# Only the end of a parameter's name counts, because `max_tokens` and `token_type` are ordinary.
+_PARAMETER_ENDINGS: Final = (
+    "cookie", "token", "secret", "credential", "credentials", "signature", "password", "passwd", "passphrase",
+    "pwd", "jwt", "authorization", "sessid", "sessionid", "apikey", "accesskey", "appkey", "authkey",
+    "passkey", "privatekey", "secretkey", "passwordconfirm", "passwordconfirmation",
+)  # fmt: skip
+_ORDINARY_KEYS: Final = frozenset((
+    "cache", "category", "field", "filter", "foreign", "group", "idempotency", "issue", "lookup", "meta",
+    "object", "order", "partition", "primary", "project", "public", "range", "row", "search", "sort",
+    "surrogate", "websocket",
+))  # fmt: skip
+_WORD: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _FILE_KEY_PARTS: Final = ("secret", "token", "password", "credential", "_key", "headers", "url_file")
 _PLUGIN_KEY_PARTS: Final = ("secret", "password", "token", "key", "users")
 _VARIABLE: Final = re.compile(r"(TOKEN|SECRET|PASSWORD|_KEY)$", re.IGNORECASE)
@@ -30,6 +42,9 @@ A regular expression for the query parameters whose values are hidden when a con
 Use it with `re.IGNORECASE`.
 """
 
+CREDENTIAL_PARAMETER_PART: Final = rb"auth|cookie|credential|jwt|key|pass|pwd|secret|sess|sig|token"
+"""A regular expression, in lower case, for a part of each name that `is_credential_parameter` accepts."""
+
 
 def is_credential_header(name: bytes) -> bool:
     """
@@ -39,6 +54,18 @@ def is_credential_header(name: bytes) -> bool:
     """
     plain = name.replace(b"_", b"-")
     return any(part in plain for part in _HEADER_PARTS) or _KEY_HEADER.fullmatch(plain) is not None
+
+
+def is_credential_parameter(name: str) -> bool:
+    """Whether a decoded name suggests that the query parameter holds a credential, which logs then hide."""
+    words = [each.lower() for each in _WORD.findall(name)]
+    if not words:
+        return False
+    if words[-1] == "key":
+        return len(words) == 1 or words[-2] not in _ORDINARY_KEYS
+    if words[-1] == "session":  # By itself, it is mostly a term or a talk.
+        return len(words) > 1
+    return words[-1] in ("auth", "sig") or "".join(words).endswith(_PARAMETER_ENDINGS)
 
 
 def is_secret_file_key(key: str) -> bool:

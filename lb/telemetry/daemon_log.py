@@ -21,6 +21,7 @@ import orjson
 from lb.errors import OperatorError
 from lb.support.json_bytes import dumps_to_keep
 from lb.support.sanitize import sanitize
+from lb.telemetry.credential_mask import mask_credentials_in_text
 from lb.telemetry.line_writer import LineWriter
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
@@ -234,7 +235,7 @@ def _installed_handlers() -> list[DaemonLogHandler]:
 
 def _format_message(record: logging.LogRecord) -> str:
     try:
-        return record.getMessage()
+        return mask_credentials_in_text(record.getMessage())
     except (TypeError, ValueError):  # A bug: the arguments do not match the format string.
         return f"{record.msg} {record.args!r}"
 
@@ -245,7 +246,7 @@ def _format_traceback(record: logging.LogRecord) -> str:
         parts.append(_FORMATTER.formatException(record.exc_info))
     if record.stack_info:
         parts.append(_FORMATTER.formatStack(record.stack_info))
-    return "\n".join(parts)
+    return mask_credentials_in_text("\n".join(parts))
 
 
 def _truncate_line(line: str, max_bytes: int | None) -> bytes:

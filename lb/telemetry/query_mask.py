@@ -1,7 +1,8 @@
 """
 Hides query strings, or the values of single parameters in them, for `access_log.redact`.
 
-A parameter is hidden in every spelling that a common backend takes for its name:
+`credential_mask` hides likely credentials in addition.
+A listed parameter is hidden in every spelling that a common backend takes for its name:
 
 - Any character may be percent-encoded, also as `%u00XX` (IIS), and letters may have either case (ASP.NET).
 - PHP ignores leading spaces and everything after a NUL, and reads a space, `.` or `[` as `_`.
@@ -17,7 +18,8 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-REDACTED: Final = b"***"
+from lb.telemetry.credential_mask import REDACTED, CredentialMask
+
 WHOLE_QUERY: Final = "query"
 PARAMETER_PREFIX: Final = "query:"
 _WORD_SEPARATORS: Final = b"_-.+ ["
@@ -52,26 +54,42 @@ def _hide_value(found: re.Match[bytes]) -> bytes:
     return found[1] + REDACTED if found[2] else found[0]
 
 
+def _query_entries(names: Iterable[str]) -> frozenset[str]:
+    return frozenset([each for each in names if each.partition(":")[0] == WHOLE_QUERY])
+
+
 class QueryMask:
     """
-    Applies the entries `query` and `query:NAME` of `access_log.redact`, and ignores the others.
+    Applies the entries `query` and `query:NAME` of `access_log.redact` and `reveal`, and ignores the others.
 
     Attributes:
-        entries: Those entries. If there are none, nothing is hidden.
+        entries: Those entries of `redact`.
+        revealed: Those entries of `reveal`.
     """
 
-    def __init__(self, redact: Iterable[str]) -> None:
-        self.entries = frozenset(each for each in redact if each.partition(":")[0] == WHOLE_QUERY)
+    def __init__(self, redact: Iterable[str], reveal: Iterable[str] = ()) -> None:
+        self.entries, self.revealed = _query_entries(redact), _query_entries(reveal)
+        self._hides_all = WHOLE_QUERY in self.entries
+        public = [each.removeprefix(PARAMETER_PREFIX) for each in self.revealed]
+        self._credentials = None if WHOLE_QUERY in self.revealed else CredentialMask(public)
         names = [each.removeprefix(PARAMETER_PREFIX) for each in sorted(self.entries)]
-        self._parameters = _parameters_pattern(names) if names and WHOLE_QUERY not in self.entries else None
+        self._parameters = _parameters_pattern(names) if names and not self._hides_all else None
 
     def apply(self, query: bytes) -> bytes:
         """Return a query string, which has no leading `?`, with `***` for what is hidden."""
+        if not query:
+            return query
+        if self._hides_all:
+            return REDACTED
         if self._parameters is not None:
-            return self._parameters.sub(_hide_value, query)
-        return REDACTED if query and self.entries else query
+            query = self._parameters.sub(_hide_value, query)
+        return query if self._credentials is None else self._credentials.apply(query)
+
+    def hides_more_than(self, other: QueryMask) -> bool:
+        """Whether this mask may hide something that `other` shows."""
+        return not (self.entries <= other.entries and other.revealed <= self.revealed)
 
     def apply_to_url(self, url: bytes) -> bytes:
         """Like `apply`, but for the query and the fragment of a URL."""
-        found = _QUERY_OR_FRAGMENT.search(url)
+        found = _QUERY_OR_FRAGMENT.search(url) if b"?" in url or b"#" in url else None
         return url if found is None else url[: found.end()] + self.apply(url[found.end() :])

@@ -152,7 +152,7 @@ def test_a_batch_over_several_seconds_has_the_time_of_each_record() -> None:
 def test_combined_format() -> None:
     assert line_of("combined") == (
         '192.0.2.7 - - [24/Nov/2025:16:00:00 +0000] "GET /a?b=c HTTP/1.1" 200 900 '
-        '"http://x/y?token=1" "curl/8"'
+        '"http://x/y?token=***" "curl/8"'
     )
     # Some log parsers (lars) skip "HTTP/2", which neither nginx nor Apache writes.
     assert '"GET /a?b=c HTTP/2.0" 200' in line_of("combined", minor=2)
@@ -167,7 +167,7 @@ def test_combined_format() -> None:
         ("{client} {status}", "192.0.2.7 200"),
         ("{{{method}}} 100% {duration_ms}", "{GET} 100% 12.346"),
         ("{instance}/{worker} {reused} {connect_ms}", "a/1 true -"),
-        ("{header:X-Note}|{header:nope}|{referer}", "one, two|-|http://x/y?token=1"),
+        ("{header:X-Note}|{header:nope}|{referer}", "one, two|-|http://x/y?token=***"),
         ("{backend} {endpoint}", "10.0.0.4:80 10.0.0.4:80"),
         ("{tries} {path} {query} {target}", "10.0.0.4:80:11.000:ok /a b=c /a?b=c"),
         ("é {status}", "é 200"),

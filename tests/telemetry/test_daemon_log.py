@@ -50,6 +50,13 @@ def test_text_format(started: Path) -> None:
     assert re.fullmatch(pattern % os.getpid(), started.read_text())
 
 
+def test_a_quoted_url_loses_its_credentials(started: Path) -> None:
+    log.error("cannot fetch %s", "/a?token=hunter2&b=1", exc_info=ValueError("/c?api_key=hunter2"))
+
+    assert "/a?token=***&b=1" in started.read_text()
+    assert "hunter2" not in started.read_text()
+
+
 def test_json_format(started: Path) -> None:
     as_json(started)
     log.error("no %s", "disk", extra={"upstream": "app", "backend": "", "revision": 7})

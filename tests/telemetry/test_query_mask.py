@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from urllib.parse import parse_qsl
 
 import pytest
@@ -10,11 +11,12 @@ from hypothesis import strategies as st
 
 from lb.model import AccessLog
 from lb.telemetry.access_log_format import make_log_formatter
+from lb.telemetry.credential_mask import NAMES_MAX, mask_credentials_in_text
 from lb.telemetry.query_mask import QueryMask
 from telemetry.records import record
 
 REDACT = ("query:api_key", "query:clé", "query:user[pin]")
-MASK = QueryMask(REDACT)
+MASK = QueryMask(REDACT, ["query"])
 
 
 @pytest.mark.parametrize(
@@ -55,7 +57,9 @@ def test_a_parser_finds_no_value_in_a_masked_query(pieces: list[str]) -> None:
         AccessLog(redact=REDACT, fields=("default", "target", "referer", "response_header:location")),
     ],
 )
-def test_every_format_masks_the_parameter(settings: AccessLog, path: bytes) -> None:
+@pytest.mark.parametrize("by_default", [False, True])
+def test_every_format_masks_the_parameter(settings: AccessLog, path: bytes, by_default: bool) -> None:
+    settings = replace(settings, redact=()) if by_default else replace(settings, reveal=("query",))
     request = record(
         target=path + b"?page=2&api_key=hunter2",
         raw_headers=b"GET / HTTP/1.1\r\nReferer: https://a.example/?api_key=hunter2&b=1\r\n\r\n",
@@ -66,3 +70,52 @@ def test_every_format_masks_the_parameter(settings: AccessLog, path: bytes) -> N
     for line in (*formatter.lines([request]), formatter.truncated_line(request, 4096)):
         assert b"page=2&api_key=***" in line
         assert b"hunter2" not in line
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        *(f"{each}=" for each in ("token", "csrfToken", "client_secret", "X-Goog-Signature", "PHPSESSID")),
+        *(f"{each}=" for each in ("APIKEY", "licenseKey", "key", "sig", "auth", "app_session", "session_id")),
+        *("password2=", "password_confirmation=", "user%5Bpassword%5D=", "password[first]=", "token[]="),
+        *("%74oken=", "%u0074oken=", "api+key=", "token%00x=", "a=1;token=", "token=&token="),
+        *("next=/a?token=", "next=%2Fa%3Fb%3D1%26token%3D", "next=%252F%253Ftoken%253D", "a=1#id_token="),
+    ],
+)
+def test_credentials_are_masked_by_default(before: str) -> None:
+    mask = QueryMask(())
+    for _ in range(2):  # The second call finds the names memoised.
+        assert mask.apply(f"{before}se;cr=et&page=2".encode()) == f"{before}***&page=2".encode()
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["tokens", "token_count", "secretariat", "session", "sortKey", "monkey", "keyword", "reauth", "design"],
+)
+def test_ordinary_parameters_are_not_masked(name: str) -> None:
+    query = f"{name}=a%20b&q=token&token&password=&next=/a?{name}=1".encode()
+
+    assert QueryMask(()).apply(query) == query
+
+
+def test_reveal_undoes_only_the_default() -> None:
+    query = b"Page%5FToken=1&token=2&user[password]=3"
+
+    named = QueryMask((), ["query:page_token", "query:user[password]"])
+    assert named.apply(query) == b"Page%5FToken=1&token=***&user[password]=3"
+    assert QueryMask((), ["query"]).apply(query) == query
+    assert QueryMask(["query:token"], ["query"]).apply(query) == named.apply(query)
+    assert QueryMask(()).hides_more_than(named)
+    assert not named.hides_more_than(QueryMask(()))
+
+
+@pytest.mark.parametrize("filler", [b"a=%31&", b"a=%31;"])
+def test_the_end_of_an_overlong_query_is_hidden_unread(filler: bytes) -> None:
+    assert b"hunter2" not in QueryMask(()).apply(filler * (NAMES_MAX + 1) + b"b=hunter2")
+    assert QueryMask(()).apply(filler * (NAMES_MAX - 1) + b"b=1").endswith(b"b=1")
+
+
+def test_a_message_keeps_the_text_around_a_url() -> None:
+    text = "why? GET 'http://a/b?page=1&token={}' failed"
+
+    assert mask_credentials_in_text(text.format("hunter2")) == text.format("***")

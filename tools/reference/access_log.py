@@ -137,8 +137,8 @@ In the text formats, control characters, double quotes and backslashes are escap
 To log a header's value as `***`, add the header's name to `access_log.redact`.
 If `access_log.redact` contains `"query"`, Accord hides the request's query string, and also the query and \
 fragment of URLs in headers such as `Referer`.
-An entry such as `"query:api_key"` hides only that parameter's value there, also in spellings such as \
-`API%5FKEY` and `api_key[]`.
+An entry such as `"query:pin_code"` hides that parameter's value there, also in spellings such as \
+`PIN%5FCODE` and `pin_code[]`.
 
 Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
 Accord recognises these headers by a word in the name, such as `auth`, `cookie`, `token`, `api-key`, \
@@ -146,7 +146,21 @@ Accord recognises these headers by a word in the name, such as `auth`, `cookie`,
 Accord also hides headers whose names end in `-key`, except those ending in `idempotency-key`, \
 `surrogate-key`, `cache-key` or `websocket-key`.
 If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
-Accord does not recognise tokens in query strings; name them in `access_log.redact`.
+
+Query parameters that hold credentials are also replaced with `***`, in the request and in URLs in headers.
+To show them, add `"query:NAME"`, or `"query"` for all, to `access_log.reveal`; the daemon log always hides \
+them.
+If a query has more than 512 parameters, the rest may be hidden unread.
+
+| The name | Examples | Not hidden |
+|---|---|---|
+| ends in `token`, `secret`, `password`, `passwd`, `passphrase`, `pwd`, `signature`, `credential`, `jwt`, \
+`cookie`, `authorization`, `sessid` or `session_id` | `accessToken`, `user[password]`, `PHPSESSID`, \
+`page_token` | `max_tokens`, `token_type` |
+| ends in the word `key`, `auth` or `sig`, or has words before `session` | `api_key`, `apikey`, `key`, \
+`app_session` | `sort_key`, `cache_key`, `session` |
+
+Add other names, such as `code`, to `access_log.redact`.
 
 If the log goes to a pipe, syslog or journald, each line is limited to 4,096 bytes.
 To fit this limit, Accord shortens individual values, so a JSON line stays valid.

@@ -34,6 +34,7 @@ from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import TCP
 from lb.telemetry.access_log_format import FIELDS, HEADER_FIELDS, TEMPLATE_FIELDS, Redaction, parse_template
 from lb.telemetry.json_template import DEFAULT_FIELDS
+from lb.telemetry.query_mask import PARAMETER_PREFIX, WHOLE_QUERY, QueryMask
 
 # The health check keys that only some types of check use.
 _HEALTH_KEY_TYPES: Final = {
@@ -197,11 +198,28 @@ def _check_access_log_fields(config: Config) -> Iterator[IneffectiveSetting]:
         path = ("access_log", "reveal", index)
         if name in log.redact:
             yield IneffectiveSetting(path, f"{quote_value(name)} is also in redact", "remove one of them")
+        elif name.partition(":")[0] == WHOLE_QUERY:
+            if reason := _why_not_revealed(name, log.redact, log.reveal):
+                yield IneffectiveSetting(path, f"{quote_value(name)} {reason}", "remove it")
         elif not Redaction(()).hides(name):
             yield IneffectiveSetting(path, f"{quote_value(name)} is not masked by default", "remove it")
         elif name not in _logged_headers(config):
             hint = f'add "header:{name}" to access_log.fields or to the template'
             yield IneffectiveSetting(path, f"the header {quote_value(name)} is not logged", hint)
+
+
+def _why_not_revealed(entry: str, redact: list[str], reveal: list[str]) -> str:
+    """Return why the entry `query` or `query:NAME` of `reveal` has no effect, or ""."""
+    if entry == WHOLE_QUERY:
+        return ""
+    if WHOLE_QUERY in reveal:
+        return f'has no effect beside "{WHOLE_QUERY}"'
+    sample = entry.removeprefix(PARAMETER_PREFIX).encode() + b"=1"
+    if QueryMask(()).apply(sample) == sample:
+        return "is not masked by default"
+    return (
+        "" if QueryMask(redact, reveal).apply(sample) == sample else "has no effect, because redact masks it"
+    )
 
 
 def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:

@@ -41,7 +41,6 @@ from lb.config.sections.upstreams import Health, Upstream
 from lb.config.sections.zones import ZoneNetwork, check_zones
 from lb.config.values.address_types import DnsServer
 from lb.config.values.addresses import parse_listen_address
-from lb.config.values.http_types import HeaderName
 from lb.config.values.log_types import LogField, LogFormat, LogOutput
 from lb.config.values.match_values import RedactedName
 from lb.config.values.secrets import redact_passwords
@@ -202,8 +201,11 @@ class AccessLog(Section):
         ' JSON line. "header:NAME" and "response_header:NAME" log a request or response header.',
         ["default", "user_agent", "header:x-tenant", "response_header:content-type"],
     )
-    reveal: OneOrMany[Annotated[str, HeaderName()]] = setting(
-        [], 'Credential headers, such as Authorization, to log in full instead of as "***".'
+    reveal: OneOrMany[Annotated[str, RedactedName()]] = setting(
+        [],
+        'Credentials to log in full instead of as "***": the names of headers, "query:NAME" for one query'
+        ' parameter, or "query" for all.',
+        ["query:page_token"],
     )
     redact: OneOrMany[Annotated[str, RedactedName()]] = setting(
         [],

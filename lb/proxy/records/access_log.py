@@ -59,7 +59,8 @@ class AccessLogWriter:
         if (settings, instance) == self._settings:
             return
         self.flush()
-        if Redaction(settings.redact).query.entries - Redaction(self._settings[0].redact).query.entries:
+        new, old = (Redaction(each.redact, each.reveal).query for each in (settings, self._settings[0]))
+        if new.hides_more_than(old):
             self.recent.forget_batches()  # Their lines have the query strings.
         writer = self._writer
         if writer is not None and writer.target != settings.output:
@@ -136,7 +137,7 @@ class AccessLogWriter:
     def _apply_settings(self, settings: AccessLog, instance: str) -> None:
         self._settings = settings, instance
         self._format = make_log_formatter(settings, instance, self._worker)
-        self._json_format = JsonFormat(Redaction(settings.redact), instance, self._worker)
+        self._json_format = JsonFormat(Redaction(settings.redact, settings.reveal), instance, self._worker)
         self.enabled = settings.output != "off"
         self.wants_head = self.enabled and self._format.needs_headers
         self.wants_response_head = self.enabled and self._format.needs_response_headers
