@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from urllib.parse import quote
 
@@ -41,5 +40,5 @@ def reason_for_privacy(
 
 
 def _is_ignored(files: Files, directory: str) -> bool:
-    url = quote(os.fsencode(f"/{directory}{HTACCESS}"))
+    url = quote(f"/{directory}{HTACCESS}", errors="surrogateescape")
     return any(path_matches(each, url) for each in files.ignore_htaccess)
