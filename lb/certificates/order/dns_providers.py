@@ -25,6 +25,7 @@ from dns.name import Name
 from lb.certificates.order.order_messages import DnsSettings
 from lb.errors import error_reason
 from lb.support.host_port import split_host_port
+from lb.support.user_agent import USER_AGENT
 
 DNS_PORT: Final = 53
 UPDATE_TTL_S: Final = 10  # Short, because the next validation at the same record must wait this long.
@@ -134,7 +135,7 @@ def _call_cloudflare(token: str, method: str, path: str, **arguments: Any) -> An
         response = requests.request(
             method,
             CLOUDFLARE_API + path,
-            headers={"Authorization": f"Bearer {token}"},
+            headers={"Authorization": f"Bearer {token}", "User-Agent": USER_AGENT},
             timeout=REQUEST_TIMEOUT_S,
             allow_redirects=False,
             verify=system_ca_file(),

@@ -32,7 +32,6 @@ from josepy.jwk import JWKEC
 from requests import PreparedRequest, RequestException, Response, exceptions
 from requests.adapters import HTTPAdapter
 
-from lb import __version__
 from lb.certificates.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order.dns_challenge import DnsChallenge
@@ -42,6 +41,7 @@ from lb.certificates.order.rate_limits import limit_scope, retry_after_s
 from lb.certificates.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
 from lb.net.x509_builder import cert_to_pem, generate_key, key_to_pem
+from lb.support.user_agent import USER_AGENT
 
 ORDER_TIMEOUT_S: Final = 150
 RESPONSE_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
@@ -278,7 +278,7 @@ def _connect(request: msg.Request, signer: JWKEC | None = None) -> tuple[AcmeCli
         signer,
         alg=ES256,
         verify_ssl=request.ca or system_ca_file(),  # type: ignore[arg-type]  # It may be a path.
-        user_agent=f"accord-lb/{__version__}",
+        user_agent=USER_AGENT,
         timeout=REQUEST_TIMEOUT_S,
     )
     # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
