@@ -379,6 +379,7 @@ class CloudflareHandler(BaseHTTPRequestHandler):
     server: FakeCloudflare
 
     def do_GET(self) -> None:
+        assert self.headers["User-Agent"].startswith("accord-lb/")
         url, credentials = urlsplit(self.path), self.headers["Authorization"]
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "null")
         status, result = 403, 9109
