@@ -16,6 +16,7 @@ from enum import Enum, auto
 from lb.config.load import LoadedConfig
 from lb.config.sections.schema import Config, Upstream
 from lb.config.values.section import cached_per_section
+from lb.edits.replaced_backends import plan_removal
 from lb.registry.commands import (
     ApplyFile,
     Reply,
@@ -245,6 +246,20 @@ def plan_rollout_commands(file: FileUpstreams, registry: Registry) -> list[Apply
     ]
 
 
+def apply_edit(registry: Registry, command: ApplyFile | SyncFile) -> tuple[Registry, Reply]:
+    """Apply a list, followed by the removal of the deployed backends that it replaces."""
+    registry, reply = apply(registry, command)
+    if reply.refusal is None and (removal := plan_removal(registry, command)):
+        registry, second = apply(registry, removal)
+        return registry, join_replies(reply, second)
+    return registry, reply
+
+
+def join_replies(first: Reply, second: Reply) -> Reply:
+    """Return the reply to the second of two commands, with the changes of both."""
+    return replace(second, changes=(*first.changes, *second.changes))
+
+
 def predict_registry(
     registry: Registry, commands: Iterable[ApplyFile | SyncFile]
 ) -> tuple[Registry, dict[str, Reply]]:
@@ -258,7 +273,7 @@ def predict_registry(
     for command in commands:
         name = command.upstream
         own = {name: upstreams[name]} if name in upstreams else {}
-        after, replies[name] = apply(replace(registry, upstreams=own, temporary_hosts={}), command)
+        after, replies[name] = apply_edit(replace(registry, upstreams=own, temporary_hosts={}), command)
         upstreams |= after.upstreams
     return replace(registry, upstreams=upstreams), replies
 

@@ -73,6 +73,7 @@ class Bind(Message):
     id: int
     listeners: list[str]
     for_controller: list[str]
+    is_dry_run: bool = False  # Only check that `listeners` are free.
 
 
 class Unbind(Message):

@@ -78,6 +78,7 @@ async def do_nothing(*_: object) -> Any:
 # These stand in for the supervisor, the resolver and the workers, which do not affect the registry.
 PROCESSES: Any = SimpleNamespace(
     bind_listeners=do_nothing,
+    check_listeners=do_nothing,
     unbind=lambda _: None,
     temporarily_resolve=nullcontext,
     wait_first_lookups=do_nothing,
@@ -88,13 +89,14 @@ PROCESSES: Any = SimpleNamespace(
 
 
 class MemoryDisk(AtomicFileIo):
-    data: bytes | None = None
+    def __init__(self) -> None:
+        self.files: dict[Path, bytes] = {}
 
     def replace(self, path: Path, data: bytes) -> None:
-        self.data = data
+        self.files[path] = data
 
     def read(self, path: Path) -> bytes | None:
-        return self.data
+        return self.files.get(path)
 
 
 class CrashError(Exception):

@@ -286,7 +286,7 @@ async def test_a_file_that_only_happens_to_have_the_deployed_backends_has_not_ca
     a, b, _ = cluster.members
     match event:
         case "new member":
-            b.disk.data = None
+            b.disk.files.clear()
             await b.start()
         case "serial":
             await a.reload(File("ab", 2))
@@ -374,7 +374,7 @@ async def test_an_edit_of_a_version_that_was_rolled_back_keeps_the_old_one_and_s
     assert cluster.serving() == "ab"
 
 
-async def test_the_rollback_of_a_reload_may_bring_back_a_retired_address() -> None:
+async def test_the_rollback_of_a_reload_returns_a_retired_address_drained() -> None:
     cluster = DeployCluster()
     a, _, _ = await cluster.start(File("ab"))
     cluster.deploy("cd")
@@ -382,7 +382,8 @@ async def test_the_rollback_of_a_reload_may_bring_back_a_retired_address() -> No
 
     await a.reload(undo=True)
 
-    assert cluster.serving() == "acd"
+    assert cluster.serving() == "cd"
+    assert cluster.registry.upstreams["app"].backends["a"].state is State.DRAINING
 
 
 @pytest.mark.parametrize("members", ["a", "abc"])
@@ -419,7 +420,7 @@ async def test_the_rollback_of_a_rollout_that_had_caught_up_restores_the_retired
     assert cluster.offer(File("cd")).state is RolloutState.ABORTED
 
 
-async def test_reapplying_a_file_after_a_restore_warns_about_the_backups_deployed_backends() -> None:
+async def test_reapplying_a_file_after_a_restore_replaces_the_backups_deployed_backends() -> None:
     cluster = DeployCluster()
     a, _, _ = await cluster.start(File("ab"))
     cluster.deploy("c")
@@ -428,9 +429,9 @@ async def test_reapplying_a_file_after_a_restore_warns_about_the_backups_deploye
     await a.reload(File("e"))
     cluster.restore(backup)
 
-    [warning] = (await a.reload(reapply=True))["warnings"]
+    assert not (await a.reload(reapply=True))["warnings"]
 
-    assert f"app also sends traffic to {address_of('c')}" in warning
+    assert cluster.serving() == "e"
 
 
 async def test_an_upstream_gets_nothing_from_a_removed_one_with_the_same_address() -> None:

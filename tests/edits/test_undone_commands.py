@@ -483,9 +483,7 @@ async def test_the_rollback_of_a_rename_is_refused_after_a_deploy() -> None:
 
 @pytest.mark.parametrize("command", ["drain", "remove"])
 @pytest.mark.parametrize("index", [0, 1])
-async def test_a_rollback_warns_about_a_backend_whose_drain_the_reload_had_dropped(
-    command: str, index: int
-) -> None:
+async def test_a_rollback_returns_a_dropped_backend_drained(command: str, index: int) -> None:
     cluster = SiteCluster("ab")
     members = await cluster.start_with(SHOP)
     cluster.run(f"{command} shop a")
@@ -494,7 +492,10 @@ async def test_a_rollback_warns_about_a_backend_whose_drain_the_reload_had_dropp
 
     [warning] = (await members[index].reload(undo=True))["warnings"]
 
-    assert f"`lb backend drain shop {A}`" in warning
+    assert f"`lb backend enable shop {A}`" in warning
+    assert cluster.serving("shop") == "b"
+    assert not (await members[1 - index].reload(undo=True))["unapplied"]
+    assert cluster.serving("shop") == "b"
 
 
 async def test_an_unchanged_file_only_warns_if_its_list_is_applied_late() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from aiohttp import web
 
 from lb.admin import api_types as api
@@ -10,9 +12,11 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.framework.declared_input import read_body
 from lb.admin.framework.middleware import JsonResponse, parse_config_value_or_400
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.writes import WriteHandlers
+from lb.admin.writes import WriteHandlers, propose_command
 from lb.config.values.http_types import Network
+from lb.edits.renamed_sites import find_other_names
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.state_machine import apply
 from lb.support.error_text import did_you_mean, truncate_for_error
 
 PATH = "/v1/sites/{name}/maintenance"
@@ -37,10 +41,18 @@ class MaintenanceHandlers(WriteHandlers):
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Turn off a site's maintenance mode. This also works after the site was removed from the config."""
         site = request.match_info["name"]
-        if site not in self._instance.store.registry.maintenance and not self._writes.is_retry(request):
+        registry = self._instance.store.registry
+        others = find_other_names(site, registry.maintenance, self._instance.config.site_names())
+        if site not in registry.maintenance and not others and not self._writes.is_retry(request):
             self._require_site(site)
-        common = self._writes.common_command_fields(request)
-        return await self._writes.write(request, SetMaintenance(site=site, enabled=False, **common))
+        command = SetMaintenance(site=site, enabled=False, **self._writes.common_command_fields(request))
+        if others and not self._writes.is_retry(request) and apply(registry, command)[1].refusal is None:
+            self._writes.check_wait(request)
+            for name in others:  # They come first, so that the confirmation of `command` covers them.
+                await propose_command(
+                    self._instance, replace(command, site=name, if_match=None, idempotency_key=None)
+                )
+        return await self._writes.write(request, command)
 
     def _require_site(self, name: str) -> str:
         sites = self._instance.config.site_names()

@@ -11,7 +11,9 @@ from lb.edits.file_edits import (
 from lb.model import State
 from lb.registry.state import Registry
 from lb.registry.values import (
+    FileBackendList,
     Source,
+    UpstreamEntry,
     backends_by_key,
 )
 
@@ -74,9 +76,8 @@ def kept_backend_warnings(
             hint = (
                 f"to remove a backend, stop any agent that registers it, and run `lb backend remove {name}`"
             )
-            retired = entry.retirement.retired if entry.retirement else {}
-            if any(each.address in retired for each in backends):
-                hint = f"the config lists a retired address, so use the list of `lb upstream export {name}`"
+            if _lists_retired_address(entry, backends):
+                hint = _export_hint(name)
             reason = "the running deploy needs both versions" if is_deploying else hint
             yield (
                 f"upstream {name} keeps {list_first(kept)}, although the config has "
@@ -90,7 +91,7 @@ def unlisted_backend_warnings(
     """
     Yield a warning for each edited backend list that omits active backends which were added at runtime.
 
-    After a deploy, such an edit adds a version instead of replacing one. `before` is the previous config.
+    `before` is the previous config.
     `kept_backend_warnings` reports the backends that came from a file. The upstreams in `changed` count as
     edited, because the reload has changed their backends, as `--reapply` can.
     """
@@ -111,10 +112,13 @@ def unlisted_backend_warnings(
             if key not in named and each.state is State.ACTIVE and each.source is not Source.FILE
         ]
         if unlisted:
+            hint = f"to take a backend out of service, run `lb backend drain {name} {unlisted[0]}`"
+            if _lists_retired_address(entry, backends):
+                hint = _export_hint(name)
             yield (
                 f"upstream {name} also sends traffic to {list_first(unlisted)}, which the config does not"
                 " list, because an edit does not remove what a deploy, a command or an agent has added;"
-                f" to take a backend out of service, run `lb backend drain {name} {unlisted[0]}`"
+                f" {hint}"
             )
 
 
@@ -130,11 +134,25 @@ def drained_backend_warnings(
             continue
         listed = filter(None, (entry.backends.get(each.key) for each in backends))
         if drained := [each.key for each in listed if each.drained_by_deploy and not each.is_enabled]:
+            hint = (
+                f"to use it, run `lb backend enable {name} {drained[0]}`, or else remove it from the config"
+            )
+            # Only a backup is meant to run beside the deployed version.
+            if any(each.key in drained and not each.backup for each in backends):
+                hint = f"to catch up with the deploy, use the list of `lb upstream export {name}`"
             yield (
                 f"upstream {name} sends no traffic to {list_first(drained)}, not even as a backup, because a"
-                f" deploy has drained {'it' if len(drained) == 1 else 'them'}; to use such a backend, run"
-                f" `lb backend enable {name} {drained[0]}`, or else remove it from the config"
+                f" deploy has drained {'it' if len(drained) == 1 else 'them'}; {hint}"
             )
+
+
+def _lists_retired_address(entry: UpstreamEntry, backends: FileBackendList) -> bool:
+    retired = entry.retirement.retired if entry.retirement else {}
+    return any(each.address in retired for each in backends)
+
+
+def _export_hint(upstream: str) -> str:
+    return f"the config lists a retired address, so use the list of `lb upstream export {upstream}`"
 
 
 def list_first(items: Sequence[str]) -> str:

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
+from lb.control.reload.last_config import LastConfigStore
 from lb.edits.file_edits import (
     AppliedRecord,
     Records,
@@ -31,6 +32,7 @@ class LastAppliedStore:
     The `records` of all upstreams, stored as `last-applied.json` in the data_dir.
 
     `warning` is set if the file was corrupt. The instance then behaves like a new one.
+    `last_config` has the names in the same config, which are stored beside it.
     """
 
     def __init__(
@@ -42,6 +44,7 @@ class LastAppliedStore:
         self._disk = disk
         self._writing = threading.Lock()  # A cancelled caller's thread may still be writing.
         self.warning = warning
+        self.last_config = LastConfigStore(path.parent, disk)
 
     @classmethod
     def open(cls, data_dir: str | Path, disk: AtomicFileIo | None = None) -> LastAppliedStore:

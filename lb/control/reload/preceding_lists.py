@@ -1,10 +1,11 @@
-"""Remembers the cluster's previous backend lists, so that a rollback restores no older ones."""
+"""Remembers the cluster's previous backend lists, so that a rollback restores them and no older ones."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
+from lb.edits.comparison import NO_UPSTREAM
 from lb.edits.file_edits import (
     NO_RECORD,
     ListSource,
@@ -12,10 +13,13 @@ from lb.edits.file_edits import (
     Records,
     predict_registry,
 )
+from lb.edits.rollbacks import find_dropped, plan_restores
 from lb.registry.commands import (
     ApplyFile,
+    PutBackend,
     SyncFile,
 )
+from lb.registry.safeguards.withdrawals import Withdrawal
 from lb.registry.state import Registry
 from lb.registry.values import (
     AppliedConfig,
@@ -32,7 +36,7 @@ class PrecedingLists:
 
     def __init__(self) -> None:
         self._observed: Mapping[str, UpstreamEntry] = {}
-        self._dropped: dict[str, set[str]] = {}  # Addresses that were out of service when dropped.
+        self._earlier: dict[str, UpstreamEntry] = {}  # Each upstream as it last was with the preceding list.
         self._current: dict[str, AppliedConfig] = {}
         self._preceding: dict[str, AppliedConfig] = {}
 
@@ -47,32 +51,51 @@ class PrecedingLists:
                 self._current[name] = applied
                 if known is not None and known.version != applied.version and not is_catching_up:
                     self._preceding[name] = known
-                    kept = {*entry.withdrawn, *(each.address for each in entry.backends.values())}
-                    self._dropped[name] = (
-                        previous[name].withdrawn.keys() - kept if name in previous else set()
-                    )
+                    self._earlier[name] = previous.get(name, NO_UPSTREAM)
         if len(self._current) > len(registry.upstreams):
             for name in self._current.keys() - registry.upstreams.keys():
                 del self._current[name]
                 self._preceding.pop(name, None)
-                self._dropped.pop(name, None)
+                self._earlier.pop(name, None)
 
-    def lost_drain_warnings(
-        self, commands: Iterable[ApplyFile | SyncFile], registry: Registry
-    ) -> Iterator[str]:
-        """Yield a warning for each backend that a rollback's `commands` bring back without its drain."""
-        after, replies = predict_registry(
-            registry, (each for each in commands if self._dropped.get(each.upstream))
-        )
-        for name, reply in replies.items():
-            for change in reply.changes:
-                backend = after.upstreams[name].backends.get(change.key)
-                if backend is not None and backend.is_active and backend.address in self._dropped[name]:
+    def plan_restores(self, commands: Iterable[ApplyFile | SyncFile], registry: Registry) -> list[PutBackend]:
+        """Return the commands that must precede the `commands` of a rollback."""
+        return [
+            restore
+            for command, earlier in self._returning_to_earlier(commands, registry)
+            for restore in plan_restores(earlier, registry, command)
+        ]
+
+    def drain_warnings(self, commands: Iterable[ApplyFile | SyncFile], registry: Registry) -> Iterator[str]:
+        """Yield a warning for each backend that was out of service, and that a rollback brings back."""
+        for command, earlier in self._returning_to_earlier(commands, registry):
+            name = command.upstream
+            dropped = find_dropped(earlier, registry.upstreams[name], command.at)
+            drained = {each.key for each in plan_restores(earlier, registry, command)}
+            reply = predict_registry(registry, [command])[1][name]
+            is_applied = reply.refusal is None and not reply.skipped
+            for each in command.declared or ():
+                if each.address in drained:
                     yield (
-                        f"upstream {name} uses {backend.address} again, although a command had taken it out"
-                        f" of service before the config dropped it; to keep it out, run"
-                        f" `lb backend drain {name} {backend.key}`"
+                        f"{each.address} stays out of service in upstream {name}, as it was before the config"
+                        f" dropped it; to use it, run `lb backend enable {name} {each.key}`"
                     )
+                elif (
+                    is_applied and each.address in dropped and dropped[each.address] is not Withdrawal.RETIRED
+                ):
+                    yield (
+                        f"upstream {name} uses {each.address} again, although a command had taken it out of"
+                        " service, because it would otherwise have no regular backend"
+                    )
+
+    def _returning_to_earlier(
+        self, commands: Iterable[ApplyFile | SyncFile], registry: Registry
+    ) -> Iterator[tuple[ApplyFile | SyncFile, UpstreamEntry]]:
+        for command in commands:
+            name, listed = command.upstream, command.declared or ()
+            preceding, current = self._preceding.get(name), registry.applied_list(name)
+            if preceding and current and preceding.matches(listed) and not current.matches(listed):
+                yield command, self._earlier[name]
 
     def outdated_records(self, records: Records, lists: LoadedLists) -> Records:
         """Return records without a base for the lists that a rollback must skip, because they are too old."""

@@ -107,3 +107,30 @@ def test_a_restore_names_the_backends_that_it_replaces_and_needs_one_that_works(
     assert one.ask().text == new.name
     assert lb(one, "restore", file, "--yes", "--force", local=True).status == 0
     assert [each["address"] for each in one.admin("/v1/upstreams/app").json()["backends"]] == [address]
+
+
+@pytest.mark.parametrize("method", ["reload", "rollout"])
+def test_an_edit_replaces_the_deployed_backends_on_every_member_until_it_is_rolled_back(
+    backends: list[Backend], group: MakeGroup, method: str
+) -> None:
+    deployed, edited = backends
+    cluster = group(site("shop", 'backends = "127.0.0.1:1"'), "ab")
+    for each in cluster:
+        each.environ = {"PORT": str(each.port)}
+    members = first, second = cluster.start()
+    assert lb(first, "deploy", "shop", deployed.address, "--now").status == 0
+
+    def serving() -> set[str]:
+        return {each.ask().text for each in members for _ in range(6)}
+
+    if method == "reload":
+        second.configure(site("shop", listing(edited)), cluster.members)
+        apply, undo = ["reload"], ["reload", "--rollback"]
+    else:
+        file = second.path.with_name("new.toml")
+        file.write_text(site("shop", listing(edited)).replace("{port}", "${PORT}"))
+        apply, undo = ["rollout", "apply", str(file)], ["rollout", "rollback"]
+    for words, expected in ((apply, edited), (undo, deployed)):
+        result = lb(second, *words, local=True)
+        assert result.status == 0, result.err
+        until(lambda: serving() == {expected.name})  # noqa: B023

@@ -93,3 +93,21 @@ def test_a_watched_file_that_was_refused_is_applied_once_the_command_has_ended(
 
     until(lambda: config()["generation"] == 2, "the unchanged file is applied on a retry")
     assert not config()["error"]
+
+
+@pytest.mark.parametrize("name", ["shop", "store"])
+def test_a_rename_at_a_start_keeps_maintenance_mode_until_either_name_ends_it(
+    backends: list[Backend], group: MakeGroup, name: str
+) -> None:
+    cluster = group(site("shop", listing(*backends)), "ab")
+    members = renamed, _ = cluster.start()
+    assert lb(renamed, "maintenance", "on", "shop", "--wait", "30s").status == 0
+
+    renamed.end()
+    renamed.configure(site("store", listing(*backends)), cluster.members)
+    renamed.start()
+
+    assert renamed.ask().status == 503
+    until(lambda: "site store is in maintenance mode" in lb(renamed, "status").out)
+    assert lb(renamed, "maintenance", "off", name).status == 0
+    until(lambda: [each.ask().status for each in members] == [200, 200])

@@ -292,6 +292,16 @@ def test_a_watched_file_goes_live_once_its_port_is_free(daemon: Make, backends: 
     assert ask(port).status == 200
 
 
+def test_a_dry_run_notices_a_port_in_use_but_opens_none(shared: Shared, backends: list[Backend]) -> None:
+    one = shared(config_of(backends))
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        one.write(upstream(backends) + listener(one.port) + listener(port, "more"))
+        assert "another program is using that port" in lb(one, "reload", "--dry-run").err
+    assert lb(one, "reload", "--dry-run").status == 0
+    assert refuses(port)
+
+
 def test_a_file_that_is_not_watched_shows_as_changed(shared: Shared, backends: list[Backend]) -> None:
     one = shared(config_of(backends[:1]))
     one.write(config_of(backends))
