@@ -33,6 +33,7 @@ class UpstreamState:
         responded_s: The age of the last response with any status.
         failed_s: The age of the last failure that was evidence of an outage.
         requests: The requests of the last minute, of which `failed` have failed.
+        forced: The keys of the backends whose health is overridden on the member.
     """
 
     is_configured: bool = True
@@ -47,6 +48,7 @@ class UpstreamState:
     failed_s: float = NEVER_S
     requests: int = 0
     failed: int = 0
+    forced: tuple[str, ...] = ()
 
     @property
     def has_failing_requests(self) -> bool:

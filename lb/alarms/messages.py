@@ -214,7 +214,10 @@ def _describe_end(notice: Notice, summary: str) -> str:
         removal = f"{upstream} was removed from the config, {duration} after the problem began"
         return f"Member {subject} was removed" if alarm.name in ABSENCES else removal
     if notice.ending == "unchecked":
-        return f"{subject} may still be down: its health check was removed {duration} after it began to fail"
+        change = (
+            "it was drained, removed or overridden" if notice.is_withdrawn else "its health check was removed"
+        )
+        return f"{subject} may still be down: {change} {duration} after it began to fail"
     if notice.ending == "silent":
         return (
             f"{subject} may still be down, {duration} after it began to fail: for an hour, no request has"

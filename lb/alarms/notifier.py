@@ -31,7 +31,7 @@ from lb.alarms.member_view import MemberView
 from lb.alarms.messages import TEST, build_message, demotion_notices, rollback_notices
 from lb.alarms.monitor import AlarmMonitor
 from lb.alarms.outbox import ABSENCES, DOWN, NO_QUORUM, Notice, Outbox, ReportedAlarm
-from lb.alarms.upstream_facts import read_states
+from lb.alarms.upstream_facts import is_out_of_service, read_states
 from lb.alarms.upstream_watch import Symptoms
 from lb.alarms.webhook import post_message
 from lb.cluster.log.state_machine import AppliedEntry
@@ -274,7 +274,14 @@ class Notifier:
                 for member, alarms in reports.items()
             }
         unsettled = {name for name, each in replies.received.items() if not each.is_settled}
-        outbox.observe(reports, unsettled | replies.errors.keys(), monotonic(), wall_time(), states)
+        outbox.observe(
+            reports,
+            unsettled | replies.errors.keys(),
+            monotonic(),
+            wall_time(),
+            states,
+            is_out_of_service=partial(is_out_of_service, instance.store.registry),
+        )
 
     def _troubled_upstreams(self) -> list[str]:
         announced = [each.alarm for each in self._outbox.notices.values() if each.state == "started"]

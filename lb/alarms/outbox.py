@@ -9,7 +9,7 @@ this, because notifications matter most when it has no quorum or no disk space.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
 from math import inf
@@ -107,6 +107,8 @@ class Notice:
         lasted_s: The duration of a problem that has ended, or 0 if it is unknown.
         needs_page: Only a working page resolves this outage.
         had_checks: The upstream had a health check when this outage began.
+        is_withdrawn: The alarm has ended because its backend was taken out of service, or overridden. Older
+            members reject a new `ending`, so it is "unchecked".
     """
 
     alarm: ReportedAlarm
@@ -120,6 +122,7 @@ class Notice:
     needs_page: bool = False
     had_checks: bool = False
     ending: Ending = "resolved"
+    is_withdrawn: bool = False
 
     @property
     def is_harmless(self) -> bool:
@@ -177,6 +180,8 @@ class Outbox:
         now: float,
         wall: float,
         upstreams: Mapping[str, MemberStates] | None = None,
+        *,
+        is_out_of_service: Callable[[str], bool] = lambda _: False,
     ) -> None:
         """
         Add notices for the problems that have started or ended.
@@ -186,6 +191,7 @@ class Outbox:
             uncertain: The members that did not respond, or have only just started. A problem does not end
                 while all members that have reported it are uncertain, unless a page on another can end it.
             upstreams: The members' views of the upstreams that have a problem.
+            is_out_of_service: Tells that about a backend, given as `UPSTREAM/KEY`.
         """
         upstreams = upstreams or {}
         seen: dict[tuple[str, str], dict[str, ReportedAlarm]] = {}
@@ -211,7 +217,10 @@ class Outbox:
                 changes.append(changed)
         for key, since in self._absent_since.items():
             notice = self.notices[key]
-            if ending := _ending(notice, upstreams.get(notice.alarm.upstream, {}), uncertain, now - since):
+            states = upstreams.get(notice.alarm.upstream, {})
+            if ending := _ending(notice, states, uncertain, now - since):
+                if ending == "resolved" and _is_withdrawn(notice, states, is_out_of_service):
+                    notice, ending = replace(notice, is_withdrawn=True), "unchecked"
                 at = _time_after(notice, wall)
                 lasted_s = max(0.0, wall - (now - since) - notice.alarm.since)
                 changes.append(
@@ -393,6 +402,14 @@ def _ending(
     if states and (notice.needs_page or notice.alarm.is_confirmed):
         return outage_ending(states.values(), absent_s, needs_page=notice.needs_page)
     return "resolved"
+
+
+def _is_withdrawn(notice: Notice, states: MemberStates, is_out_of_service: Callable[[str], bool]) -> bool:
+    """Return whether an alarm concerns a backend that Accord no longer judges, so it may still be broken."""
+    topic, subject = notice.alarm.key
+    key = subject.partition("/")[2]
+    is_forced = any(key in each.forced for name, each in states.items() if name in notice.instances)
+    return topic == "backend" and (is_forced or is_out_of_service(subject))
 
 
 def _ending_without_evidence(

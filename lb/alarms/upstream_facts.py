@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from lb.admin.controller_api import ControllerApi
 from lb.admin.stats.backend_status import StatusReader
@@ -61,6 +62,14 @@ def upstreams_with_unsampled_clients(config: Config, figures: Figures) -> set[st
     return found | config.auth_upstreams() if has_errors else found
 
 
+def is_out_of_service(registry: Registry, subject: str) -> bool:
+    """Return whether the backend `UPSTREAM/KEY` was drained, removed or given no weight."""
+    upstream, _, key = subject.partition("/")
+    entry = registry.upstreams.get(upstream)
+    backend = entry.backends.get(key) if entry else None
+    return backend is None or not backend.is_active or not backend.weight
+
+
 def read_checks(instance: ControllerApi, upstream: str) -> Checks:
     """Return the state of an upstream's health checks. An ejection does not change it."""
     reader = StatusReader(instance, upstream)
@@ -81,12 +90,15 @@ def read_states(
     """Return this member's view of these upstreams at the monotonic time `now`. Call this in a thread."""
     config = instance.config
     return {
-        name: watch.state(
-            name,
-            read_checks(instance, name),
-            now,
-            has_checks=(health := config.upstream[name].health) is not None and health.active,
-            expects_clients=holds_address or name in watch.with_unsampled_clients,
+        name: replace(
+            watch.state(
+                name,
+                read_checks(instance, name),
+                now,
+                has_checks=(health := config.upstream[name].health) is not None and health.active,
+                expects_clients=holds_address or name in watch.with_unsampled_clients,
+            ),
+            forced=tuple(instance.forced().get(name, ())),
         )
         if name in config.upstream
         else UpstreamState(is_configured=False, checks="failing")

@@ -312,6 +312,11 @@ def _describe_failures(in_service: int, usable: int, symptoms: Symptoms) -> str:
     return f"{text}; {LIMIT_ADVICE}" if symptoms.is_backlogged else text
 
 
+def is_silent_to_checks(backend: BackendStatus) -> bool:
+    """Return whether a backend is unhealthy because its health check gets no response at all."""
+    return _check_cause(backend) in ("refused", "unreachable", "timeout")
+
+
 def _check_cause(backend: BackendStatus) -> str:
     if backend.health != Health.UNHEALTHY:
         return ""

@@ -122,6 +122,35 @@ def test_command_reports_the_result_but_never_the_url(admin_api: AdminHarness, r
     assert (receiver.alarms("occurred"), alarms(admin_api)) == (["test"], set())
 
 
+def test_drain_of_an_unreachable_backend_resolves_nothing(
+    admin_api: AdminHarness, receiver: Receiver
+) -> None:
+    admin_api.set_health("app", BACKEND, Health.UNHEALTHY, "connection refused")
+    configure(admin_api, receiver.config)
+    until(lambda: "backend-down" in receiver.alarms("started"))
+
+    assert run("backend", "drain", "app", BACKEND, admin_api=admin_api).exit_code == 0
+    until(lambda: "backend-down" in receiver.alarms("ended"))
+
+    assert f"[ended] backend-down: app/{BACKEND} may still be down: it was drained" in str(receiver.messages)
+
+
+def test_lost_zone_is_named_until_a_backend_in_it_responds(
+    admin_api: AdminHarness, receiver: Receiver
+) -> None:
+    backends = ["10.0.1.1:80", "10.0.2.1:80", "10.0.2.2:80"]
+    for address in backends:
+        assert run("backend", "add", "app", address, admin_api=admin_api).exit_code == 0
+        admin_api.set_health("app", address, Health.UNHEALTHY, "no route to host")
+    admin_api.set_health("app", backends[0], Health.HEALTHY)
+    configure(admin_api, f'[zones]\na = "10.0.1.0/24"\nb = "10.0.2.0/24"\n{receiver.config}')
+
+    until(lambda: "Zone b is unreachable" in str(receiver.messages))
+
+    admin_api.set_health("app", backends[1], Health.UNHEALTHY, "status 503")
+    until(lambda: "zone-down" in receiver.alarms("ended"))
+
+
 def test_message_quotes_no_client_backend_or_file(admin_api: AdminHarness, receiver: Receiver) -> None:
     admin_api.set_health("app", BACKEND, Health.UNHEALTHY, "the body was PRIVATE")
     admin_api.instance.error, admin_api.instance.heavy = "PRIVATE is invalid", ["PRIVATE"]

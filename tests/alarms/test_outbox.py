@@ -10,6 +10,7 @@ import orjson
 import pytest
 
 from lb.alarms.active import SUBJECTS_MAX, Finding, update_alarms
+from lb.alarms.impact import UpstreamState
 from lb.alarms.messages import KINDS, NotifiedEvent, WebhookBody, build_message
 from lb.alarms.outbox import BURST_MESSAGES_MAX, NOTICES_MAX, Notice, Outbox, ReportedAlarm
 from lb.cluster.transport.frames import BODY_BYTES_MAX
@@ -233,3 +234,20 @@ def test_every_field_is_documented() -> None:
 
     for field in (*WebhookBody.__annotations__, *NotifiedEvent.__annotations__):
         assert f"| `{field}` |" in page
+
+
+@pytest.mark.parametrize(
+    ("is_drained", "forced", "word"),
+    [(False, (), "resolved"), (True, (), "ended"), (False, ("one",), "ended")],
+)
+def test_backend_that_is_no_longer_judged_has_not_recovered(
+    is_drained: bool, forced: tuple[str, ...], word: str
+) -> None:
+    sender = Sender()
+    sender.run(20, a=[DOWN])
+    states = {"app": {"a": UpstreamState(forced=forced)}}
+
+    for now in (22.0, 30.0):
+        sender.outbox.observe({"a": []}, (), now, now, states, is_out_of_service=lambda _: is_drained)
+
+    assert build_message(sender.outbox.next_message(60.0), "a", "g")["text"].startswith(f"[{word}] ")
