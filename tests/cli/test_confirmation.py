@@ -101,6 +101,16 @@ def test_json_output_has_the_same_exit_code(shop: AdminHarness) -> None:
     assert (result.exit_code, '"cedar"' in result.stdout) == (ExitCode.UNCONFIRMED, True)
 
 
+def test_member_is_named_even_if_the_confirmation_cannot_be_fetched() -> None:
+    with fake_admin() as fake:
+        written = {"revision": 7, "routed": True, "unreachable": ["cedar"]}
+        fake.respond("PUT /v1/sites/shop/hosts/a.example.org", written)
+        result = run("host", "add", "shop", "a.example.org", "--wait", "0s", LB_ADMIN=fake.address)
+
+    assert result.exit_code == ExitCode.UNCONFIRMED
+    assert "not confirmed by cedar (out of contact)" in result.stderr
+
+
 def test_register_token_fails_without_learning_a_name(shop: AdminHarness) -> None:
     tokens = (
         f'[admin]\ntokens = [{{ name = "agent", token = "{TOKEN}", role = "register", upstreams = "app" }}]'

@@ -80,7 +80,9 @@ def add(site: str, name: str) -> None:
 
     wait_for_effect(is_decided)
     state, reason = (found[0]["state"], found[0]["reason"]) if found else ("unknown", "")
-    require_confirmation(wait_for_confirmation(), f"{name} was added, and its state is {state}")
+    require_confirmation(
+        wait_for_confirmation(write=response.data), f"{name} was added, and its state is {state}"
+    )
     if state != HostState.READY:
         raise UnconfirmedError(
             f"{name} was added, but its state is still {state}{f': {reason}' if reason else ''}",
