@@ -8,6 +8,7 @@ from itertools import product
 from typing import Final
 
 from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.path_index import directory_of
 from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.checks.route_overlap import (
     access_checks,
@@ -22,8 +23,7 @@ from lb.config.checks.route_overlap import (
 )
 from lb.config.sections.schema import Config, Route
 from lb.config.values.value_errors import quote_value
-from lb.http.routes.pattern_prefixes import common_start
-from lb.http.routes.route_patterns import host_matches, normalise_path_pattern, parent_paths
+from lb.http.routes.route_patterns import host_matches, parent_paths
 
 COMPARISONS_MAX: Final = 200_000  # Pairs of routes, so that thousands on one host still load quickly.
 
@@ -181,11 +181,7 @@ def _pairs(routes: Mapping[str, Route], guards: list[str]) -> Iterator[tuple[str
 
 def _directories(route: Route) -> tuple[list[str], list[str]]:
     """Return the directories that contain a route's paths, and those above them. The root is ""."""
-    patterns = [normalise_path_pattern(each) or "/" for each in route.paths()]
-    own = {
-        common_start(each).rpartition("/")[0] if each[0] == "~" else each.removeprefix("=").rstrip("/")
-        for each in patterns
-    }
+    own = set(map(directory_of, route.paths()))
     return sorted(own), sorted({parent for each in own for parent in parent_paths(each or "/")})
 
 

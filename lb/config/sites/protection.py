@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote
 
+from lb.config.checks.path_index import PathIndex
 from lb.config.checks.route_overlap import (
     access_control,
+    as_model,
     check_key,
     is_below,
     lost_check_hint,
@@ -21,7 +23,8 @@ from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.sites.plugins import entries_named
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_errors import quote_value
-from lb.http.routes.route_patterns import path_matches
+from lb.http.routes.route_patterns import header_cookie_query_patterns, path_matches
+from lb.http.routes.value_patterns import PatternKind
 from lb.model import MAINTENANCE
 from lb.support.error_text import did_you_mean
 
@@ -29,10 +32,57 @@ from lb.support.error_text import did_you_mean
 _REFUSAL_STATUSES: Final = ("400", "401", "403", "429", "503")
 
 
-def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> list[PluginEntry]:
+class SiteRules:
+    """A site's protected routes and `deny` entries, indexed so that no route is compared with all of them."""
+
+    def __init__(self, site: Site) -> None:
+        self._denied: PathIndex[str] = PathIndex()
+        for path in site.deny:
+            self._denied.add(path, path)
+        # Routes for different values of one header, such as a tenant's name, never compete either. Each route
+        # is therefore listed under one of its exact conditions, with and without the value.
+        self._protected: PathIndex[str] = PathIndex()
+        self._condition_keys: dict[str, None] = {}
+        for name, route in site.route.items():
+            if route.client_auth == "require" or access_control(route.plugins):
+                self._add_protected(name, route)
+
+    def _add_protected(self, name: str, route: SiteRoute) -> None:
+        key, value = next(iter(_exact_conditions(route).items()), ("", ""))
+        self._condition_keys[key] = None
+        for path in route.paths():
+            self._protected.add(path, name, (key, value))
+            self._protected.add(path, name, (key, None))
+
+    def protected_near(self, route: SiteRoute) -> list[str]:
+        """Return the names of the routes with access control that may share requests with `route`."""
+        values = _exact_conditions(route) if self._condition_keys else {}
+        found = (
+            name
+            for key in self._condition_keys
+            for path in route.paths()
+            for name in self._protected.near(path, (key, values.get(key)))
+        )
+        return list(dict.fromkeys(found))
+
+    def denies_entirely(self, route: SiteRoute) -> bool:
+        """Whether `deny` leaves a route no request."""
+        if route.internal or not route.path:  # A backend reaches an internal route without a request.
+            return False
+        return all(any(is_below(path, each) for each in self._denied.around(path)) for path in route.path)
+
+
+def _exact_conditions(route: SiteRoute) -> dict[str, str]:
+    patterns = header_cookie_query_patterns(as_model("", route, None))
+    return {key: each.text for key, each in patterns if each.kind is PatternKind.EXACT}
+
+
+def check_nested_route(
+    expansion: Expansion, site: PlacedSite, name: str, rules: SiteRules
+) -> list[PluginEntry]:
     """Report the errors and warnings of a nested route, and return the site's entries that it skips."""
     route, written = site.settings.route[name], site.written.get("route").get(name)
-    siblings = dict(_protected_siblings(site, name))
+    siblings = dict(_protected_siblings(site, name, rules))
     repeated = {check_key(each) for each in route.plugins}
     lost = [
         (other, entry)
@@ -60,7 +110,7 @@ def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> lis
                 'add client_auth = "require", or confirm it with client_auth = "none"',
                 at_key=True,
             )
-    if _is_entirely_denied(site, route):
+    if rules.denies_entirely(route):
         message = "no request can reach this route, because the site's deny has no exceptions"
         expansion.fail(written.get("path").path, message, "make deny narrower, or remove this route")
     return skipped
@@ -85,14 +135,14 @@ def protected_error_pages(site: Site, route: SiteRoute, skipped: list[PluginEntr
     ]
 
 
-def _protected_siblings(site: PlacedSite, name: str) -> Iterator[tuple[str, SiteRoute]]:
+def _protected_siblings(site: PlacedSite, name: str, rules: SiteRules) -> Iterator[tuple[str, SiteRoute]]:
     """Yield the routes with access control of their own that the route `name` outranks."""
     route = site.settings.route[name]
     if route.respond is not None or route.internal:
         return  # It gives access to nothing.
-    for other, sibling in site.settings.route.items():
-        is_protected = sibling.client_auth == "require" or access_control(sibling.plugins)
-        if other != name and is_protected and any(outranking_paths(name, route, other, sibling)):
+    for other in rules.protected_near(route):
+        sibling = site.settings.route[other]
+        if other != name and any(outranking_paths(name, route, other, sibling)):
             yield other, sibling
 
 
@@ -110,9 +160,3 @@ def _resolve_skip(
         message = f"{quote_value(name)} is ambiguous, because it names {len(found)} plugin entries"
         expansion.fail(path, message, 'give each entry its own id, such as id = "staff", and skip that')
     return found
-
-
-def _is_entirely_denied(site: PlacedSite, route: SiteRoute) -> bool:
-    if route.internal or not route.path:  # A backend reaches an internal route without a request.
-        return False
-    return all(any(is_below(path, denied) for denied in site.settings.deny) for path in route.path)

@@ -10,7 +10,7 @@ from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, SiteHandling, Site
 from lb.config.sites.listeners import https_redirect
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
 from lb.config.sites.plugins import inherited_plugins, site_plugins
-from lb.config.sites.protection import check_nested_route, protected_error_pages
+from lb.config.sites.protection import SiteRules, check_nested_route, protected_error_pages
 from lb.config.source.toml_positions import Path
 from lb.http.paths import names_acme_challenges
 from lb.model import DENIED, MAINTENANCE, NO_ROUTE
@@ -67,6 +67,7 @@ class SiteRoutes:
         self._site = site
         self._written = site.written
         self._plugins = site_plugins(site)
+        self._rules = SiteRules(site.settings)
         self._withheld_pages: dict[str, list[str]] = {}  # By route, the statuses that it does not inherit.
         self._https_redirect = _https_redirect_behind_proxy(expansion, site)
         self._hosts = [] if site.settings.takes_any_host else [*site.settings.host, *site.runtime_patterns]
@@ -147,7 +148,7 @@ class SiteRoutes:
 
     def _add_nested(self, short_name: str, route: SiteRoute, destination: Table) -> None:
         name, written = f"{self._site.name}.{short_name}", self._written.get("route").get(short_name)
-        skipped = check_nested_route(self._expansion, self._site, short_name)
+        skipped = check_nested_route(self._expansion, self._site, short_name, self._rules)
         table = {key: value for key, value in written.value.items() if key not in _NOT_COPIED}
         table |= self._add_upstream(name, route, written)
         own = written.get("plugins").items()
