@@ -58,7 +58,7 @@ resolver = ["127.0.0.1:{dns}"]
 address = "127.0.0.1:{admin}"
 tokens = [
   {{ name = "ops", token = "{ops}", role = "admin" }},
-  {{ name = "modest", token = "{modest}", role = "register", upstreams = ["blog"] }},
+  {{ name = "modest", token = "{modest}", role = "register", upstreams = ["blog"], networks = [] }},
   {{ name = "hostile", token = "{bad}", role = "register", upstreams = {names}, networks = "127.9.0.0/16"}},
 ]
 

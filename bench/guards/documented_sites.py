@@ -22,7 +22,7 @@ _RULES: Final = r"""
 deny = ["/internal/", '~\.sql$', '~/\.(?!well-known/)', '~/(?:uploads|files)/.*\.php$', "/index.php/setup"]
 route.crawlers = { header = { user-agent = "~(?i)examplebot|otherbot" }, respond = { status = 403 } }
 route.testers = { cookie = { group = "beta" } }
-route.debug = { query = { debug = "1" }, respond = { status = 403 } }
+route.debug = { path = ["/", "/old/"], query = { debug = "1" }, respond = { status = 403 } }
 route.admin = { path = "/admin/", plugins = { use = "basic_auth" } }
 route.login = { path = "=/login", plugins = { use = "rate_limit", rate = "1000/s" } }
 route.old = { path = "/old/", plugins = { use = "rewrite", match = '^/old/(.*)/(.*)$', to = '/new/\1?p=\2' } }
@@ -73,7 +73,7 @@ def _runnable(written: Table, directory: Path, protocol: str) -> Table:
             (root / name).touch()
     if any(each in _LOGINS for each in _as_list(written.get("skip", []))):
         table["skip"] = "ip_filter"
-    uses = _as_list(written.get("plugins", []))
+    uses = [each for each in _as_list(written.get("plugins", [])) if isinstance(each, dict)]
     plugins = [each for each in uses if each["use"] in ("rate_limit", "redirect", "rewrite")]
     if logins := [_LOGINS.index(each["use"]) for each in uses if each["use"] in _LOGINS]:
         plugins.insert(0, {"use": "ip_filter", "allow": f"127.0.0.0/{8 + logins[0]}"})

@@ -141,7 +141,11 @@ def test_register_token_does_not_learn_how_a_name_resolves(hosts: AdminHarness) 
 
 def test_deploy_token_sees_no_names(hosts: AdminHarness) -> None:
     hosts.ask("PUT", SHOP, {})
-    configure(hosts, CONFIG + TOKENS.replace('"register", sites = "plain"', '"deploy", upstreams = "plain"'))
+    configure(
+        hosts,
+        CONFIG
+        + TOKENS.replace('"register", sites = "plain"', '"deploy", upstreams = "plain", networks = []'),
+    )
 
     listed = hosts.ask("GET", "/v1/hosts", Authorization=ONE).plain
 

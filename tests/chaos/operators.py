@@ -70,6 +70,7 @@ upstream = "db"
 
 [upstream.db]
 primary = "elect"
+without_quorum = "serve"
 {backends}
 
 [site.shop]

@@ -113,7 +113,8 @@ def test_member_is_named_even_if_the_confirmation_cannot_be_fetched() -> None:
 
 def test_register_token_fails_without_learning_a_name(shop: AdminHarness) -> None:
     tokens = (
-        f'[admin]\ntokens = [{{ name = "agent", token = "{TOKEN}", role = "register", upstreams = "app" }}]'
+        f'[[admin.tokens]]\nname = "agent"\ntoken = "{TOKEN}"\nrole = "register"\nupstreams = "app"\n'
+        "networks = []\n"
     )
     configure(shop, CONFIG + tokens)
     shop.instance.cluster.add_fake_member("cedar", live=False)

@@ -140,12 +140,10 @@ def test_invalid_tokens_are_rejected(workdir: ConfigDir, tokens: str, messages: 
 def test_questionable_tokens_cause_warnings(workdir: ConfigDir, role: str, action: str) -> None:
     text = f"""{SMALLEST}
     [admin]
-    tokens = [{{ name = "o", token = "{"t" * 16}", role = "{role}", upstreams = ["elsewhere"] }}]
+    tokens = {{ name = "o", token = "{"t" * 16}", role = "{role}", upstreams = "elsewhere", networks = [] }}
     """
     assert workdir.load(text).warnings == (
         f"admin.tokens: o may {action} upstream elsewhere, which is not defined",
-        "admin.tokens: o has no networks, so it can publish almost any server that Accord can reach;"
-        ' limit it to its own machines, for example with networks = ["10.2.0.0/16"]',
     )
 
 

@@ -20,7 +20,7 @@ from lb.config.display.key_docs import EFFECTIVE_DEFAULTS, SITE_DEFAULT, describ
 from lb.config.display.reference import render_page
 from lb.config.plugins.discovery import discover_plugins
 from lb.config.plugins.plugin_settings import build_settings_section
-from lb.config.sections.upstreams import PRIMARY_DEFAULTS, WAITING_DEFAULTS
+from lb.config.sections.upstreams import PRIMARY_DEFAULTS, REDIS_DEFAULTS, WAITING_DEFAULTS
 from lb.config.sites.routes import INHERITED_KEYS
 from lb.config.validation.validate import section_class_at_path
 from lb.config.values.quantities import Duration
@@ -97,6 +97,10 @@ def test_defaults_in_descriptions() -> None:
         **{
             f"{table}.cache.body_max": str(MEMORY_BODY_BYTES >> 20)
             for table in ("site", "site.route", "route")
+        },
+        **{
+            f"{table}.panic_threshold": REDIS_DEFAULTS["panic_threshold"]
+            for table in ("site", "site.route", "upstream")
         },
         "upstream.primary": PRIMARY_DEFAULTS["health"]["interval"],
         "upstream.limits.queue": str(WAITING_DEFAULTS["queue"]),

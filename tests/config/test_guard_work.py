@@ -61,7 +61,7 @@ def test_each_reading_of_a_rewritten_path_is_charged_again_for_other_values(work
         host = "{HOST}"
         tls = false
         backends = "10.0.0.1:80"
-        route.debug = {{ query = {{ debug = "1" }}, respond = {{ status = 403 }} }}
+        route.debug = {{ path = ["/", "/app/"], query = {{ debug = "1" }}, respond = {{ status = 403 }} }}
         route.app = {{ path = "/app/", plugins = {{ use = "rewrite", strip_prefix = "/app" }} }}
         """,
     )

@@ -68,9 +68,9 @@ def test_listener_and_global_guards_cover_every_route(workdir: ConfigDir) -> Non
 @pytest.mark.parametrize(
     ("guarded", "rest", "is_warned"),
     [
-        (f"method = ['PUT', 'DELETE']\npath = '/'\nupstream = 'app'\n{IP}", REST, True),
-        (f"method = 'PUT'\npath = '/a/'\nhost = '*.example'\nupstream = 'app'\n{IP}", REST, True),
-        (f"method = 'PUT'\npath = '~^/a'\nupstream = 'app'\n{IP}", REST, True),
+        (f"method = ['PUT', 'MOVE']\npath = '/'\nupstream = 'app'\n{IP}", REST, True),
+        (f"method = ['PUT', 'MOVE']\npath = '/a/'\nhost = '*.a'\nupstream = 'app'\n{IP}", REST, True),
+        (f"method = ['PUT', 'MOVE']\npath = '~^/a'\nupstream = 'app'\n{IP}", REST, True),
         ("method = 'PUT'\nrespond.status = 403", REST, True),
         (f"method = ['PUT', 'POST']\npath = '/'\nupstream = 'app'\n{IP}", REST, False),
         (f"method = 'PUT'\nupstream = 'app'\n{IP}", f"{REST}\n{IP}", False),

@@ -7,7 +7,7 @@ import pytest
 from config.harness import ConfigDir
 
 OIDC = 'use = "oidc", allow.sub = "u1", client_id = "a", issuer = "https://login.example.com/sso"'
-JWT = 'use = "jwt", algorithms = "RS256", jwks_url = "https://login.example.com/sso/keys"'
+JWT = 'use = "jwt", algorithms = "RS256", jwks_url = "https://login.example.com/sso/keys", issuer = []'
 LOGIN = '[site.login]\nhost = "login.example.com"\n'
 PROVIDER = f'{LOGIN}upstream = "login"\n'
 CATCH_ALL = '[site.login]\nhost = "*"\ntls = false\nupstream = "login"\n'
@@ -34,6 +34,7 @@ CASES = [
 
 TOKEN = f'name = "ci", token = "{"0f" * 32}", role = "deploy", upstreams = ["login", "shop"]'
 NETWORKS = ', networks = "10.0.0.0/8"'
+ANY_NETWORK = ", networks = []"
 
 
 def config_with(plugin: str, serving: str, networks: str) -> str:
@@ -64,13 +65,13 @@ def test_a_token_that_can_replace_the_server_of_a_login_is_reported(
 def test_only_such_a_token_must_set_networks(
     workdir: ConfigDir, plugin: str, serving: str, is_reported: bool
 ) -> None:
-    text = config_with(plugin, serving, "")
+    text = config_with(plugin, serving, ANY_NETWORK)
 
     if is_reported:
         [error] = workdir.errors(text)
         assert error.message.startswith("token ci has no networks, and may add any server to upstream login")
     else:
-        assert any("ci has no networks" in each for each in workdir.load(text).warnings)
+        assert workdir.load(text).config.admin.tokens[0].networks == []
 
 
 @pytest.mark.parametrize(
@@ -78,14 +79,14 @@ def test_only_such_a_token_must_set_networks(
     [
         f'{OIDC}, internal_url = "http://10.0.0.9:8080"',
         'use = "forward_auth", url = "http://10.0.0.5:8080/verify"',
-        'use = "jwt", algorithms = "RS256", jwks_url = "https://10.0.0.5:8080/keys"',
+        'use = "jwt", algorithms = "RS256", jwks_url = "https://10.0.0.5:8080/keys", issuer = []',
     ],
 )
 def test_a_token_for_the_login_pages_must_set_networks(workdir: ConfigDir, plugin: str) -> None:
     """Accord reaches the provider directly, but the users send their passwords to the upstream."""
     assert not any("as any user" in w for w in workdir.load(config_with(plugin, PROVIDER, NETWORKS)).warnings)
 
-    [error] = workdir.errors(config_with(plugin, PROVIDER, ""))
+    [error] = workdir.errors(config_with(plugin, PROVIDER, ANY_NETWORK))
 
     assert error.message.startswith("token ci has no networks, and may add any server to upstream login")
 
@@ -114,10 +115,10 @@ def test_a_token_must_set_networks_if_a_health_check_sends_credentials(
         {table}.health = {{ {health} }}
     """
     workdir.load(f"{text}admin.tokens = [{{ {TOKEN}{NETWORKS} }}]")
-    text += f"admin.tokens = [{{ {TOKEN} }}]"
+    text += f"admin.tokens = [{{ {TOKEN}{ANY_NETWORK} }}]"
 
     if has_credentials:
         [error] = workdir.errors(text)
         assert "upstream shop, whose health check would send its credentials" in error.message
     else:
-        assert any("ci has no networks" in each for each in workdir.load(text).warnings)
+        assert workdir.load(text).config.admin.tokens[0].networks == []

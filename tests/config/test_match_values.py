@@ -111,7 +111,7 @@ def test_stream_limit_requires_http2(workdir: ConfigDir) -> None:
     assert "has no effect" in workdir.errors(SMALLEST + listener)[0].message
 
 
-@pytest.mark.parametrize("name", ["X-Forwarded-For", "x-real-ip", "ssl-client-verify", "client_cert"])
+@pytest.mark.parametrize("name", ["X-Forwarded-For", "x-real-ip", "ssl-client-verify", "ssl_client_serial"])
 def test_condition_that_clients_can_forge_causes_a_warning(workdir: ConfigDir, name: str) -> None:
     routes = route("a", f"header.{name} = '1'") + route("b", "header.x-forwarded-proto = 'https'")
 

@@ -33,7 +33,11 @@ def test_file_settings_are_relative_to_the_config_file(workdir: ConfigDir) -> No
         ('{ use = "maintenance", flag_file = "down", page = "gone.html" }', "page", '"gone.html"'),
         ('[{ use = "basic_auth", file = "gone" }]', "file", '"gone"'),
         ('{ use = "maintenance", status = 200 }', "status", "200"),
-        ('{ use = "jwt", algorithms = "RS256", jwks_url = "a.example" }', "jwks_url", '"a.example"'),
+        (
+            '{ use = "jwt", algorithms = "RS256", jwks_url = "a.example", issuer = [] }',
+            "jwks_url",
+            '"a.example"',
+        ),
     ],
 )
 def test_an_error_names_its_key_and_points_at_the_value(
@@ -70,7 +74,7 @@ def test_all_errors_are_reported_in_one_run(workdir: ConfigDir) -> None:
 
 
 def test_removing_a_faulty_setting_causes_no_further_error(workdir: ConfigDir) -> None:
-    entry = '{ use = "jwt", algorithms = "RS256", jwks_url = "a.example", refresh = "1h" }'
+    entry = '{ use = "jwt", algorithms = "RS256", jwks_url = "a.example", issuer = [], refresh = "1h" }'
     assert len(workdir.errors(route(entry))) == 1
 
 

@@ -53,7 +53,8 @@ ERRORS = [
     (f"{SHOP}plugins = {BY_UPSTREAM} #!\n{AUTH}protocol = 'fastcgi'", "cannot use FastCGI"),
     *(
         (
-            f"admin.tokens = {{ name = 'a', token = '{'a' * 32}', role = '{role}', upstreams = 'auth' }}\n"
+            f"admin.tokens = {{ name = 'a', token = '{'a' * 32}', role = '{role}', upstreams = 'auth',"
+            " networks = [] }\n"
             f"{SHOP}plugins = {BY_UPSTREAM} #!\n{AUTH}",
             f'the {role} token "a" may add backends',
         )

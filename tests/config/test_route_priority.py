@@ -131,9 +131,8 @@ def test_patterns_with_a_common_path_are_never_disjoint() -> None:
 @pytest.mark.parametrize(
     ("mount", "inner", "warns"),
     [
-        (OTHER_BACKENDS, f'path = "/wiki/admin/", {OFFICE}', True),
         (OTHER_BACKENDS, 'path = "=/wiki/hook", access_log = false', True),
-        (OTHER_BACKENDS, f'path = "/wiki/", method = "POST", {OFFICE}', True),
+        (OTHER_BACKENDS, 'path = "/wiki/", method = "POST"', True),
         ('path = "/wiki/", files = "wiki"', f'path = "/wiki/admin/", {OFFICE}', True),
         ('path = "/wiki/", files = "www/wiki"', f'path = "/wiki/admin/", {OFFICE}', False),
         ('path = "/wiki/", respond.status = 403', 'path = "/wiki/public/"', False),

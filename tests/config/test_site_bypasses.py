@@ -433,8 +433,10 @@ def test_a_rule_does_not_silently_take_a_pattern_as_text(
     workdir: ConfigDir, pattern: str, meant: str
 ) -> None:
     [error] = workdir.errors(f"{SHOP}deny = '{pattern}'")
-    warnings = workdir.load(f"{SHOP}route.a = {{ path = '{pattern}', plugins = {OFFICE} }}").warnings
+    [of_route] = workdir.errors(f"{SHOP}route.a = {{ path = '{pattern}', plugins = {OFFICE} }}")
+    warnings = workdir.load(f"{SHOP}route.a = {{ path = '{pattern}', respond.status = 410 }}").warnings
 
+    assert (of_route.message, of_route.hint) == (error.message, error.hint)
     assert any(error.message in each for each in warnings)
     expression, literal = re.findall(r"""write (["']\S+["'])""", error.hint)
     assert outcome(router_of(workdir, f"{SHOP}deny = {expression}"), "shop.test", meant) == 403

@@ -148,22 +148,6 @@ def test_primary_changes_only_the_defaults_that_are_not_set(workdir: ConfigDir) 
     assert (tuned.health.interval, tuned.limits.queue, tuned.limits.wait_for_backend) == (3.0, 7, True)
 
 
-@pytest.mark.parametrize(
-    ("extra", "is_reported"),
-    [
-        ("", True),
-        ('upstream.db.primary = "follow"', False),
-        ('upstream.db.health.close = true\nupstream.db.panic_threshold = "0%"', False),
-    ],
-)
-def test_redis_check_that_leaves_connections_on_a_former_master_is_reported(
-    workdir: ConfigDir, extra: str, is_reported: bool
-) -> None:
-    warnings = workdir.load(f'{BASE}upstream.db.health.type = "redis"\n{extra}').warnings
-
-    assert any('add primary = "follow"' in each for each in warnings) == is_reported
-
-
 def test_stop_with_two_voters_is_reported(workdir: ConfigDir) -> None:
     cluster = (
         f'instance.name = "a"\ncluster.secret = "{"0f" * 32}"\ncluster.address = "10.0.0.1:9901"\n'
@@ -192,7 +176,7 @@ def test_limited_token_for_an_upstream_with_primary_is_reported(
 
 
 def test_plugins_that_do_not_protect_tcp_connections_are_reported(workdir: ConfigDir) -> None:
-    text = BASE + 'plugins.use = { use = "ip_filter", allow = ["10.0.0.0/8"] }\n'
+    text = BASE + 'plugins.use = { use = "ip_filter", deny = ["10.0.0.0/8"] }\n'
 
     passthrough, listener = workdir.load(text).warnings
 

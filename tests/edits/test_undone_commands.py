@@ -57,7 +57,7 @@ def with_tls(text: str) -> str:
 
 
 def elected(name: str) -> str:
-    return tcp(name, settings='primary = "elect"\nhealth = { type = "tcp" }')
+    return tcp(name, settings='primary = "elect"\nwithout_quorum = "serve"\nhealth = { type = "tcp" }')
 
 
 # The running config, the commands, the edited config, and a part of the refusal.
@@ -650,7 +650,8 @@ def test_the_work_is_linear_in_the_number_of_sites_and_runtime_hosts(count: int)
 async def test_an_agent_cannot_keep_an_address_out_of_the_config(
     fields: BackendFields, token: str, is_refused: bool
 ) -> None:
-    agent = '{ name = "agent", role = "register", upstreams = ["shop"], token = "0123456789abcdefgh" }'
+    scope = 'role = "register", upstreams = ["shop"], networks = []'
+    agent = f'{{ name = "agent", {scope}, token = "0123456789abcdefgh" }}'
     running, cluster = f"{SHOP}[admin]\ntokens = [{agent}]\n", SiteCluster("a")
     await cluster.start_with(running)
     cluster.run("lease shop c")
@@ -663,7 +664,8 @@ async def test_an_agent_cannot_keep_an_address_out_of_the_config(
 
 
 async def test_an_agent_cannot_hide_the_drain_of_a_listed_backend() -> None:
-    agent = '{ name = "agent", role = "register", upstreams = ["shop"], token = "0123456789abcdefgh" }'
+    scope = 'role = "register", upstreams = ["shop"], networks = []'
+    agent = f'{{ name = "agent", {scope}, token = "0123456789abcdefgh" }}'
     admin, cluster = f"[admin]\ntokens = [{agent}]\n", SiteCluster("a")
     await cluster.start_with(SHOP + admin)
     cluster.run("drain shop a")

@@ -22,6 +22,7 @@ from lb.config.checks.lint_unprotected_routes import (
     find_missing_priorities,
     find_unprotected_routes,
 )
+from lb.config.checks.open_relays import open_relay_warnings
 from lb.config.checks.route_overlap import access_control, is_public_filter
 from lb.config.checks.tcp_checks import find_tcp_errors, tcp_warnings
 from lb.config.checks.virtual_addresses import virtual_address_warnings
@@ -142,9 +143,9 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
     return (
         *_routing_warnings(config),
         *_first_warnings(tcp_warnings(config)),
+        *_first_warnings(open_relay_warnings(config)),
         *_first_warnings(fastcgi_warnings(config)),
         *_undefined_token_scope_warnings(config),
-        *_unrestricted_token_warnings(config),
         *_first_warnings(_primary_token_warnings(config)),
         *_cluster_warnings(config),
         *virtual_address_warnings(config),
@@ -566,15 +567,6 @@ def _undefined_token_scope_warnings(config: Config) -> Iterator[str]:
         for name in token.sites:
             if name not in config.route or config.route[name].runtime_hosts is None:
                 yield f"admin.tokens: {token.name} may use site {name}, which has no runtime_hosts"
-
-
-def _unrestricted_token_warnings(config: Config) -> Iterator[str]:
-    names = [each.name for each in config.admin.tokens if each.upstreams and not each.networks]
-    yield from _warn_for_each(
-        [f"admin.tokens: {name}" for name in names],
-        "has no networks, so it can publish almost any server that Accord can reach;"
-        ' limit it to its own machines, for example with networks = ["10.2.0.0/16"]',
-    )
 
 
 def _primary_token_warnings(config: Config) -> Iterator[str]:

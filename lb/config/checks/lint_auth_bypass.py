@@ -11,7 +11,7 @@ from lb import model
 from lb.config.checks.route_overlap import check_key, describe_protection, is_public_filter
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
-from lb.config.values.http_types import find_literal_syntax
+from lb.config.values.http_types import find_doubtful_path
 from lb.config.values.section import cached_per_section
 from lb.http.access.ambiguity import PathReadings
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
@@ -20,7 +20,7 @@ from lb.http.routes.routing import Router
 
 _PROBE_SUFFIX: Final = ".php"  # the most common suffix that follows without a slash
 # Rails, Laravel and Symfony run a POST as one of these if a header or a form field asks for it.
-_OVERRIDING_METHODS: Final = ("PUT", "PATCH", "DELETE")
+OVERRIDING_METHODS: Final = ("PUT", "PATCH", "DELETE")
 
 
 def build_routes_for_lint(config: Config) -> list[model.Route]:
@@ -78,29 +78,36 @@ def find_literal_patterns(config: Config) -> Iterator[str]:
     """Yield a warning for each path of a protecting route that has a placeholder, or lacks its `~`."""
     for name, route in config.route.items():
         for path in route.path if describe_protection(route) else ():
-            if mistake := find_literal_syntax(path):
+            if mistake := find_doubtful_path(path, "path"):
                 yield f"{route.key_path(name)}.path: {'; '.join(mistake)}"
 
 
 def find_method_overrides(config: Config) -> Iterator[str]:
     """Yield a warning for each route that protects a method such as DELETE, while POST lacks that rule."""
+    for name, route, method, _ in unprotected_posts(config):
+        yield (
+            f"{route.key_path(name)} restricts {method} but not POST, which many frameworks run as"
+            f" {method} if it has the header X-HTTP-Method-Override or the field _method;"
+            ' add "POST" to its method, or restrict it in the application'
+        )
+
+
+def unprotected_posts(config: Config) -> Iterator[tuple[str, Route, str, list[Route]]]:
+    """Yield the name of each such route, the route, the method, and the routes that get its POST requests."""
     protected = [
         (name, route, method)
         for name, route in config.route.items()
         if "POST" not in route.method
-        and (method := next((each for each in route.method if each in _OVERRIDING_METHODS), ""))
+        and (method := next((each for each in route.method if each in OVERRIDING_METHODS), ""))
         and (_auth_kinds(route.plugins) or route.responds_with_error())
     ]
     if not protected:
         return
     router = _probe_router(config)
     for name, route, method in protected:
-        if any(_lacks_protection_of(route, each) for each in _routes_for_post(config, router, route)):
-            yield (
-                f"{route.key_path(name)} restricts {method} but not POST, which many frameworks run as"
-                f" {method} if it has the header X-HTTP-Method-Override or the field _method;"
-                ' add "POST" to its method, or restrict it in the application'
-            )
+        posts = _routes_for_post(config, router, route)
+        if others := [each for each in posts if _lacks_protection_of(route, each)]:
+            yield name, route, method, others
 
 
 def _lacks_protection_of(route: Route, other: Route) -> bool:

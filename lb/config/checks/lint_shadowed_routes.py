@@ -1,14 +1,19 @@
-"""Warnings about shadowed routes, and other routes whose requests go to an unexpected place."""
+"""Finds shadowed routes, and other routes whose requests go to an unexpected place."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.route_nesting import RouteNesting, RoutePath
 from lb.config.checks.route_overlap import redirects_everything
 from lb.config.sections.schema import Route
+from lb.config.values.quantities import Percentage
+from lb.http.files.static_paths import mount_prefix
 from lb.http.routes.route_patterns import normalise_path_pattern, parent_paths
 from lb.http.routes.runtime_hosts import describe_host
 from lb.http.routes.value_patterns import ValuePattern
@@ -24,13 +29,41 @@ _RoutesByPrefix = dict[tuple[str, str | None], list[tuple[str, Route]]]  # The k
 def find_shadowed_routes(routes: Mapping[str, Route]) -> Iterator[str]:
     """Yield a warning for each shadowed route, naming the winning route and a fix."""
     yield from _shadowed_by_host(routes)
+    prefixes = _by_prefix(routes)
+    yield from _shadowed_by_prefix(routes, prefixes)
+    for inner, outer in _leaving_a_mount(routes, prefixes):
+        yield f"{inner.key_path}: {_describe_mount(inner, outer)}; {_how_to_choose_destination(inner, outer)}"
+
+
+def find_misdirected_logins(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    """
+    Yield an error for each route that protects a part of another route, but leaves that route's upstream.
+
+    Such a route is meant for the enclosing application, whose cookies and forms another one would get.
+    """
+    upstreams = nesting.config.upstream
+
+    def servers(route: Route) -> set[str]:
+        listed = ((name, upstreams[name].backends) for name in route.upstream_names())
+        return {
+            each for name, backends in listed for each in [one.address for one in backends or ()] or [name]
+        }
+
+    for inner, outer in _leaving_a_mount(nesting.routes, _by_prefix(nesting.routes)):
+        has_other_servers = outer.route.upstream and servers(outer.route) != servers(inner.route)
+        if has_other_servers and nesting.added_restriction(inner):
+            yield IneffectiveSetting(
+                ("route", inner.name), _describe_mount(inner, outer), _how_to_choose_destination(inner, outer)
+            )
+
+
+def _by_prefix(routes: Mapping[str, Route]) -> _RoutesByPrefix:
     prefixes: _RoutesByPrefix = {}
     for name, route in routes.items():
         for path in route.path:
             for host in route.host or [""] if path[0] == "/" else ():
                 prefixes.setdefault((host, normalise_path_pattern(path)), []).append((name, route))
-    yield from _shadowed_by_prefix(routes, prefixes)
-    yield from _leaving_a_mount(routes, prefixes)
+    return prefixes
 
 
 def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
@@ -84,24 +117,43 @@ def _how_to_replace_prefix(prefix: str, route: Route) -> str:
     return f'{advice} give both routes the plugin {{ use = "rewrite", strip_prefix = "{prefix}" }}'
 
 
-def _leaving_a_mount(routes: Mapping[str, Route], prefixes: _RoutesByPrefix) -> Iterator[str]:
-    """Find routes that inherit their site's destination below the prefix of a route with another one."""
+def _leaving_a_mount(
+    routes: Mapping[str, Route], prefixes: _RoutesByPrefix
+) -> Iterator[tuple[RoutePath, RoutePath]]:
+    """Yield each route that inherits its site's destination, with the enclosing route that has another."""
     for name, route in routes.items():
         if not route.inherits_destination or redirects_everything(route):
             continue
         for path in route.path:
             prefix, other = next(_enclosing_mounts(route, path, prefixes), ("", ""))
             if other and _has_other_content(routes[other], prefix, route):
-                mount = routes[other]
-                keys = ["files"] if mount.files else []
-                keys += [f'upstream = "{each}"' for each in mount.upstream_names()[:1]]
-                yield (
-                    f'{route.key_path(name)}: requests for "{path}" go to the site\'s destination, although'
-                    f" the enclosing route {mount.key_path(other)} has other"
-                    f" {'files' if mount.files else 'backends'}; to use those, set {' and '.join(keys)} here"
-                    " and repeat any rewrite, or else name the site's upstream or files here"
-                )
+                yield RoutePath(name, route, path), RoutePath(other, routes[other], prefix or "/")
                 break
+
+
+def _describe_mount(inner: RoutePath, outer: RoutePath) -> str:
+    return (
+        f'requests for "{inner.path}" go to the site\'s destination, although the enclosing route'
+        f" {outer.key_path} has other {'files' if outer.route.files else 'backends'}"
+    )
+
+
+def _how_to_choose_destination(inner: RoutePath, outer: RoutePath) -> str:
+    advice = f"to use those, set {_destination_keys(outer, inner.path)} here and repeat any rewrite"
+    own = _destination_keys(inner, inner.path)
+    return f"{advice}; to confirm the site's, set {own}" if own else advice
+
+
+def _destination_keys(source: RoutePath, path: str | None) -> str:
+    """Return the keys that give a route for `path` the destination of `source`."""
+    upstream, files = source.route.upstream, source.directory_for(mount_prefix(path))
+    keys = [f"files = {json.dumps(files)}"] if files else []
+    if isinstance(upstream, dict):
+        shares = (f'"{name}" = "{Percentage().serialize(share)}"' for name, share in upstream.items())
+        keys.append(f"upstream = {{ {', '.join(shares)} }}")
+    elif upstream:
+        keys.append(f'upstream = "{upstream}"')
+    return " and ".join(keys)
 
 
 def _enclosing_mounts(route: Route, path: str, prefixes: _RoutesByPrefix) -> Iterator[tuple[str, str]]:

@@ -16,12 +16,10 @@ from lb.config.checks.ineffective import (
     overridden_keys,
     prepend_key_path,
 )
-from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.sections.schema import Config, Listener, Route, Upstream
 from lb.config.values.addresses import parse_backend_address, parse_listen_address
 from lb.config.values.value_errors import quote_value
 from lb.model import FOLLOW, PRIMARY_UPSTREAMS_MAX, STOP, TCP
-from lb.net.packed_networks import ALLOW_FILE, DENY_FILE
 
 _TCP_ROUTE_KEYS: Final = frozenset(
     {"listener", "host", "upstream", "split_by", "passthrough", "allow", "access_log"}
@@ -38,8 +36,8 @@ _HTTP_UPSTREAM_KEYS: Final = (
     "timeouts.response_header",
     "timeouts.stall", "websocket_age_max", "outlier.statuses", "prefer_zone",
 )  # fmt: skip
-_BALANCING_KEYS: Final = ("balance", "slow_start", "outlier", "panic_threshold", "health.close")
-_USE_ALLOW: Final = 'to restrict clients, use allow = ["10.0.0.0/8"]'
+BALANCING_KEYS: Final = ("balance", "slow_start", "outlier", "panic_threshold", "health.close")
+USE_ALLOW: Final = 'to restrict clients, use allow = ["10.0.0.0/8"]'
 
 
 def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
@@ -67,7 +65,7 @@ def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
 
 
 def tcp_warnings(config: Config) -> Iterator[str]:
-    """Warn about protection that a reader of the config might expect, but that TCP connections lack."""
+    """Warn about primaries that stop more easily than a reader of the config might expect."""
     cluster = config.cluster
     if cluster is not None and cluster.store is None and min(len(cluster.members), cluster.voters) == 2:
         for name, upstream in config.upstream.items():
@@ -76,49 +74,6 @@ def tcp_warnings(config: Config) -> Iterator[str]:
                     f'upstream.{name} has without_quorum = "stop" in a cluster of two voters, so the loss of'
                     " either one stops its connections on both; add a third voter"
                 )
-    for name, upstream in config.upstream.items():
-        check = upstream.health
-        if check is not None and check.type == "redis" and not (upstream.primary or check.close):
-            yield (
-                f"upstream.{name} checks for the Redis master but has no primary, so open connections stay on"
-                ' a former master after a failover, and their writes are lost; add primary = "follow"'
-            )
-    yield from _unprotected_relay_warnings(config)
-
-
-def _unprotected_relay_warnings(config: Config) -> Iterator[str]:
-    """Warn about relays without `allow` that their listener's plugins, or any address list, do not cover."""
-    has_address_list = any(
-        entry.use == "ip_filter" and (entry.settings.get(DENY_FILE) or entry.settings.get(ALLOW_FILE))
-        for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route)
-    )
-    for name, listener in config.listener.items():
-        uses = dict.fromkeys(each.use for each in (*config.plugins.use, *listener.plugins))
-        for place in _unrestricted_relays(name, listener, config) if uses or has_address_list else ():
-            if uses:
-                yield (
-                    f"HTTP plugins ({', '.join(uses)}) do not run for the TCP connections of {place}, so they"
-                    f" do not protect them; {_USE_ALLOW} there"
-                )
-            if has_address_list and "ip_filter" not in uses:
-                yield (
-                    f"the address lists of ip_filter do not cover the TCP connections of {place}, so the"
-                    f" clients that they deny can connect; {_USE_ALLOW} there"
-                )
-
-
-def _unrestricted_relays(name: str, listener: Listener, config: Config) -> list[str]:
-    """Return the key paths of a TCP listener, or of a listener's passthrough routes, that admit everyone."""
-    if listener.allow:
-        return []
-    routes = [
-        f"route.{key}"
-        for key, each in config.route.items()
-        if name in each.listener and config.relays_tcp(each) and not each.allow
-    ]
-    if listener.protocol != TCP:
-        return routes
-    return [f"listener.{name}"] if routes or listener.upstream or config.implicit_upstream() else []
 
 
 def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[IneffectiveSetting]:
@@ -130,7 +85,7 @@ def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[I
     for key in _HTTP_LISTENER_KEYS:
         table, _, inner = key.rpartition(".")
         if non_default_keys(getattr(listener, table) if table else listener, inner):
-            hints = {"plugins": _USE_ALLOW, "timeouts.idle": "set timeouts.tunnel on the upstream instead"}
+            hints = {"plugins": USE_ALLOW, "timeouts.idle": "set timeouts.tunnel on the upstream instead"}
             yield no_effect_finding(key, "on a TCP listener", hints.get(key, "remove it"))
     if listener.client_auth == "request" and not any(
         config.upstream[each].proxy_protocol == "v2" for each in _relayed_upstreams(name, listener, config)
@@ -157,7 +112,7 @@ def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     defaults = Route(upstream="any")
     for key in Route.model_fields:
         if key not in _TCP_ROUTE_KEYS and getattr(route, key) != getattr(defaults, key):
-            yield no_effect_finding(key, reason, _USE_ALLOW if key == "plugins" else "remove it")
+            yield no_effect_finding(key, reason, USE_ALLOW if key == "plugins" else "remove it")
     if route.split_by not in ("client_ip", "request"):
         yield no_effect_finding("split_by", reason, 'use "client_ip" or "request"')
     yield from _check_route_listeners(route, config)
@@ -188,6 +143,8 @@ def _check_upstream(
     if for_tcp and not for_http:
         for key in overridden_keys(upstream, defaults, *_HTTP_UPSTREAM_KEYS):
             yield no_effect_finding(key, "on an upstream that only TCP connections use")
+        if _asks_for_zone_preference(upstream, defaults):
+            yield no_effect_finding("prefer_zone", "on an upstream that only TCP connections use")
     if upstream.health is None or not upstream.health.close or upstream.primary:
         return
     if for_tcp and upstream.panic_threshold:
@@ -198,6 +155,16 @@ def _check_upstream(
         )
     elif for_http and not for_tcp and overridden_keys(upstream, defaults, "health.close"):
         yield no_effect_finding("health.close", "on an upstream that only HTTP requests use")
+
+
+def _asks_for_zone_preference(upstream: Upstream, defaults: Upstream) -> bool:
+    """Whether `prefer_zone = true` was written here, unlike in `lb config show`, which prints all keys."""
+    written = upstream.model_fields_set
+    is_own = "prefer_zone" in written and not (
+        "prefer_zone" in defaults.model_fields_set and defaults.prefer_zone
+    )
+    is_complete = written.issuperset(key.partition(".")[0] for key in _HTTP_UPSTREAM_KEYS)
+    return upstream.prefer_zone and is_own and not is_complete
 
 
 def _check_primary(upstream: Upstream, defaults: Upstream, *, for_http: bool) -> Iterator[IneffectiveSetting]:
@@ -226,7 +193,7 @@ def _check_primary(upstream: Upstream, defaults: Upstream, *, for_http: bool) ->
             "primary applies only to TCP connections, but this upstream also gets HTTP requests",
             'use it only on listeners with protocol = "tcp" and on passthrough routes',
         )
-    for key in overridden_keys(upstream, defaults, *_BALANCING_KEYS):
+    for key in overridden_keys(upstream, defaults, *BALANCING_KEYS):
         yield no_effect_finding(key, "with primary, because only the agreed backend has connections")
 
 

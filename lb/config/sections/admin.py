@@ -57,11 +57,12 @@ class Token(Section):
     )
     networks: OneOrMany[Annotated[str, Network()]] = setting(
         [],
-        'Networks in which a "register" or "deploy" token can add backends. For a host name, Accord checks'
-        " the resolved addresses. If the list is empty, any address is allowed except Unix sockets and"
-        " loopback, link-local, multicast and cloud metadata addresses. This machine's other addresses are"
-        " allowed. The list is required if one of the token's upstreams serves a login provider, or has a"
-        " health check with headers, a password or other credentials.",
+        'Networks in which a "register" or "deploy" token can add backends. A token with `upstreams` requires'
+        " this key. For a host name, Accord checks the resolved addresses. If the list is empty, any address"
+        " is allowed except Unix sockets and loopback, link-local, multicast and cloud metadata addresses."
+        " This machine's other addresses are allowed. The list must not be empty if one of the token's"
+        " upstreams serves a login provider, or has a health check with headers, a password or other"
+        " credentials.",
         ["10.0.0.0/8"],
     )
     weight_max: Annotated[int, Integer(1, WEIGHT_MAX)] = setting(

@@ -58,6 +58,8 @@ PRIMARY_DEFAULTS: dict[str, dict[str, object]] = {
     "health": {"interval": "1s"},
     "limits": {"wait_for_backend": True},
 }
+# A server that fails a Redis check may be a healthy replica, which panic mode would send writes to.
+REDIS_DEFAULTS = {"panic_threshold": "0%"}
 # A script must get its whole body, and a PHP worker must not wait for a slow client.
 FASTCGI_BUFFER = {"request": "64KiB", "response": "256KiB", "disk": "1GiB"}
 STATUS_RANGES_CACHE_SIZE = 256  # Distinct values of `health.expect`.
@@ -585,7 +587,8 @@ class UpstreamKeys(Section):
     panic_threshold: Fraction = setting(
         0.3,
         "If the usable backends have less than this percentage of the total weight, Accord ignores health"
-        ' checks and ejections (panic mode). "0%" disables panic mode.',
+        ' checks and ejections (panic mode). "0%" disables panic mode. With a Redis check, the default is'
+        ' "0%".',
     )
     active_min: Fraction = setting(
         0.0,
@@ -656,7 +659,8 @@ class Upstream(UpstreamKeys):
         "serve",
         'How an upstream with `primary` behaves after 5 seconds without a cluster quorum. With "serve", the'
         " instance chooses the primary from its own health checks, so other instances may choose a different"
-        ' one. With "stop", the instance resets the upstream\'s connections and queues new connections.',
+        ' one. With "stop", the instance resets the upstream\'s connections and queues new connections.'
+        ' In a cluster, primary = "elect" requires this key.',
     )
 
     @property
@@ -675,6 +679,15 @@ class Upstream(UpstreamKeys):
             for key, defaults in PRIMARY_DEFAULTS.items()
             if isinstance(tables.get(key), dict)
         }
+
+    @model_validator(mode="before")
+    @classmethod
+    def _apply_redis_defaults(cls, value: object) -> object:
+        if not isinstance(value, dict) or value.get("primary"):  # A primary has no panic mode anyway.
+            return value
+        health = value.get("health")
+        is_redis = isinstance(health, dict) and health.get("type") == "redis"
+        return REDIS_DEFAULTS | value if is_redis else value
 
     @model_validator(mode="before")
     @classmethod

@@ -18,6 +18,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey, cross_check, find_undefined_names
+from lb.config.checks.unsafe_configs import find_unsafe_settings
 from lb.config.sections.schema import Config
 from lb.config.sites.expansion import expand_sites
 from lb.config.sites.output import Expansion
@@ -74,6 +75,8 @@ def validate_config(
         # Such a route usually also conflicts with a generated one, which would be a confusing error.
         bypasses = list(find_routes_that_bypass_sites(rest, expansion))
         findings += bypasses or cross_check(rest, files.tree, error_free=error_free)
+        if error_free and not findings:
+            findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_unsafe_settings(rest))
     if findings or files.problems:
         raise build_config_errors(files, findings + find_more(), omitted)
     assert config is not None, "internal error: the config failed to load without an error"

@@ -174,19 +174,26 @@ class DeniedPath(PathPattern):
     def parse(self, value: object) -> str:
         """Parse a pattern, rejecting lists, queries, placeholders and regular expressions without `~`."""
         text = PathPattern.parse(self, value)
-        if ",/" in text and not text.startswith("~"):
-            raise value_error(f"{quote_value(text)} is not a single path", _suggest_list(text.split(",")))
-        if text.startswith("~") and _QUERY_IN_REGEX.search(text):
-            raise value_error(
-                f"{quote_value(text)} cannot match a query string, because deny sees only the path",
-                "use a route with query and respond.status = 403",
-            )
-        if mistake := find_literal_syntax(text):
+        if mistake := find_doubtful_path(text, "deny"):
             raise value_error(*mistake)
         return text
 
 
-def find_literal_syntax(pattern: str) -> tuple[str, str] | None:
+def find_doubtful_path(pattern: str, key: str) -> tuple[str, str] | None:
+    """Return a message and a hint if a pattern in `key` probably matches nothing of what it should."""
+    if ",/" in pattern and not pattern.startswith("~"):
+        return f"{quote_value(pattern)} is not a single path", _suggest_list(pattern.split(","))
+    if pattern.startswith("~") and _QUERY_IN_REGEX.search(pattern):
+        return (
+            f"{quote_value(pattern)} cannot match a query string, because {key} sees only the path",
+            "use a route with query and respond.status = 403"
+            if key == "deny"
+            else 'match the parameter with query instead, as in query.debug = "*"',
+        )
+    return _find_literal_syntax(pattern)
+
+
+def _find_literal_syntax(pattern: str) -> tuple[str, str] | None:
     """Return a message and a hint if a prefix or an exact path has the syntax of another kind of pattern."""
     path = pattern.removeprefix("=")
     found = _PATH_PLACEHOLDER.search(path) or _REGEX_SYNTAX.search(path) or _FINAL_SEPARATOR.search(path)

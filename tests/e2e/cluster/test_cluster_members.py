@@ -21,7 +21,7 @@ tokens = [
     { name = "eyes", token = "read-0123456789abcdef", role = "read" },
     { name = "hands", token = "write-0123456789abcdef", role = "write" },
     { name = "boss", token = "admin-0123456789abcdef", role = "admin" },
-    { name = "app", token = "register-0123456789abcdef", role = "register", upstreams = ["app"] },
+    {name = "app", token = "register-0123456789abcdef", role = "register", upstreams = "app", networks = []},
 ]
 """
 

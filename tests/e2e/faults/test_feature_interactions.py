@@ -54,6 +54,7 @@ upstream = "db"
 [upstream.db]
 backends = ["ONE", "TWO"]
 primary = "elect"
+without_quorum = "serve"
 health = { path = "/healthz", interval = "300ms", timeout = "30s" }
 limits.queue_timeout = "120s"
 

@@ -66,6 +66,7 @@ health = { path = "/" }
 [upstream.db]
 backends = ["BACKEND"]
 primary = "elect"
+without_quorum = "serve"
 health = { type = "tcp" }
 [upstream.other]
 backends = ["127.0.0.1:3"]

@@ -20,7 +20,8 @@ from harness.daemons.programs import lb
 from harness.dns_server import DnsServer
 from harness.store_servers import Etcd
 
-ELECT, FOLLOW, STOP = 'primary = "elect"', 'primary = "follow"', '\nwithout_quorum = "stop"'
+ELECT = 'primary = "elect"\nwithout_quorum = "serve"'
+FOLLOW, STOP = 'primary = "follow"', '\nwithout_quorum = "stop"'
 NO_PANIC, CLOSE = 'panic_threshold = "0%"', "close = true"
 
 

@@ -1,0 +1,75 @@
+"""Rejects protection that misses its requests: a placeholder, a method, or a header that anyone can send."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.lint_auth_bypass import OVERRIDING_METHODS, unprotected_posts
+from lb.config.checks.route_nesting import RouteNesting, RoutePath
+from lb.config.checks.route_overlap import describe_protection, redirects_everything
+from lb.config.values.http_types import find_doubtful_path
+from lb.http.header_policy import LOGIN_HEADERS, is_user_identity_header, punctuation_to_dashes
+
+_NAMES_A_USER: Final = re.compile(rb".*-(?:user|user-?name|user-?id|email|groups?|roles?)")
+
+
+def find_incomplete_protection(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    """Yield an error for each such route. Less certain cases get the warnings of `lint_auth_bypass`."""
+    yield from _find_doubtful_paths(nesting)
+    yield from _find_overridable_methods(nesting)
+    yield from _find_forgeable_logins(nesting)
+
+
+def _find_doubtful_paths(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    for name, route in nesting.routes.items():
+        status = route.respond.status if route.respond and describe_protection(route) else 0
+        for index, path in enumerate(route.path):
+            mistake = find_doubtful_path(path, "path")
+            if mistake and (status in (401, 403) or nesting.added_restriction(RoutePath(name, route, path))):
+                yield IneffectiveSetting(("route", name, "path", index), *mistake)
+
+
+def _find_overridable_methods(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    for name, route, method, others in unprotected_posts(nesting.config):
+        # With a further method, such as WebDAV's MKCOL, the backend is no web framework.
+        if not set(route.method) <= set(OVERRIDING_METHODS) or route.respond is not None:
+            continue
+        checks = (nesting.added_restriction(RoutePath(name, route, path)) for path in route.paths())
+        check = next(filter(None, checks), "")
+        if check and any("POST" not in each.method for each in others):
+            yield IneffectiveSetting(
+                ("route", name, "method"),
+                f"{check} protects {method} but not POST, which many frameworks run as {method} if it has the"
+                " header X-HTTP-Method-Override or the field _method",
+                f"write method = {json.dumps(['POST', *route.method])}; if the application ignores both, add"
+                ' a route with method = "POST" for the same paths',
+            )
+
+
+def _find_forgeable_logins(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    for name, route in nesting.routes.items():
+        for header in route.header if route.respond is None and not redirects_everything(route) else ():
+            folded = _fold(header)
+            if not _is_login_header(folded) or not nesting.is_public(route):
+                continue
+            trusted = (each for one in nesting.listeners_of(route) for each in one.trusted_headers)
+            if folded not in map(_fold, trusted):
+                yield IneffectiveSetting(
+                    ("route", name, "header", header),
+                    f"any client can send the header {header}, and so use this route as any user",
+                    'require a login here, as in plugins = { use = "basic_auth", file = "users.htpasswd" };'
+                    f' if only a proxy that sets the header can connect, add trusted_headers = ["{header}"]'
+                    " and trusted_proxies to the listener",
+                )
+
+
+def _fold(header: str) -> bytes:
+    return punctuation_to_dashes(header.lower().encode())
+
+
+def _is_login_header(name: bytes) -> bool:
+    return name in LOGIN_HEADERS or (is_user_identity_header(name) and bool(_NAMES_A_USER.fullmatch(name)))

@@ -1,0 +1,223 @@
+"""
+Rejects a route that switches off another route's 401, 403 or 405 by accident.
+
+A more specific route is also how an exception is written. A route therefore counts as an accident only if it
+evidently has another purpose: it tunes a path, or mounts a directory a second time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.path_index import PathIndex, directory_of
+from lb.config.checks.pattern_edges import are_disjoint
+from lb.config.checks.route_nesting import RouteNesting, RoutePath, has_condition, scopes_of, share_listener
+from lb.config.checks.route_overlap import (
+    access_control,
+    as_model,
+    describe_protection,
+    is_public_filter,
+    path_takes_requests_from,
+    paths_overlap,
+)
+from lb.config.sections.routes import Route, RouteHandling
+from lb.http.routes.pattern_prefixes import matches_all_from, may_match_from
+from lb.http.routes.route_patterns import normalise_path_pattern
+
+_REFUSALS: Final = (401, 403, 405)
+# Rules on these only turn away a nuisance, so nothing is exposed where they do not apply.
+_NUISANCE_HEADERS: Final = frozenset({"user-agent", "referer"})
+_NUISANCE_METHODS: Final = frozenset({"TRACE", "TRACK"})
+_COMMON_METHODS: Final = ("GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
+_TUNING_KEYS: Final = RouteHandling.model_fields.keys() - {"upstream", "files", "respond", "plugins"}
+_ANCHORED: Final = re.compile(r"~(?:\(\?[a-zA-Z]+\))?\^(?!/?\(?\.[*+])")  # `^.*` anchors nothing.
+
+
+def find_lost_refusals(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    """Yield an error for each route that serves, by accident, what another route refuses."""
+    refusals = _Refusals(nesting)
+    reported: set[str] = set()
+    for inner in nesting.paths() if refusals.exist else ():
+        if inner.name not in reported and (error := _check_path(nesting, refusals, inner)):
+            reported.add(inner.name)
+            yield error
+
+
+class _Refusals:
+    """The routes that refuse requests, by their paths."""
+
+    def __init__(self, nesting: RouteNesting) -> None:
+        self.exist = False
+        self._prefixes: PathIndex[RoutePath] = PathIndex()
+        self._expressions: PathIndex[RoutePath] = PathIndex()
+        self._by_path: dict[tuple[object, str], list[RoutePath]] = {}
+        self._admitting: dict[tuple[object, str], RoutePath] = {}
+        for each in nesting.paths():
+            for key in _keys(each):
+                if each.route.responds_with_error():
+                    self._by_path.setdefault(key, []).append(each)
+                elif has_condition(each.route):
+                    self._admitting.setdefault(key, each)
+        for each in nesting.paths():
+            if _is_protective(each.route) and (_is_expression(each.path) or self.is_scattered(each)):
+                self.exist = True
+                for scope in scopes_of(each.route):
+                    index = self._expressions if _is_expression(each.path) else self._prefixes
+                    index.add(each.path, each, scope)
+
+    def is_scattered(self, guard: RoutePath) -> bool:
+        """Whether a refusal is for only some requests of a path, so a route within it is no exception."""
+        if has_condition(guard.route) or self.admitting(guard):
+            return True
+        return _is_expression(guard.path) and not _ANCHORED.match(guard.path or "")
+
+    def admitting(self, guard: RoutePath) -> RoutePath | None:
+        """Return the route that serves the path of `guard` on a condition, so that it refuses the rest."""
+        found = (self._admitting.get(key) for key in _keys(guard))
+        return None if has_condition(guard.route) else next(filter(None, found), None)
+
+    def switched_off(self, inner: RoutePath, outer: RoutePath | None) -> Iterator[RoutePath]:
+        """Yield the refusals that would apply below the enclosing route `outer`, but not on `inner`."""
+        for scope in scopes_of(inner.route):
+            guards = self._prefixes.around(inner.path, scope)
+            if not _is_expression(inner.path):  # `find_missing_priorities` compares expressions.
+                guards = chain(guards, self._expressions.near(inner.path, scope))
+            for guard in guards:
+                if (
+                    _outranks(inner, guard)
+                    and not (outer and _outranks(outer, guard))
+                    and not self._is_repeated(guard, inner)
+                ):
+                    yield guard
+
+    def _is_repeated(self, guard: RoutePath, inner: RoutePath) -> bool:
+        return any(
+            _refuses_as_much(each.route, guard.route) and not _outranks(inner, each)
+            for key in _keys(inner)
+            for each in self._by_path.get(key, ())
+            if share_listener(each.route, inner.route)
+        )
+
+
+def _keys(each: RoutePath) -> list[tuple[object, str]]:
+    return [(scope, normalise_path_pattern(each.path) or "/") for scope in scopes_of(each.route)]
+
+
+def _is_expression(path: str | None) -> bool:
+    return (path or "")[:1] == "~"
+
+
+def _is_protective(route: Route) -> bool:
+    if route.respond is None or route.respond.status not in _REFUSALS or route.refusal:
+        return False
+    if route.method and _NUISANCE_METHODS.issuperset(route.method):
+        return False
+    return _NUISANCE_HEADERS.isdisjoint(map(str.lower, route.header)) and bool(describe_protection(route))
+
+
+def _outranks(inner: RoutePath, guard: RoutePath) -> bool:
+    return (
+        share_listener(inner.route, guard.route)
+        and paths_overlap(inner.path, guard.path)
+        and not are_disjoint(inner.path, guard.path)
+        and path_takes_requests_from(as_model(*inner), as_model(*guard))
+    )
+
+
+def _refuses_as_much(copy: Route, guard: Route) -> bool:
+    """Whether, paths aside, `copy` matches every request of `guard`."""
+    if copy.method and not (guard.method and set(guard.method) <= set(copy.matched_methods())):
+        return False
+    return set(as_model("", copy, None).value_patterns()) <= set(as_model("", guard, None).value_patterns())
+
+
+def _check_path(nesting: RouteNesting, refusals: _Refusals, inner: RoutePath) -> IneffectiveSetting | None:
+    if _is_deliberate(nesting, inner):
+        return None
+    outer = nesting.enclosing(inner)
+    guards = refusals.switched_off(inner, outer)
+    if nesting.keeps_destination(inner):
+        key = _tuned_key(nesting, inner)
+        problem = f"this route sets {key}, but also switches off"
+        guard = next(filter(refusals.is_scattered, guards), None) if key else None
+    elif outer and _is_second_mount(nesting, inner, outer):
+        problem = "this route mounts the same files a second time, without"
+        runs_scripts = nesting.config.uses_fastcgi(inner.route)
+        relevant = (each for each in guards if runs_scripts or _is_expression(each.path))
+        guard = next(
+            (each for each in relevant if refusals.is_scattered(each) or _closes_part(each, inner)), None
+        )
+    else:
+        return None
+    if guard is None or guard.route.respond is None:
+        return None
+    return IneffectiveSetting(
+        ("route", inner.name),
+        f"{problem} the {guard.route.respond.status} of {guard.key_path} for {json.dumps(inner.path or '/')}",
+        f"{_how_to_keep(refusals, guard, inner)}; to make an exception, set"
+        f" method = {json.dumps(_COMMON_METHODS)} here",
+    )
+
+
+def _is_deliberate(nesting: RouteNesting, inner: RoutePath) -> bool:
+    """Whether a route serves nothing, or shows that its author has considered who may use it."""
+    route = inner.route
+    if route.respond is not None or route.internal or not route.path or (inner.path or "")[:1] == "=":
+        return True
+    if has_condition(route) or route.priority or route.skip or route.exposes:
+        return True
+    return bool(nesting.added_restriction(inner)) or any(
+        not is_public_filter(each.use, each.settings)
+        if access_control([each])
+        else each.use == "redirect" and "to" in each.settings
+        for each in nesting.added_plugins(inner)
+    )
+
+
+def _tuned_key(nesting: RouteNesting, inner: RoutePath) -> str:
+    """Return a key by which a route differs from its base, or "" if it is a bare path."""
+    route, base = inner.route, nesting.base(inner)
+    for key in sorted(_TUNING_KEYS & route.model_fields_set):
+        if base is not None and getattr(route, key) != getattr(base, key) and key not in route.inherited:
+            return key
+    return "plugins" if nesting.added_plugins(inner) else ""
+
+
+def _is_second_mount(nesting: RouteNesting, inner: RoutePath, outer: RoutePath) -> bool:
+    """Whether a route has further URLs for the directory of `outer`, or for scripts in a part of it."""
+    own, first = inner.route.files, outer.route.files
+    if own is None or first is None:
+        return False
+    url = directory_of(inner.path)
+    if os.path.realpath(inner.directory_for(url) or "") == os.path.realpath(outer.directory_for(url) or ""):
+        return False  # The files keep their URLs.
+    own, first = os.path.realpath(own), os.path.realpath(first)
+    common = os.path.commonpath([own, first])
+    return common == own or (common == first and nesting.config.uses_fastcgi(inner.route))
+
+
+def _closes_part(guard: RoutePath, mount: RoutePath) -> bool:
+    """Whether an expression matches some paths of a mount. If it matches all, the mount is an exception."""
+    expression, start = (guard.path or "")[1:], directory_of(mount.path) + "/"
+    return may_match_from(expression, start) and not matches_all_from(guard.path, start)
+
+
+def _how_to_keep(refusals: _Refusals, guard: RoutePath, inner: RoutePath) -> str:
+    if admitting := refusals.admitting(guard):
+        return f"repeat the condition of {admitting.key_path} here"
+    if not _is_expression(guard.path):
+        paths = [*(guard.route.path or ["/"]), inner.path]
+        return f"set path = {json.dumps(paths)} on {guard.key_path}"
+    if inner.route.site and not has_condition(guard.route):
+        return f"replace {guard.key_path} with deny = {json.dumps(guard.route.path)} on the site"
+    if inner.route.files is None or inner.route.inherits_destination:
+        expression = f"~^{re.escape(directory_of(inner.path))}(/|$)"
+        paths = [expression if each == inner.path else each for each in inner.route.path]
+        return f"set path = {json.dumps(paths)} and priority = {guard.route.priority - 1} here"
+    return f"use deny = {json.dumps(guard.route.path)} in a [site.NAME], or mount another directory"

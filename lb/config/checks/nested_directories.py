@@ -1,0 +1,144 @@
+"""Rejects a public site whose directory contains one that another site protects."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from functools import cache
+from pathlib import PurePath
+from urllib.parse import quote
+
+from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.path_index import PathIndex, directory_of
+from lb.config.checks.route_nesting import (
+    RouteNesting,
+    RoutePath,
+    excludes_strangers,
+    has_condition,
+    is_other_site,
+    scopes_of,
+    share_listener,
+)
+from lb.config.checks.route_overlap import as_model
+from lb.config.sections.schema import Listener, Route
+from lb.http.routes.route_order import path_precedence
+from lb.http.routes.route_patterns import path_matches
+from lb.model import DENIED
+
+
+def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    """
+    Yield an error for each public route that serves a directory which another site protects.
+
+    Sites with the same directory are exempt, because each evidently has its own rules for it.
+    """
+    mounts = [each for each in nesting.paths() if each.route.files and not each.route.internal]
+    protected = [
+        (each, check)
+        for each in mounts
+        if _is_whole_directory(each) and (check := _restriction(nesting, each))
+    ]
+    if not protected:
+        return
+    resolve = cache(os.path.realpath)
+    public: dict[str, list[RoutePath]] = {}
+    for each in mounts:
+        if nesting.is_public(each.route):
+            public.setdefault(resolve(each.route.files or ""), []).append(each)
+    rules = _PathRules(nesting)
+    for owner, check in protected:
+        written = owner.route.files or ""
+        for outer, top, is_linked in _mounts_around(public, resolve(written), written):
+            if not is_other_site(outer.route, owner.route):
+                continue
+            url = outer.mount_prefix + quote(top) + _path_in_directory(owner) + "/"
+            is_reachable = outer.route.external_symlinks or not is_linked
+            if is_reachable and _is_visible(outer.route, top) and rules.leave_to(outer, url):
+                yield _error(outer, owner, check, url)
+
+
+def _is_whole_directory(each: RoutePath) -> bool:
+    """Whether a route is for all downloads below a path, unlike one for uploads or for a single file."""
+    return (each.path or "/")[0] == "/" and "GET" in (each.route.method or ["GET"])
+
+
+def _restriction(nesting: RouteNesting, each: RoutePath) -> str:
+    """Name what protects a route's files. A site's login does not claim what its routes borrow elsewhere."""
+    if check := nesting.added_restriction(each):
+        return check
+    listeners = nesting.listeners_of(each.route)
+    is_whole_site = each.path in (None, "/") and not has_condition(each.route)
+    return (
+        "listener's access control" if is_whole_site and listeners and all(map(_restricts, listeners)) else ""
+    )
+
+
+def _restricts(listener: Listener) -> bool:
+    checks = (excludes_strangers(each) for each in listener.plugins)
+    return listener.client_auth == "require" or any(checks)
+
+
+def _path_in_directory(owner: RoutePath) -> str:
+    """Return the part of its directory that a route serves, as a URL path."""
+    return directory_of(owner.path).removeprefix(owner.mount_prefix)
+
+
+def _mounts_around(
+    public: dict[str, list[RoutePath]], real: str, written: str
+) -> Iterator[tuple[RoutePath, str, bool]]:
+    """Yield each mount above a directory, with the path from there, and whether that may leave the mount."""
+    for directory in dict.fromkeys(map(PurePath, (real, os.path.normpath(written)))):
+        for parent in directory.parents if public else ():
+            top = f"/{directory.relative_to(parent)}"
+            yield from ((each, top, str(directory) != real) for each in public.get(str(parent), ()))
+
+
+def _is_visible(route: Route, path: str) -> bool:
+    return "/." not in path.removeprefix("/.well-known") or bool(route.allow_dotfiles)
+
+
+class _PathRules:
+    """The routes that decide by the path alone."""
+
+    def __init__(self, nesting: RouteNesting) -> None:
+        self._index: PathIndex[RoutePath] = PathIndex()
+        for each in nesting.paths():
+            if not each.route.header and not each.route.cookie and not each.route.query:
+                for scope in scopes_of(each.route):
+                    self._index.add(each.path, each, scope)
+
+    def leave_to(self, outer: RoutePath, url: str) -> bool:
+        """Whether `outer` gets the downloads below `url`, and does not name them in `exposes`."""
+        if not _covers(outer.path, url) or any(_covers(each, url) for each in outer.route.exposes):
+            return False
+        return any(not self._is_overridden(outer, url, scope) for scope in scopes_of(outer.route))
+
+    def _is_overridden(self, outer: RoutePath, url: str, scope: tuple[str, str]) -> bool:
+        """Whether another route takes them. If that serves the same files, it is judged in its turn."""
+        rank = path_precedence(as_model(*outer))
+        return any(
+            (each.route.refusal == DENIED or path_precedence(as_model(*each)) < rank)
+            and "GET" in (each.route.method or ["GET"])
+            and share_listener(each.route, outer.route)
+            and _covers(each.path, url)
+            for each in self._index.around(url, scope)
+        )
+
+
+def _covers(pattern: str | None, url: str) -> bool:
+    """Whether a pattern matches every file below `url`. Examples decide for one such as `~^/a(/|$)`."""
+    return all(path_matches(pattern, url + each) for each in ("a", "b/c.html"))
+
+
+def _error(outer: RoutePath, owner: RoutePath, check: str, url: str) -> IneffectiveSetting:
+    closed = json.dumps(url)
+    if outer.route.site:
+        remedy = f"add deny = {closed} to site.{outer.route.site}"
+    else:
+        remedy = f"add a route for the same hosts with path = {closed} and respond.status = 403"
+    return IneffectiveSetting(
+        ("route", outer.name, "files"),
+        f"this directory contains the files of {owner.key_path}, so {closed} serves them without its {check}",
+        f"{remedy}, or move those files elsewhere",
+    )

@@ -1,0 +1,91 @@
+"""Finds the TCP listeners and passthrough routes that a reader of the config would take for protected."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.route_nesting import excludes_strangers
+from lb.config.checks.route_overlap import access_control
+from lb.config.checks.tcp_checks import USE_ALLOW
+from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
+from lb.config.sections.schema import Config, Listener
+from lb.model import TCP
+from lb.net.packed_networks import ALLOW_FILE, DENY_FILE
+
+NETWORKS_QUOTED_MAX: Final = 8  # of an allow list that a hint repeats
+
+
+class _OpenRelay(NamedTuple):
+    """A listener or a route that admits everyone, with the access control of the listener's requests."""
+
+    kind: str
+    name: str
+    listener: Listener
+    checks: list[PluginEntry]
+
+
+def find_open_relay_errors(config: Config) -> Iterator[IneffectiveSetting]:
+    """Yield an error for each relay without `allow` under an allow list, or beside requests with a login."""
+    for relay in _open_relays(config):
+        for entry in (each for each in relay.checks if excludes_strangers(each)):
+            # Nobody expects a login page on a port for SSH or a database.
+            if entry.use == "ip_filter" or relay.listener.protocol != TCP:
+                yield IneffectiveSetting(
+                    (relay.kind, relay.name),
+                    f"{entry.use} does not run for the TCP connections of {relay.kind}.{relay.name}, so every"
+                    " client can connect",
+                    f"add allow = {_suggested_networks(entry)} here, or allow = {_everyone(relay.listener)}"
+                    " to admit everyone",
+                )
+                break
+
+
+def open_relay_warnings(config: Config) -> Iterator[str]:
+    """Warn about relays without `allow` that other access control, or any address list, does not cover."""
+    has_address_list = any(
+        entry.use == "ip_filter" and (entry.settings.get(DENY_FILE) or entry.settings.get(ALLOW_FILE))
+        for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route)
+    )
+    for relay in _open_relays(config):
+        place, uses = f"{relay.kind}.{relay.name}", dict.fromkeys(each.use for each in relay.checks)
+        if uses:
+            yield (
+                f"HTTP plugins ({', '.join(uses)}) do not run for the TCP connections of {place}, so they"
+                f" do not protect them; {USE_ALLOW} there"
+            )
+        if has_address_list and "ip_filter" not in uses:
+            yield (
+                f"the address lists of ip_filter do not cover the TCP connections of {place}, so the"
+                f" clients that they deny can connect; {USE_ALLOW} there"
+            )
+
+
+def _open_relays(config: Config) -> Iterator[_OpenRelay]:
+    routes: dict[str, list[str]] = {}  # By listener.
+    for name, route in config.route.items():
+        for each in route.listener if config.relays_tcp(route) and not route.allow else ():
+            routes.setdefault(each, []).append(name)
+    for name, listener in config.listener.items():
+        if listener.allow:
+            continue
+        checks = access_control([*config.plugins.use, *listener.plugins])
+        if listener.protocol != TCP:
+            yield from (_OpenRelay("route", each, listener, checks) for each in routes.get(name, ()))
+        elif name in routes or listener.upstream or config.implicit_upstream():
+            yield _OpenRelay("listener", name, listener, checks)
+
+
+def _suggested_networks(entry: PluginEntry) -> str:
+    allow = entry.settings.get("allow") if entry.use == "ip_filter" else None
+    is_short = isinstance(allow, str) or (isinstance(allow, list) and len(allow) <= NETWORKS_QUOTED_MAX)
+    return json.dumps(allow if is_short else ["10.0.0.0/8"], default=str)
+
+
+def _everyone(listener: Listener) -> str:
+    is_unix = {each.startswith("unix:") for each in listener.address}
+    return json.dumps(
+        [*(["0.0.0.0/0", "::/0"] if False in is_unix else []), *(["unix"] if True in is_unix else [])]
+    )

@@ -1,0 +1,187 @@
+"""Routes that would switch off another route's 401, 403 or 405 by accident."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from config.guarded_site import GuardedSite
+from config.harness import ConfigDir
+from lb.config.checks import lost_refusals
+from lb.config.sites import protection
+
+LISTENER = '[listener.web]\naddress = ":8080"\n'
+SITE = f'{LISTENER}[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "10.0.0.5:80"\n'
+PHP = 'upstream = "shop"'
+PHP_SITE = f'{SITE}protocol = "fastcgi"\nfiles = "www"\n'
+FLAT = f'{LISTENER}[upstream]\nshop.backends = "10.0.0.5:80"\nchat.backends = "10.0.0.6:80"\n[route]\n'
+WRITES = 'method = ["POST", "DELETE"], respond.status = 405'
+BACKUPS = "path = '~[.]bak$', respond.status = 403"
+TUNED = 'path = "/api/", body_max = "5MiB"'
+OFFICE = 'plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
+
+
+def site(guard: str, route: str, start: str = SITE) -> str:
+    return f"{start}route.no = {{ {guard} }}\nroute.api = {{ {route} }}\n"
+
+
+def flat(guard: str, route: str, upstream: str = "shop") -> str:
+    return f'{FLAT}all.upstream = "shop"\nno = {{ {guard} }}\napi = {{ {route}, upstream = "{upstream}" }}\n'
+
+
+LOST = [
+    (WRITES, TUNED),
+    ('query.trace = "*", respond.status = 403', TUNED),
+    ('header.x-outside = "1", respond.status = 401', TUNED),
+    ('cookie.banned = "1", respond.status = 403', TUNED),
+    (f'path = "/api/", {WRITES}', 'path = "/api/files/", timeout = "1h"'),
+    (BACKUPS, TUNED),
+    ("path = '~^/.*[.]bak$', respond.status = 403", TUNED),
+    (WRITES, "path = '~[.]css$', access_log = false"),
+    (WRITES, 'path = ["=/a", "/api/"], plugins = "compress"'),
+    (WRITES, 'path = "/api/", plugins = { use = "ip_filter", deny = "192.0.2.1" }'),
+]
+
+
+@pytest.mark.parametrize("form", [site, flat])
+@pytest.mark.parametrize(("guard", "route"), LOST)
+def test_a_route_that_only_tunes_a_path_keeps_refusals(workdir: ConfigDir, form, guard, route) -> None:
+    [error] = workdir.errors(form(guard, route))
+
+    assert re.match(r"this route sets \w+, but also switches off the 40\d of \S*route\.no", error.message)
+    methods = error.hint.partition("to make an exception, set ")[2].removesuffix(" here")
+    workdir.load(form(guard, f"{route}, {methods}"))
+
+
+@pytest.mark.parametrize("form", [site, flat])
+@pytest.mark.parametrize(
+    ("guard", "route"),
+    [
+        (WRITES, 'path = "/api/"'),
+        (WRITES, 'path = "=/api", body_max = "5MiB"'),
+        (WRITES, f'{TUNED}, header.x-key = "a"'),
+        (WRITES, f"{TUNED}, {OFFICE}"),
+        (WRITES, "path = '~[.]css$', access_log = false, priority = 1"),
+        (WRITES, 'path = "/api/", plugins = { use = "redirect", to = "/v2/" }'),
+        (WRITES, f'{TUNED}, skip = "maintenance"'),
+        (f'path = "/admin/", {WRITES}', TUNED),
+        ('method = "TRACE", respond.status = 405', TUNED),
+        ('header.User-Agent = "*bot*", respond.status = 403', TUNED),
+        ('header.referer = "*spam*", respond.status = 403', TUNED),
+        ("path = '~[.]php$', respond.status = 404", TUNED),
+        ("path = '~^/[^/]+/', respond.status = 403", TUNED),
+        ('path = "/api/", respond.status = 403', 'path = "/api/public/", body_max = "5MiB"'),
+    ],
+)
+def test_deliberate_and_harmless_exceptions_load(workdir: ConfigDir, form, guard, route) -> None:
+    if form is flat:  # Only a site has maintenance mode to skip.
+        route = route.replace('skip = "maintenance"', 'method = "POST"')
+
+    workdir.load(form(guard, route))
+
+
+def test_a_route_with_its_own_destination_loads(workdir: ConfigDir) -> None:
+    workdir.load(site(WRITES, f'{TUNED}, backends = "10.0.0.6:80"'))
+    workdir.load(flat(WRITES, TUNED, "chat"))
+
+
+def test_inherited_settings_do_not_count_as_tuning(workdir: ConfigDir) -> None:
+    workdir.load(site(WRITES, 'path = "/api/"', f'{SITE}body_max = "1MiB"\nplugins = "compress"\n'))
+
+
+def test_the_login_of_the_site_does_not_excuse_a_route(workdir: ConfigDir) -> None:
+    assert "switches off the 405" in workdir.messages(site(WRITES, TUNED, f"{SITE}{OFFICE}\n"))[0]
+
+
+def test_a_route_within_an_exception_switches_nothing_off(workdir: ConfigDir) -> None:
+    workdir.load(site(WRITES, 'path = "/api/"') + 'route.big = { path = "/api/big/", body_max = "1GiB" }')
+
+
+def test_the_default_upstream_of_a_listener_encloses_flat_routes(workdir: ConfigDir) -> None:
+    text = flat(WRITES, TUNED).replace('all.upstream = "shop"\n', "").replace(LISTENER, f"{LISTENER}{PHP}\n")
+
+    assert "switches off the 405" in workdir.messages(text)[0]
+
+
+def test_a_refusal_of_all_but_one_header_is_kept(workdir: ConfigDir) -> None:
+    start = SITE + 'route.key = { path = "/api/", header.x-key = "secret" }\n'
+    guard, route = 'path = "/api/", respond.status = 403', 'path = "/api/big/", body_max = "1GiB"'
+
+    [error] = workdir.errors(site(guard, route, start))
+
+    assert error.hint.startswith("repeat the condition of site.shop.route.key here")
+    workdir.load(site(guard, f'{route}, header.x-key = "secret"', start))
+
+
+@pytest.mark.parametrize("form", [site, flat])
+def test_the_remedy_keeps_a_refusal_by_method(workdir: ConfigDir, form) -> None:
+    [error] = workdir.errors(form(WRITES, TUNED))
+    paths = re.match(r"set (path = .*?) on ", error.hint)[1]
+
+    fixed = GuardedSite(workdir, form(f"{WRITES}, {paths}", TUNED))
+
+    for method, path, name in ("POST", "/api/a", "no"), ("POST", "/a", "no"), ("GET", "/api/a", "api"):
+        assert fixed.request(path, method).route.name.endswith(name)
+
+
+def test_the_remedies_keep_a_refusal_by_expression(workdir: ConfigDir) -> None:
+    [error] = workdir.errors(site(BACKUPS, TUNED))
+    deny = re.search(r"deny = \[.*?\"\]", error.hint)[0]
+    fixed = GuardedSite(workdir, f"{SITE}{deny}\nroute.api = {{ {TUNED} }}")
+    assert fixed.request("/api/a.bak").route.name == "shop._deny"
+
+    [error] = workdir.errors(flat(BACKUPS, TUNED))
+    keys = re.match(r"set (.*?) and (.*?) here", error.hint)
+    fixed = GuardedSite(workdir, flat(BACKUPS, f'{keys[1]}, {keys[2]}, body_max = "5MiB"'))
+    assert [fixed.request(each).route.name for each in ("/api/a.bak", "/api/a")] == ["no", "api"]
+
+
+@pytest.mark.parametrize(
+    ("guard", "mount", "is_refused"),
+    [
+        (BACKUPS, f'files = "www", {PHP}', True),
+        (BACKUPS, 'files = "www"', True),
+        (BACKUPS, 'files = "link"', True),
+        (BACKUPS, f'files = "www/tools", {PHP}', True),
+        ("path = '~^/(old/)?tools/', respond.status = 403", f'files = "www", {PHP}', True),
+        (WRITES, f'files = "www", {PHP}', True),
+        (WRITES, 'files = "www"', False),
+        (BACKUPS, 'files = "www/old"', False),
+        (BACKUPS, 'files = "media"', False),
+        ("path = '~^/[^/]+/', respond.status = 403", f'files = "www", {PHP}', False),
+        ('path = "/tools/", respond.status = 403', f'files = "www", {PHP}', False),  # The workers apply it.
+    ],
+)
+def test_a_second_mount_keeps_refusals(workdir: ConfigDir, guard: str, mount: str, is_refused: bool) -> None:
+    workdir.write("", "www/index.php")
+    (workdir.path / "link").symlink_to("www")
+    text = site(guard, f'path = "/old/", {mount}', PHP_SITE)
+
+    if is_refused:
+        assert "mounts the same files a second time, without the 40" in workdir.messages(text)[0]
+    else:
+        workdir.load(text)
+
+
+def test_routes_are_compared_only_with_those_near_their_paths(
+    workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+    for module, name in (protection, "outranking_paths"), (lost_refusals, "_outranks"):
+        real = getattr(module, name)
+        monkeypatch.setattr(module, name, lambda *args, real=real: calls.append(args) or real(*args))
+    tenants = range(40)
+
+    workdir.load(
+        SITE
+        + "".join(
+            f'route.a{n} = {{ path = "/{n}/admin/", {OFFICE} }}\n'
+            f'route.b{n} = {{ path = "/{n}/", body_max = "5MiB" }}\n'
+            f'route.c{n} = {{ path = "/{n}/", {WRITES} }}\n'
+            for n in tenants
+        )
+    )
+    workdir.load(SITE + "".join(f'route.a{n} = {{ header.x-tenant = "{n}", {OFFICE} }}\n' for n in tenants))
+
+    assert 0 < len(calls) <= 5 * len(tenants)
