@@ -49,6 +49,7 @@ def test_explain_reflects_the_contents_of_the_directory(
         "path": path,
         "method": method,
         "reason": "the route",
+        "upstream": upstream,
         "status": None,
     }
 
