@@ -13,6 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from lb.http.regex import compile_re2
+from lb.support.text_files import decode_text
 
 FILE_SECTIONS_MAX: Final = 256  # Later `<Files>` sections are ignored.
 _WORD: Final = re.compile(r""""([^"]*+)"|'([^']*+)'|(\S++)""")
@@ -113,7 +114,7 @@ class HtaccessRules:
 
 def _directives(content: bytes) -> Iterator[list[str]]:
     """Yield the words of each directive, without quotes and without the `>` that ends a section's tag."""
-    text = re.sub(r"\\\r?\n", "", content.decode("utf-8-sig", errors="replace"))
+    text = re.sub(r"\\\r?\n", "", decode_text(content, "replace"))
     for written in text.splitlines():
         line = written.strip()
         if line.startswith("<"):
