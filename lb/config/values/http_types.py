@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from lb.config.values.addresses import is_host_name, is_host_name_or_ip
+from lb.config.values.locations import intended_url
 from lb.config.values.value_errors import quote_value, suggestion_hint, value_error
 from lb.config.values.value_types import (
     NAME,
@@ -27,6 +28,7 @@ from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import NO_RESPONSE
 from lb.net.ip import unmap_ipv4_network
 from lb.support.error_text import closest_match, did_you_mean
+from lb.support.regex_typos import reject_regex_typos
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 CLAIM_DEPTH_MAX = 8
@@ -152,20 +154,31 @@ class PathPattern(ValueType):
                 raise value_error(f"no request can match this path: {error.message}") from None
             _reject_dot_segment(text)
             return text
-        try:
-            compile_regex(text[1:])
-            compile_regex("(?i)" + text[1:])  # Protection ignores case, which makes an expression larger.
-        except ValueError as error:
-            raise value_error(f"invalid regular expression: {error}") from None
-        if _ANCHORED_WITHOUT_SLASH.fullmatch(text):
-            raise value_error(
-                "no request can match this regular expression, because every path starts with /",
-                suggestion_hint(f"~^/{text[2:]}"),
-            )
+        _check_path_regex(text)
         return text
 
     def schema(self) -> dict[str, Any]:
         return {"type": "string", "pattern": "^(=?/|~)"}
+
+
+def _check_path_regex(text: str) -> None:
+    """Reject a pattern with `~` whose expression is invalid, or can match no path."""
+    try:
+        compile_regex(text[1:])
+        compile_regex("(?i)" + text[1:])  # Protection ignores case, which makes an expression larger.
+        reject_regex_typos(text[1:])
+    except ValueError as error:
+        raise value_error(f"invalid regular expression: {error}") from None
+    if text.endswith(" "):
+        raise value_error(
+            "no path can match the space at the end of this regular expression",
+            "remove it, or write %20 for a space in a path",
+        )
+    if _ANCHORED_WITHOUT_SLASH.fullmatch(text):
+        raise value_error(
+            "no request can match this regular expression, because every path starts with /",
+            suggestion_hint(f"~^/{text[2:]}"),
+        )
 
 
 class DeniedPath(PathPattern):
@@ -290,6 +303,11 @@ class Location(ValueType):
             raise value_error(
                 f"placeholders such as {placeholder[0]} are not supported in location",
                 'use the redirect plugin: { use = "redirect", to = "https://{host}{path}?{query}" }',
+            )
+        if url := intended_url(text):
+            raise value_error(
+                f"{quote_value(text)} has no scheme, so browsers would take it for a path on this site",
+                f"{suggestion_hint(url)}, or {quote_value(f'./{text}')} for a relative path",
             )
         return text
 
