@@ -447,26 +447,32 @@ def _check_not_empty(config: Config) -> Iterator[ConfigErrorAtKey]:
         )
 
 
-def _routing_warnings(config: Config) -> Iterator[str]:
-    workers = config.instance.worker_count()
+def unused_upstream_warnings(config: Config, in_splits: Iterable[str] = ()) -> list[str]:
+    """Warn about the upstreams that neither the config nor a runtime split uses."""
     used = {target for route in config.route.values() for target in route.upstream_names()}
-    used |= config.auth_upstreams()
-    for name, listener in config.listener.items():
-        yield from _connection_limit_warnings(name, listener.limits, workers)
+    used.update(config.auth_upstreams(), in_splits)
+    for listener in config.listener.values():
         if listener.upstream is not None:
             used.add(listener.upstream)
         elif not config.route:
-            used |= set(config.upstream)
-            if not config.upstream:
-                result = (
-                    "closes every connection" if listener.protocol == TCP else "returns 404 for every request"
-                )
-                yield f"listener.{name} has no upstream, so it {result}"
+            return []
+    unused = [f"upstream.{name}" for name in config.upstream if name not in used]
+    return list(_warn_for_each(unused, "is not used by any listener or route"))
+
+
+def _routing_warnings(config: Config) -> Iterator[str]:
+    workers = config.instance.worker_count()
+    for name, listener in config.listener.items():
+        yield from _connection_limit_warnings(name, listener.limits, workers)
+        if listener.upstream is None and not config.route and not config.upstream:
+            result = (
+                "closes every connection" if listener.protocol == TCP else "returns 404 for every request"
+            )
+            yield f"listener.{name} has no upstream, so it {result}"
     if not config.listener:
         yield "no listener is defined, so no clients can connect"
     yield from _acme_challenge_warnings(config)
-    unused = [f"upstream.{name}" for name in config.upstream if name not in used]
-    yield from _warn_for_each(unused, "is not used by any listener or route")
+    yield from unused_upstream_warnings(config)
     redirected = {target for route in config.route.values() for target in route.x_accel_redirect}
     unused = [
         each.key_path(name) for name, each in config.route.items() if each.internal and name not in redirected

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from lb.admin.controller_api import BackendDifferences
+from lb.config.checks.cross_checks import unused_upstream_warnings
 from lb.config.display.diff import ConfigDiff
 from lb.config.display.drift import find_backend_drift
 from lb.config.load import LoadedConfig
@@ -26,9 +27,27 @@ from lb.edits.file_edits import (
     Records,
 )
 from lb.registry.serialize import to_full_dict
+from lb.registry.splits import Split
 from lb.registry.state import Registry
 
 log = logging.getLogger(__name__)
+
+
+def upstreams_in_splits(config: Config, splits: Mapping[str, Split]) -> set[str]:
+    """Return the upstreams that the runtime splits of a config's routes use."""
+    return {name for route, each in splits.items() if route in config.route for name, _ in each.shares}
+
+
+def config_warnings(loaded: LoadedConfig, splits: Mapping[str, Split]) -> list[str]:
+    """Return a config's warnings. Its checks cannot know that a runtime split uses an upstream."""
+    if not splits:
+        return list(loaded.warnings)
+    config, unaware = loaded.config, unused_upstream_warnings(loaded.config)
+    in_splits = upstreams_in_splits(config, splits)
+    return [
+        *(each for each in loaded.warnings if each not in unaware),
+        *unused_upstream_warnings(config, in_splits),
+    ]
 
 
 def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:
