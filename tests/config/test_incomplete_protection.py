@@ -14,6 +14,7 @@ APP = 'backends = "10.0.0.5:80"'
 PHP = f'{APP}\nprotocol = "fastcgi"'
 OFFICE = 'plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
 LOGIN = f'plugins = {{ use = "jwt", algorithms = "HS256", secret = "{"s" * 40}" }}'
+ALL_BUT_OFFICE = 'plugins = { use = "ip_filter", deny = ["0.0.0.0/0", "::/0"], exempt = "10.0.0.0/8" }'
 BLOCKLIST = 'plugins = { use = "ip_filter", deny = "192.0.2.1" }'
 
 
@@ -135,6 +136,9 @@ EXPOSED = '"/team/next/" serves them without its jwt'
         ([OUTER, f'route.a = {{ path = "/team/", {LOGIN} }}'], INNER, ""),
         ([OUTER, 'route.a = { path = "/team/next/", files = "www/team/next" }'], INNER, ""),
         ([OUTER, OFFICE], INNER, ""),
+        ([OUTER, ALL_BUT_OFFICE], INNER, ""),
+        ([OUTER], ['files = "www/team"', ALL_BUT_OFFICE], '"/team/" serves them without its ip_filter'),
+        ([OUTER, BLOCKLIST.replace(" }", ', allow = "0.0.0.0/0" }')], INNER, EXPOSED),
         ([APP, 'route.a = { path = "=/favicon.ico", files = "www" }'], INNER, ""),
         ([OUTER], [OUTER, LOGIN], ""),
         ([OUTER], ['files = "www2"', LOGIN], ""),

@@ -9,7 +9,10 @@ import pytest
 from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
 from lb.config.checks import lost_refusals
+from lb.config.display.key_docs import render_config
+from lb.config.load import ConfigErrors, load
 from lb.config.sites import protection
+from lb.config.source.rollout import StoredRollout
 
 LISTENER = '[listener.web]\naddress = ":8080"\n'
 SITE = f'{LISTENER}[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "10.0.0.5:80"\n'
@@ -162,6 +165,33 @@ def test_a_second_mount_keeps_refusals(workdir: ConfigDir, guard: str, mount: st
         assert "mounts the same files a second time, without the 40" in workdir.messages(text)[0]
     else:
         workdir.load(text)
+
+
+def test_the_remedy_keeps_a_refusal_on_a_php_site(workdir: ConfigDir) -> None:
+    guard, mount = 'query.debug = "*", respond.status = 403', f'path = "/old/", files = "www", {PHP}'
+    [error] = workdir.errors(site(guard, mount, PHP_SITE))
+    paths = re.match(r"set (path = .*?) on ", error.hint)[1]
+
+    fixed = GuardedSite(workdir, site(f"{guard}, {paths}", mount, PHP_SITE), {"index.php": "index.php"})
+
+    assert fixed.request("/old/?debug=1").route.name == "shop.no"
+    assert [fixed.request(each).refusal for each in ("/a", "/old/a")] == [None, None]
+
+
+def test_written_defaults_do_not_count_as_tuning(workdir: ConfigDir) -> None:
+    loaded = workdir.load(flat(WRITES, 'path = "/api/"') + 'all.timeout = "5s"')
+
+    workdir.load(render_config(loaded.config))
+
+
+def test_included_and_rolled_out_routes_are_checked(workdir: ConfigDir) -> None:
+    workdir.write(site(WRITES, TUNED), "shop.toml")
+    [error] = workdir.errors('include = "shop.toml"')
+    assert (error.file, error.line) == ("shop.toml", 8)
+
+    rollout = StoredRollout(id=1, name="shop.toml", text=site(WRITES, TUNED))
+    with pytest.raises(ConfigErrors, match="switches off the 405"):
+        load(workdir.write(SITE), {}, rolled_out=lambda _: rollout)
 
 
 def test_routes_are_compared_only_with_those_near_their_paths(

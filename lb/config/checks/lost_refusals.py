@@ -17,12 +17,18 @@ from typing import Final
 from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.checks.path_index import PathIndex, directory_of
 from lb.config.checks.pattern_edges import are_disjoint
-from lb.config.checks.route_nesting import RouteNesting, RoutePath, has_condition, scopes_of, share_listener
+from lb.config.checks.route_nesting import (
+    RouteNesting,
+    RoutePath,
+    has_condition,
+    is_open_filter,
+    scopes_of,
+    share_listener,
+)
 from lb.config.checks.route_overlap import (
     access_control,
     as_model,
     describe_protection,
-    is_public_filter,
     path_takes_requests_from,
     paths_overlap,
 )
@@ -35,7 +41,9 @@ _REFUSALS: Final = (401, 403, 405)
 _NUISANCE_HEADERS: Final = frozenset({"user-agent", "referer"})
 _NUISANCE_METHODS: Final = frozenset({"TRACE", "TRACK"})
 _COMMON_METHODS: Final = ("GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
-_TUNING_KEYS: Final = RouteHandling.model_fields.keys() - {"upstream", "files", "respond", "plugins"}
+_NOT_TUNING: Final = ("upstream", "files", "respond", "plugins", "client_auth")
+_TUNING_KEYS: Final = RouteHandling.model_fields.keys() - _NOT_TUNING
+_DEFAULTS: Final = RouteHandling()
 _ANCHORED: Final = re.compile(r"~(?:\(\?[a-zA-Z]+\))?\^(?!/?\(?\.[*+])")  # `^.*` anchors nothing.
 
 
@@ -173,9 +181,9 @@ def _is_deliberate(nesting: RouteNesting, inner: RoutePath) -> bool:
     if has_condition(route) or route.priority or route.skip or route.exposes:
         return True
     return bool(nesting.added_restriction(inner)) or any(
-        not is_public_filter(each.use, each.settings)
+        not is_open_filter(each)
         if access_control([each])
-        else each.use == "redirect" and "to" in each.settings
+        else each.traits.redirects and "to" in each.settings
         for each in nesting.added_plugins(inner)
     )
 
@@ -184,7 +192,10 @@ def _tuned_key(nesting: RouteNesting, inner: RoutePath) -> str:
     """Return a key by which a route differs from its base, or "" if it is a bare path."""
     route, base = inner.route, nesting.base(inner)
     for key in sorted(_TUNING_KEYS & route.model_fields_set):
-        if base is not None and getattr(route, key) != getattr(base, key) and key not in route.inherited:
+        value = getattr(route, key)
+        # A flat route inherits nothing, so a default that `lb config show` has written out changes nothing.
+        is_own = key not in route.inherited if route.site else value != getattr(_DEFAULTS, key)
+        if is_own and base is not None and value != getattr(base, key):
             return key
     return "plugins" if nesting.added_plugins(inner) else ""
 

@@ -32,7 +32,7 @@ def find_open_relay_errors(config: Config) -> Iterator[IneffectiveSetting]:
     for relay in _open_relays(config):
         for entry in (each for each in relay.checks if excludes_strangers(each)):
             # Nobody expects a login page on a port for SSH or a database.
-            if entry.use == "ip_filter" or relay.listener.protocol != TCP:
+            if entry.traits.access == "address" or relay.listener.protocol != TCP:
                 yield IneffectiveSetting(
                     (relay.kind, relay.name),
                     f"{entry.use} does not run for the TCP connections of {relay.kind}.{relay.name}, so every"

@@ -41,7 +41,19 @@ class RoutePath(NamedTuple):
 
 def excludes_strangers(entry: PluginEntry) -> bool:
     """Whether an entry is known to be a login or an allow list, unlike a block list or an unknown plugin."""
-    return entry.traits.controls_access and not is_public_filter(entry.use, entry.settings)
+    return entry.traits.controls_access and not is_open_filter(entry)
+
+
+def is_open_filter(entry: PluginEntry) -> bool:
+    """Like `is_public_filter`, but a list with every address counts as one of the other kind."""
+
+    def lists_everyone(key: str) -> bool:
+        networks = entry.settings.get(key)
+        return "0.0.0.0/0" in (networks if isinstance(networks, list) else [networks])
+
+    if entry.traits.access != "address" or lists_everyone("deny"):
+        return False
+    return lists_everyone("allow") or is_public_filter(entry.use, entry.settings)
 
 
 def has_condition(route: Route) -> bool:
@@ -154,6 +166,4 @@ class RouteNesting:
 
 def _admits_strangers(table: Route | Listener, further: list[PluginEntry]) -> bool:
     checks = access_control([*further, *table.plugins])
-    return table.client_auth != "require" and all(
-        is_public_filter(each.use, each.settings) for each in checks
-    )
+    return table.client_auth != "require" and all(map(is_open_filter, checks))
