@@ -1,0 +1,1 @@
+"""What nginx does with its directives: which server and location it chooses, and what variables hold."""

@@ -1,0 +1,66 @@
+"""The addresses and host names of `server` blocks."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from lb.nginx_import.syntax.tree import Directive
+
+_HOST_NAME: Final = re.compile(r"(?:\*\.)?[a-z0-9][a-z0-9_.-]*")
+_ANY_ADDRESS: Final = ("*", "0.0.0.0", "[::]")
+
+
+class Listen(NamedTuple):
+    """One `listen`. `host` is empty for all addresses, and `port` is 0 for a Unix socket."""
+
+    host: str
+    port: int
+    flags: frozenset[str]
+    directive: Directive
+
+    @property
+    def address(self) -> str:
+        """The address as Accord writes it."""
+        return f"{self.host}:{self.port}" if self.port else self.host
+
+    @property
+    def is_udp(self) -> bool:
+        return not self.flags.isdisjoint(("quic", "udp"))
+
+
+def listens_of(server: Directive) -> list[Listen]:
+    """Return where a server listens, which is port 80 if it does not say."""
+    implied = {"ssl"} if any(each.args == ("on",) for each in server.inherited("ssl")) else set()
+    found = [
+        Listen(*_split_address(each.args[0]), frozenset({*each.args[1:], *implied}), each)
+        for each in server.find("listen")
+    ]
+    return found or [Listen("", 80, frozenset(implied), server)]
+
+
+def _split_address(text: str) -> tuple[str, int]:
+    if text.startswith("unix:"):
+        return text, 0
+    host, _, port = text.rpartition(":")
+    if not re.fullmatch("[0-9]{1,5}", port):
+        host, port = text, "80"
+    return "" if host in _ANY_ADDRESS else host, int(port)
+
+
+def written_names(server: Directive) -> list[str]:
+    """Return the arguments of a server's `server_name` directives."""
+    return [name for each in server.find("server_name") for name in each.args]
+
+
+def host_names(server: Directive) -> list[str]:
+    """Return a server's exact names and leading wildcards, in lower case."""
+    names: list[str] = []
+    for name in map(str.lower, written_names(server)):
+        names += [name[1:], "*" + name] if name.startswith(".") else [name]
+    return list(dict.fromkeys(filter(_HOST_NAME.fullmatch, names)))
+
+
+def is_name_pattern(name: str) -> bool:
+    """Whether a server name stands for hosts that Accord cannot match, such as a regular expression."""
+    return name.startswith(("~", "$")) or name.endswith(".*")

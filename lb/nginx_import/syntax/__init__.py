@@ -1,0 +1,1 @@
+"""Reads nginx's files into a tree of directives, without interpreting them."""

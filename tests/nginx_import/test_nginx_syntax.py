@@ -1,0 +1,88 @@
+"""Reading nginx's files, and the sample URLs that they give."""
+
+import pytest
+
+from lb.nginx_import.samples import sample_urls
+from lb.nginx_import.syntax.parser import load_config, parse_config
+from lb.nginx_import.syntax.tree import NginxSyntaxError
+
+
+def words(config):
+    return [(each.name, *each.args) for each in config.root.walk()]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("a /${b} /c;", [("a", "/${b}", "/c")]),
+        ("a b#c; # d;", [("a", "b#c")]),
+        ("a b}c d\u00a0e;", [("a", "b}c", "d\u00a0e")]),
+        (r"""a "b;\"c" '\.d\\';""", [("a", 'b;"c', "\\.d\\")]),
+        ('if ($a = "b") {}', [("if", "($a", "=", "b", ")")]),
+        ("x_by_lua_block { a = '}' -- }\n b = [[}]] {} } deny all;", [("x_by_lua_block",), ("deny", "all")]),
+    ],
+)
+def test_words_are_split_as_nginx_splits_them(text, expected):
+    assert words(parse_config(text, "a.conf")) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("server {\nlisten 80\n}", "a.conf:2: this directive has no end"),
+        ("\nserver {\nlisten 80;", "a.conf:2: this block is never closed"),
+        ("a;\n}", 'a.conf:2: unexpected "}"'),
+        ('a;\nb "c;', "a.conf:2: the file ends within this value"),
+        ("root /a\nindex b;", "a.conf:1: root has too many arguments"),
+        ("index a\ndeny all;", "a.conf:1: this directive swallows the rule"),
+        ("proxy_pass;", "a.conf:1: proxy_pass lacks an argument"),
+        ("a {" * 40, "blocks are nested"),
+    ],
+)
+def test_bad_syntax_is_reported_with_its_line(text, error):
+    with pytest.raises(NginxSyntaxError, match=error):
+        parse_config(text, "a.conf")
+
+
+def test_a_site_file_includes_from_the_main_directory_and_keeps_missing_includes(tmp_path):
+    (tmp_path / "sites-enabled").mkdir()
+    (tmp_path / "2.inc").write_text("second;")
+    (tmp_path / "1.inc").write_bytes(b"\xef\xbb\xbf# caf\xe9\r\nfirst;\r\n")
+    site = tmp_path / "sites-enabled/shop"
+    site.write_text("include *.inc; include *.none; include gone/*.conf; include mime.types;")
+    assert words(load_config(str(site))) == [("first",), ("second",), ("include", "gone/*.conf")]
+
+
+def test_a_dump_supplies_its_own_includes():
+    dump = (
+        "nginx: the configuration file /n/nginx.conf syntax is ok\n"
+        "# configuration file /n/nginx.conf:\nhttp { include sites/*; }\n\n"
+        "# configuration file /n/sites/a:\n\nserver { }\n\n"
+        "# configuration file /n/sites/old/b:\nnot_included;\n"
+    )
+    assert [each.place for each in parse_config(dump, "stdin").http.children] == ["sites/a:2"]
+
+
+def test_include_loops_and_endless_files_are_refused(tmp_path):
+    (tmp_path / "a.conf").write_text("include b.conf;")
+    (tmp_path / "b.conf").write_text("\ninclude *.conf;")
+    with pytest.raises(NginxSyntaxError, match=r"b\.conf:2: a\.conf is included in a loop"):
+        load_config(str(tmp_path / "a.conf"))
+    with pytest.raises(NginxSyntaxError, match="exceeds 16 MiB"):
+        load_config("/dev/zero")
+
+
+def test_sample_urls_reach_every_location():
+    text = r"""server {
+        listen 8443 ssl; server_name a.test *.b.test;
+        location = /up { }
+        location /docs/ { location ~ \.(pdf|zip)$ { deny all; } }
+        location ~ ^/item/\d+$ { }
+        location @named { }
+    }"""
+    urls = sample_urls(parse_config(text, "a.conf"))
+    assert {(each.scheme, each.port) for each in urls} == {("https", 8443)}
+    assert [each.host + each.path for each in urls] == [
+        *("a.test/", "a.test/up", "a.test/docs/", "a.test/docs/sample", "a.test/docs/sample.pdf"),
+        *("a.test/docs/sample.zip", "a.test/item/1", "sample.b.test/"),
+    ]
