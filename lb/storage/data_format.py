@@ -7,7 +7,7 @@ from typing import Final
 from lb.errors import StartError
 
 # Increase this if an older version would misread the data. Additions use a feature level instead.
-# Formats 1 to 4 belong to builds from before version 1.0.0.
+# Each increase needs a step in `lb.cluster.conversion.steps`, and a release in tests/versions/record.py.
 DATA_FORMAT: Final = 5
 
 
@@ -15,7 +15,7 @@ class UnsupportedFormatError(StartError):
     """Stored data has a format that this version cannot read. The data is never changed."""
 
 
-def require_data_format(found: object, subject: str, alternative: str) -> None:
+def require_known_format(found: object, subject: str, alternative: str) -> None:
     """
     Check the format version of stored data, before any other part of it is used.
 
@@ -25,22 +25,16 @@ def require_data_format(found: object, subject: str, alternative: str) -> None:
         alternative: What the operator can do besides running the version that wrote the data.
 
     Raises:
-        UnsupportedFormatError: `found` is not `DATA_FORMAT`.
+        UnsupportedFormatError: `found` is neither `DATA_FORMAT` nor an earlier format.
     """
-    if found != DATA_FORMAT:
+    if type(found) is not int or not 1 <= found <= DATA_FORMAT:
         raise UnsupportedFormatError(
-            f"{subject} has format {found}, but this version of Accord reads only format {DATA_FORMAT}; "
-            "nothing was changed",
+            f"{subject} has format {found}, but this version of Accord reads only formats 1 to "
+            f"{DATA_FORMAT}; nothing was changed",
             unsupported_format_hint(alternative),
         )
 
 
 def unsupported_format_hint(alternative: str) -> str:
-    """Return the remedy for data in another format. See `require_data_format` for `alternative`."""
+    """Return the remedy for data in another format. See `require_known_format` for `alternative`."""
     return f"run the version of Accord that wrote it, or {alternative}"
-
-
-def require_backup_format(backup: object, subject: str) -> None:
-    """Apply `require_data_format` to a decoded backup. Other checks reject what is not a backup at all."""
-    if isinstance(backup, dict) and "revision" in backup:
-        require_data_format(backup.get("format", 1), subject, "restore a backup that this version wrote")

@@ -30,7 +30,7 @@ from lb.ipc import supervisor_messages as msg
 from lb.ipc.message import Message
 from lb.supervisor.sockets import AddressSockets, ListenSockets
 
-# Lower numbers belong to builds from before version 1.0.0.
+# Lower numbers belong to releases with an earlier data format, whose instances are restarted instead.
 PROTOCOL = 4
 
 

@@ -21,6 +21,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
+from lb.cluster.conversion.election import Ballot
 from lb.cluster.log.feature_level import common_feature_level
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.membership.calls import GetIdentity, IdentityReport, Join
@@ -103,6 +104,8 @@ def decide_join_or_bootstrap(
             "the cluster currently has no leader; run `lb cluster status` on one of its members for advice"
         )
         return WaitForPeers(("the cluster leader",), reason)
+    if converted := sorted({reply.name for reply in replies.values() if reply.ballot}):
+        return WaitForPeers(tuple(converted), "they are forming the cluster again after an upgrade")
     return _decide_bootstrap(own_name, listed, others, replies, revision)
 
 
@@ -173,7 +176,13 @@ class Bootstrap:
         self._invited_by = ""  # The leader address received in an invitation.
         self._configured_replies = 0  # How many configured addresses responded to the last queries.
         self._query_errors: dict[str, str] = {}  # The error of each failed query, by address.
+        self._other_versions: set[str] = set()  # The addresses whose last reply refused our protocol.
         self._cluster = cluster
+
+    @property
+    def ballot(self) -> Ballot | None:
+        """This instance's part in forming a cluster from converted logs; see `ConvertedBootstrap`."""
+        return None
 
     async def bootstrap(self, stored: Registry | None, level: int = 0) -> None:
         """
@@ -191,10 +200,11 @@ class Bootstrap:
                 Registry(id=new_cluster_id(), feature_level=level or FEATURE_LEVEL, election=rule)
             )
         else:
-            log.warning(
-                "the cluster log is missing: bootstrapping again from this instance's "
-                "saved copy of the registry (last-good.json)"
-            )
+            if self.ballot is None:
+                log.warning(
+                    "the cluster log is missing: bootstrapping again from this instance's "
+                    "saved copy of the registry (last-good.json)"
+                )
             await self.start_new_cluster(registry_for_new_cluster(stored, self._cluster.wall()))
 
     async def force_bootstrap(self, seconds: float) -> bool:
@@ -248,7 +258,9 @@ class Bootstrap:
         cluster, member = self._cluster, new_member_id()
         stamp = ChangeStamp(Actor(member=cluster.name, source="cluster"), before.revision, cluster.wall())
         own_member = Member(member, cluster.name, cluster.address, voter=True, changed=stamp)
-        registry = replace(before, members={member: own_member}, vote_move=None, removed_members=())
+        # After a conversion, a removed member may return without knowing of its removal.
+        removed = before.removed_members if self.ballot else ()
+        registry = replace(before, members={member: own_member}, vote_move=None, removed_members=removed)
         await cluster.start_replica(
             await asyncio.to_thread(cluster.files.create_bootstrap_log, before.id, registry, member)
         )
@@ -286,13 +298,10 @@ class Bootstrap:
         # Members that miss a later query may only be slow, and still need this instance's vote.
         self.has_found_cluster = self.has_found_cluster or member_responded or was_joining
         self._require_not_superseded()
-        revision = cluster.registry.revision
-        decision = decide_join_or_bootstrap(
-            cluster.name, config.members, tuple(config.join), replies, revision
-        )
+        decision = await self._decide(config, replies)
         members_are_unreachable = self.has_found_cluster and not member_responded and bool(self._query_errors)
         if self._forced and not member_responded and not members_are_unreachable:
-            decision = CreateCluster()  # Never done if a cluster exists, even a leaderless one.
+            decision = self._decide_when_forced(replies)  # Never if a cluster exists, even a leaderless one.
         match decision:
             case CreateCluster():
                 level = common_feature_level(reply.feature_level for reply in replies.values())
@@ -306,6 +315,20 @@ class Bootstrap:
             case WaitForPeers():
                 self._record_wait_reason(self._add_query_errors(decision, config, members_are_unreachable))
                 self._report_decision()
+
+    async def _decide(self, config: ClusterConfig, replies: Mapping[str, IdentityReport]) -> Decision:
+        name, revision = self._cluster.name, self._cluster.registry.revision
+        return decide_join_or_bootstrap(name, config.members, tuple(config.join), replies, revision)
+
+    def _decide_when_forced(self, replies: Mapping[str, IdentityReport]) -> Decision:
+        """Decide for an operator who does not want to wait for the instances that are missing."""
+        if converted := sorted({reply.name for reply in replies.values() if reply.ballot}):
+            return WaitForPeers(reason=f"{converted[0]} has a log from before an upgrade, so run this there")
+        return CreateCluster()
+
+    def _names_by_address(self, config: ClusterConfig) -> dict[str, str]:
+        """Return the other instances whose names are known."""
+        return {address: name for name, address in config.members.items() if name != self._cluster.name}
 
     def _report_decision(self) -> None:
         """End the wait of `force_bootstrap`."""
@@ -349,7 +372,7 @@ class Bootstrap:
 
     async def _query_all_instances(self, config: ClusterConfig) -> dict[str, IdentityReport]:
         """Query all configured and invited addresses concurrently. Return responses by address."""
-        names = {address: name for name, address in config.members.items() if name != self._cluster.name}
+        names = self._names_by_address(config)
         configured = {*names, *config.join}
         addresses = configured | ({self._invited_by} if self._invited_by else set())
         replies: dict[str, IdentityReport] = {}
@@ -377,12 +400,14 @@ class Bootstrap:
         """Send a join request with a new member ID to the leader, and start the replica."""
         cluster = self._cluster
         applicant = await asyncio.to_thread(self._load_or_create_join_identity)
-        request = Join(applicant.member, cluster.address)
+        request = Join(applicant.member, cluster.address, self.ballot.own.member if self.ballot else 0)
         try:
             assert cluster.peers is not None
             reply = await cluster.peers.call(decision.leader, request, JOIN_TIMEOUT_S)
         except PeerRefused as error:
-            if error.code == "removed":  # The ID is from an earlier attempt and was since removed.
+            if error.code == "removed" and self.ballot:
+                cluster.on_removed()
+            elif error.code == "removed":  # The ID is from an earlier attempt and was since removed.
                 await asyncio.to_thread(self._load_or_create_join_identity, fresh=True)
             self._record_wait_reason(WaitForPeers((decision.leader,), f"{error.message}; {error.hint}"))
             return
@@ -409,10 +434,13 @@ class Bootstrap:
     async def query_instance(self, address: str) -> IdentityReport | None:
         """Identify the instance at an address. Return None if the call fails."""
         assert self._cluster.peers is not None
+        self._other_versions.discard(address)
         try:
             return await self._cluster.peers.call(address, GetIdentity(), QUERY_TIMEOUT_S)
         except (PeerRefused, PeerUnreachable, PeerTimeout) as error:
             is_other_version = isinstance(error, PeerRefused) and error.code == "protocol"
+            if is_other_version:
+                self._other_versions.add(address)
             self._query_errors[address] = error.message + (f" ({error.hint})" if is_other_version else "")
             return None
 

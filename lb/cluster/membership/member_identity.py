@@ -11,17 +11,19 @@ from __future__ import annotations
 
 import logging
 import secrets
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import field, replace
 from enum import Enum
 from pathlib import Path
 
+from lb.cluster.conversion.election import ConvertedLog
 from lb.cluster.log.state_machine import StateMachine, decode_state, encode_state
 from lb.errors import AccordError, StartError, error_reason
 from lb.raft.messages import NO_MEMBER, ConfState, HardState, PersistRequest, SnapMeta, Snapshot
+from lb.registry.serialize import from_dict, to_dict
 from lb.registry.state import Registry
 from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
-from lb.storage.data_dir import IDENTITY_FILE
+from lb.storage.data_dir import CONVERTED_LOG_FILE, IDENTITY_FILE
 from lb.storage.data_format import DATA_FORMAT
 from lb.storage.filesystem import FileSystem, RealFileSystem
 from lb.storage.log_store import LogStore, PreallocSizes
@@ -91,6 +93,7 @@ class IdentityAndLogFiles:
         self._directory = Path(data_dir).absolute()
         self._path = self._directory / IDENTITY_FILE
         self.log_path = str(self._directory / LOG_DIRECTORY)
+        self._converted_path = Path(self.log_path, CONVERTED_LOG_FILE)
         self._files = files or RealFileSystem()
         self._disk = disk or AtomicFileIo()
 
@@ -118,11 +121,32 @@ class IdentityAndLogFiles:
 
     def write(self, identity: MemberIdentity) -> None:
         """Store the identity durably, or raise StartError."""
+        self._write(self._path, identity)
+        if identity.stage is MemberStage.MEMBER:
+            with suppress(OSError):  # It is not read while there is a log.
+                self._disk.remove(self._converted_path)
+
+    def read_converted_log(self) -> ConvertedLog | None:
+        """Return what remains of a converted log, if this instance has not joined a cluster since."""
         try:
-            self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, identity))
+            body = self._disk.read_checksummed(self._converted_path, DATA_FORMAT)
+            return None if body is None else from_dict(ConvertedLog, body)
+        except (OSError, CorruptFileError, KeyError, TypeError, ValueError) as error:
+            raise StartError(
+                f"cannot load {self._converted_path}: {error_reason(error)}",
+                "remove that file once the other members have formed the cluster again",
+            ) from error
+
+    def write_converted_log(self, converted: ConvertedLog) -> None:
+        """Store it durably, or raise StartError."""
+        self._write(self._converted_path, to_dict(converted))
+
+    def _write(self, path: Path, body: object) -> None:
+        try:
+            self._disk.replace(path, encode_checksummed(DATA_FORMAT, body))
         except (OSError, NotDurableError) as error:
             raise StartError(
-                f"cannot write {self._path}: {error_reason(error)}",
+                f"cannot write {path}: {error_reason(error)}",
                 "check that instance.data_dir is writable and on a working disk with free space",
             ) from error
 
@@ -248,7 +272,8 @@ class IdentityAndLogFiles:
     def discard_unfinished_log(self) -> None:
         """Delete a log whose creation was interrupted. Nothing in it was ever acknowledged."""
         for name in self._files.list_directory(self.log_path):
-            self._files.unlink(f"{self.log_path}/{name}")
+            if name != CONVERTED_LOG_FILE:
+                self._files.unlink(f"{self.log_path}/{name}")
 
     def _create_storage(self, identity: MemberIdentity, conf: ConfState) -> LogStore:
         log_identity = LogIdentity(bytes.fromhex(identity.cluster), identity.member)

@@ -10,13 +10,16 @@ embedded log, traffic is routed by the last good registry until the instance has
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Protocol
 
+from lb.cluster.conversion.replay import LastGood
+from lb.cluster.conversion.store import convert_store, has_earlier_format, read_old_registry
 from lb.cluster.log.replica import Replica, ReplicaCallbacks
 from lb.cluster.membership.bootstrap import Bootstrap, BootstrapHost
 from lb.cluster.membership.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.stores.factory import create_journal
-from lb.cluster.stores.journal import Journal, StoreError
+from lb.cluster.stores.journal import Journal, StoredSnapshot, StoreError
 from lb.cluster.stores.journal_replay import JournalState, registry_to_seed_store
 from lb.cluster.stores.journal_replica import JournalReplica
 from lb.cluster.stores.journal_snapshots import read_snapshot
@@ -27,8 +30,12 @@ from lb.registry.state import Registry
 from lb.registry.values import FEATURE_LEVEL, Actor, Member
 from lb.support.tasks import finish_despite_cancellation
 
+log = logging.getLogger(__name__)
+
 # An instance with the same name is replaced after this long without a response.
 REPLACE_AFTER_S = 10.0
+# How long a conversion waits for members that do not respond, which are probably being restarted.
+RESTART_WAIT_S = 10.0
 
 
 class StoreBootstrapHost(BootstrapHost, Protocol):
@@ -52,6 +59,8 @@ class StoreBootstrap(Bootstrap):
     def __init__(self, cluster: StoreBootstrapHost) -> None:
         super().__init__(cluster)
         self._unresponsive_since = 0.0
+        self._old_members: dict[str, str] | None = None  # Addresses by name, if the store needs a conversion.
+        self._old_version_seen_at = 0.0
 
     async def _attempt_join_or_bootstrap(self) -> None:
         cluster, config = self._cluster, self._cluster.config()
@@ -60,6 +69,9 @@ class StoreBootstrap(Bootstrap):
         replica: JournalReplica | None = None
         try:
             await journal.open()
+            saved = await journal.snapshot()
+            if saved is not None and has_earlier_format(saved):
+                await self._convert_store(journal, saved)
             replay = await read_snapshot(journal) or await self._seed_store(journal)
             identity = await asyncio.to_thread(self._load_or_create_identity, replay.registry)
             replica = JournalReplica(
@@ -79,6 +91,55 @@ class StoreBootstrap(Bootstrap):
             await finish_despite_cancellation(journal.close() if replica is None else replica.close())
             raise
         cluster.activate_replica(identity, replica)
+
+    async def _convert_store(self, journal: Journal, saved: StoredSnapshot) -> None:
+        """Convert a store of an earlier format, or raise StoreError while it is too early for that."""
+        active = self._cluster.active
+        own = LastGood(active.stored, active.position) if active.stored else None
+        if self._old_members is None:
+            await self._read_old_members(journal, saved, own)
+            self._old_version_seen_at = asyncio.get_running_loop().time()
+        await self._require_turn_to_convert()
+        await self._read_old_members(journal, saved, own)  # Members may have joined meanwhile.
+        await self._require_turn_to_convert()
+        if not await convert_store(journal, saved, own, self._cluster.wall()):
+            raise StoreError("the external store changed during its conversion", "this instance tries again")
+        log.warning(
+            "converted the registry in the external store to the current format; to go back to the old "
+            "version, see docs/guides/backup-and-recovery.md"
+        )
+
+    async def _read_old_members(self, journal: Journal, saved: StoredSnapshot, own: LastGood | None) -> None:
+        """Convert the registry in memory, which also finds any problem before the store is changed."""
+        registry = await read_old_registry(journal, saved, own)
+        if own is not None and own.registry.id == registry.id and own.registry.revision > registry.revision:
+            raise _store_rollback_error(registry, f"this instance has seen revision {own.registry.revision}")
+        others = (each for each in registry.members.values() if each.name != self._cluster.name)
+        self._old_members = {each.name: each.address for each in others}
+
+    async def _require_turn_to_convert(self) -> None:
+        """
+        Raise StoreError while an old member still uses the store, or another member should convert it.
+
+        The member with the newest last good registry has the fewest entries to apply under today's rules.
+        """
+        members, own = self._old_members or {}, self._cluster.registry
+        replies = await asyncio.gather(*map(self.query_instance, members.values()))
+        now = asyncio.get_running_loop().time()
+        if old := sorted(name for name, address in members.items() if address in self._other_versions):
+            self._old_version_seen_at = now
+            raise StoreError(
+                f"the external store has an earlier format, and is still used by {', '.join(old)}",
+                "restart those members with this version, and the registry is then converted",
+            )
+        versions = [reply.last_good for reply in replies if reply is not None]
+        is_behind = any(each.cluster == own.id and each.revision > own.revision for each in versions)
+        wait_s = 3 * RESTART_WAIT_S if is_behind else RESTART_WAIT_S if None in replies else 0.0
+        if now < self._old_version_seen_at + wait_s:
+            raise StoreError(
+                "the external store has an earlier format, and another member may have newer data",
+                f"unless that member converts the registry, this instance does so within {wait_s:.0f} s",
+            )
 
     async def _seed_store(self, journal: Journal) -> JournalState:
         """Seed an empty store, unless another instance does so first, and load its snapshot."""
@@ -105,6 +166,8 @@ class StoreBootstrap(Bootstrap):
         stored = cluster.active.stored
         salvaged = cluster.files.salvage_registry() if cluster.files.has_log else None
         others = {each.name for each in (salvaged.members if salvaged else {}).values()} - {cluster.name}
+        if converted := cluster.files.read_converted_log():
+            others = set(converted.addresses)
         if others:
             names = ", ".join(sorted(others))
             raise StoreError(

@@ -470,6 +470,7 @@ class ClusterOperations(LeaderRpc):
             feature_level=FEATURE_LEVEL,
             halted=cluster.halted.state if cluster.halted else "",
             store=(cluster.store_url or "") if replica and not replica.has_embedded_log else "",
+            ballot=cluster.bootstrap.ballot,
         )
 
     async def _handle_join(self, request: calls.Join, claim: PeerIdentity) -> calls.Joined:
@@ -478,6 +479,8 @@ class ClusterOperations(LeaderRpc):
         name, now = claim.name, replica.registry
         if not NAME.fullmatch(name):  # For example, the wildcard in a certificate.
             raise RefusedError("bad-request", f'"{name}" is not a valid name for a cluster member')
+        if request.former_member in now.removed_members:
+            raise RefusedError("removed", f"{name} was removed from the cluster before its upgrade")
         if claim.feature_level < now.feature_level:
             raise RefusedError(
                 "needs-upgrade",

@@ -35,6 +35,7 @@ from lb.registry.codec import decompress
 from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.state import Registry
 from lb.support.fast_dataclass import dataclass
+from lb.support.json_types import JsonDict
 
 WRITERS_MAX = 1_000  # Writers tracked for deduplication. Each start uses a new writer ID.
 
@@ -157,6 +158,11 @@ class JournalState:
     def registry(self) -> Registry:
         return self.machine.registry
 
+    @property
+    def writers(self) -> list[int]:
+        """The IDs of the writers whose last batch is remembered."""
+        return list(self._writers)
+
     def apply_batch(self, position: int, batch: Batch) -> Sequence[AppliedEntry | None]:
         """
         Apply the next batch and return one result per item, or none if the batch is stale.
@@ -224,16 +230,20 @@ class JournalState:
         """Decode a snapshot taken at `position`. Raise UnreadableSnapshotError if it cannot be read."""
         try:
             line, state = data.split(b"\n", 1)
-            header = orjson.loads(line)
-            replay = cls(decode_state(state), position)
-            replay.last_batch = tuple(header["last_batch"])
-            replay.index, replay.term, replay.leader = (header["index"], header["term"], header["leader"])
-            replay.probe_pending = header["probe_pending"]
-            replay._writers = dict(header["writers"])
+            return cls.from_header(decode_state(state), position, orjson.loads(line))
         except (KeyError, ValueError, TypeError) as error:
             raise UnreadableSnapshotError(
                 f"cannot read the saved registry (snapshot) in the external store: {error!r}"
             ) from None
+
+    @classmethod
+    def from_header(cls, registry: Registry, position: int, header: JsonDict) -> JournalState:
+        """Return the state that a snapshot's header describes."""
+        replay = cls(registry, position)
+        replay.last_batch = tuple(header["last_batch"])
+        replay.index, replay.term, replay.leader = (header["index"], header["term"], header["leader"])
+        replay.probe_pending = header["probe_pending"]
+        replay._writers = dict(header["writers"])
         return replay
 
 

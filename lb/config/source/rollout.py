@@ -78,7 +78,9 @@ class StoredRollout:
             raise ValueError("the saved config does not start with the header that `lb rollout apply` adds")
         header = json.loads(head.removeprefix(HEADER_PREFIX))
         try:
-            return cls(int(header["rollout"]), str(header["name"]), text, str(header["replaced_digest"]))
+            # Format 1 had another name. The config is loaded before the data_dir is converted.
+            digest = header["instead_of"] if "instead_of" in header else header["replaced_digest"]
+            return cls(int(header["rollout"]), str(header["name"]), text, str(digest))
         except (KeyError, TypeError) as error:
             raise ValueError(f"the header of the saved rollout config has no {error} field") from None
 
