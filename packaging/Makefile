@@ -17,7 +17,7 @@ test-wheel: compiled ## Run the core integration tests on the compiled build (op
 qualify: $(VENV)/.installed-dev ## Run the long tests that have not passed on this code (needs root; option: STEPS="load soak:cluster")
 	$(BIN)/python packaging/qualify.py $(STEPS)
 
-record: $(VENV)/.installed-dev ## Record this version's data for the upgrade tests of later versions
+record: $(VENV)/.installed-dev ## Record the data of each release that has no archive, for the upgrade tests
 	PYTHONPATH=tests $(BIN)/python -m versions.record
 
 tag: $(VENV)/.installed ## Check the release prerequisites and tag this commit

@@ -92,7 +92,7 @@ paths: $(VENV)/.installed-dev frameworks-packages ## Check path rules against re
 	PATH_SPELLINGS=$(or $(SPELLINGS),600) PATH_SEED=$(or $(SEED),7) $(PYTEST) --timeout $(TIMEOUT) -m long -rP tests/e2e/paths
 
 # NEW and OLD are each a bundle's archive or an installed `lb`. By default, NEW is the result of
-# `make -f packaging/Makefile bundle`, and OLD is the newest release, or else a second build of this code.
+# `make -f packaging/Makefile bundle`, and OLD is the newest release.
 day: $(VENV)/.installed-dev day-packages $(TOOLS)/.installed $(DJANGO)/.installed ## Run a day in production in an hour (needs root; options: SECONDS=3600, SEED=7, NEW=FILE, OLD=FILE)
 	PYTHONPATH=tests $(BIN)/python -m soak.day --seconds $(or $(SECONDS),3600) --seed $(or $(SEED),7) \
 	  --new $(or $(NEW),out/bundle/accord-lb-*-linux-$$(uname -m).tar.gz) $(if $(OLD),--old $(OLD)) \

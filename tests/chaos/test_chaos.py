@@ -18,7 +18,7 @@ from chaos.proxy import Proxy
 from chaos.runner import CONFIG, FAULTS, ClientPool, Goal, Outcome, behind_a_bad_network, run
 from harness.daemons.cluster import Cluster
 from harness.daemons.daemon import until
-from versions.record import program_of, versions
+from versions.record import Release, program_of, releases
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
@@ -40,9 +40,9 @@ def test_cluster_stays_consistent_under_faults(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(2 * SECONDS_MAX)
-@pytest.mark.parametrize("version", versions())
-def test_mixed_version_cluster_stays_consistent_under_faults(tmp_path: Path, version: Path | None) -> None:
-    before = program_of(version, tmp_path / "left")
+@pytest.mark.parametrize("release", releases(converted=False))
+def test_mixed_version_cluster_stays_consistent_under_faults(tmp_path: Path, release: Release) -> None:
+    before = program_of(release, tmp_path / "left")
 
     check(run(tmp_path, SEED, GOAL, before))
 

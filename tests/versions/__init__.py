@@ -1,1 +1,1 @@
-"""Archives of released versions, for compatibility tests."""
+"""Archives of the releases, for compatibility tests."""

@@ -1,100 +1,73 @@
-"""The recorded versions, and the choice of the one from which the day in production upgrades."""
+"""The releases' archives, and the rule that stored types change only with a conversion or a level."""
 
 from __future__ import annotations
 
-import subprocess
+import json
 import tarfile
+from dataclasses import fields
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from lb.cluster.conversion.steps import STEPS
+from lb.registry.commands import SINCE, Command
+from lb.registry.values import FEATURE_LEVEL
+from lb.storage.data_format import DATA_FORMAT
+from registry import recorded
 from versions import record
+from versions.record import RELEASES, STORED_TYPES, Release, data_of, releases
+
+RELEASED_LEVEL = 1  # The feature level of the newest release.
+HINT = "increase DATA_FORMAT and add a step to lb.cluster.conversion.steps, or use a new feature level"
 
 
-@pytest.mark.parametrize(
-    ("version", "is_tagged", "recorded", "newest"),
-    [
-        ("1.0.0", False, [], "the stand-in"),
-        ("1.0.0", False, ["1.0.0"], "the stand-in"),
-        ("1.0.0", True, ["1.0.0"], "1.0.0"),
-        ("1.0.1.dev0", False, ["1.0.0rc1", "1.0.0"], "1.0.0"),
-        ("1.11.0", False, ["1.9.0", "1.10.0", "1.11.0"], "1.10.0"),
-    ],
-)
-def test_newest_release(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    version: str,
-    is_tagged: bool,
-    recorded: list[str],
-    newest: str,
-) -> None:
-    for name in recorded:
-        (tmp_path / f"{name}.tar.xz").touch()
-    monkeypatch.setattr(record, "HERE", tmp_path)
-    monkeypatch.setattr(record, "__version__", version)
-    monkeypatch.setattr(record, "_git", lambda *_: f"v{version}\n".encode() if is_tagged else b"")
-
-    archive = record.newest_release()
-
-    assert (record.name_of(archive) if archive else "the stand-in") == newest
+def own_fields(example: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the nested values, whose types have examples of their own."""
+    return {name: type(each) if isinstance(each, dict | list) else each for name, each in example.items()}
 
 
-@pytest.mark.parametrize("path", sorted(record.HERE.rglob("*.tar.xz")), ids=lambda each: each.name)
-def test_no_archive_contains_code(path: Path) -> None:
-    with tarfile.open(path) as archive:
+def test_every_earlier_format_has_a_step_and_a_release() -> None:
+    assert len(STEPS) == DATA_FORMAT - 1
+    assert {each.format for each in RELEASES} >= set(range(1, DATA_FORMAT))
+
+
+def test_stored_types_change_only_with_a_conversion_or_a_feature_level(tmp_path: Path) -> None:
+    """Unlike `registry/recorded.json`, the release's own record cannot be written again."""
+    if RELEASES[-1].format < DATA_FORMAT:
+        return  # `cluster/conversion/test_steps.py` checks the new step.
+    old, new = (
+        json.loads((data_of(RELEASES[-1], tmp_path / "old") / STORED_TYPES).read_text()),
+        recorded.now(),
+    )
+
+    assert list(recorded.course([each["command"] for each in old["course"]])) == old["course"], HINT
+    assert old["values"].keys() <= new["values"].keys(), HINT
+    for name, kind in recorded.kinds().items():
+        if FEATURE_LEVEL == RELEASED_LEVEL:
+            assert own_fields(new["values"][name]) == own_fields(old["values"].get(name, {})), (
+                f"{name}: {HINT}"
+            )
+        assert old["defaults"].get(name, {}).items() <= new["defaults"][name].items(), f"{name}: {HINT}"
+        assert old["values"].get(name, {}).keys() <= new["values"][name].keys(), f"{name}: {HINT}"
+        if issubclass(kind, Command) and kind.needs_level <= RELEASED_LEVEL:
+            ungated = {each.name for each in fields(kind) if each.metadata.get(SINCE, 1) <= RELEASED_LEVEL}
+            assert ungated <= old["values"].get(name, {}).keys(), f"{name}: {HINT}"
+
+
+@pytest.mark.parametrize("release", releases())
+def test_no_archive_contains_code(release: Release) -> None:
+    with tarfile.open(release.archive) as archive:
         assert not [name for name in archive.getnames() if name.endswith((".py", ".pyc", ".so"))]
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])
-def test_a_missing_tag_fails_only_in_ci(
+def test_a_missing_commit_fails_only_in_ci(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: type[BaseException]
 ) -> None:
     monkeypatch.setenv("CI", ci)
 
     with pytest.raises((pytest.skip.Exception, pytest.fail.Exception)) as caught:
-        record.program_of(tmp_path / "0.0.1.tar.xz", tmp_path)
+        record.program_of(Release(1, "f" * 40), tmp_path)
 
     assert caught.type is outcome
-
-
-@pytest.mark.needs("git")
-def test_a_version_is_recorded_again_only_if_it_has_changed_and_has_no_tag(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def git(*words: str) -> str:
-        command = ["git", "-c", "user.name=a", "-c", "user.email=a@example.com", *words]
-        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
-
-    def commit(name: str) -> None:
-        (tmp_path / name).touch()
-        git("add", "--all")
-        git("commit", "--message", name)
-
-    def is_recorded_again() -> bool:
-        before = len(recordings)
-        record.main()
-        return len(recordings) > before
-
-    recordings: list[Path] = []
-    for name, value in {"ROOT": tmp_path, "HERE": tmp_path, "__version__": "9.0.0"}.items():
-        monkeypatch.setattr(record, name, value)
-    monkeypatch.setattr(record, "record_data", recordings.append)
-    for name in record.PROGRAM_DIRECTORIES:
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "first.py").touch()
-    git("init")
-
-    commit("lb/first.py")
-    assert is_recorded_again()
-    git("commit", "--amend", "--message", "the same program in a commit with another ID")
-    commit("README.md")
-    assert not is_recorded_again()
-    commit("lb/second.py")
-    assert is_recorded_again()
-    git("tag", "v9.0.0")
-    commit("lb/third.py")
-    with pytest.raises(SystemExit, match="is released"):
-        record.main()
-    program = record.program_of(record.newest_release(), tmp_path / "released")
-    assert sorted(each.name for each in (program / "lb").iterdir()) == ["first.py", "second.py"]

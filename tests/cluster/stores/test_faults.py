@@ -205,7 +205,7 @@ def test_another_groups_store_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["etcd", "redis"])
-def test_store_with_another_format_is_refused_and_left_as_it_is(
+def test_store_with_a_later_format_is_refused_and_left_as_it_is(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def stored(url: str) -> object:
@@ -216,7 +216,7 @@ def test_store_with_another_format_is_refused_and_left_as_it_is(
         finally:
             await journal.close()
 
-    monkeypatch.setattr(state_machine, "DATA_FORMAT", DATA_FORMAT - 1)
+    monkeypatch.setattr(state_machine, "DATA_FORMAT", DATA_FORMAT + 1)
     with fleet(tmp_path, kind, "a") as cluster:
         url = cluster["a"].instance.cluster.status().store
         cluster.stop("a")

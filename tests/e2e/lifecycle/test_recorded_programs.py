@@ -1,53 +1,80 @@
-"""Upgrades from, and mixed clusters with, each recorded version and a second build of this one."""
+"""Upgrades from, and mixed clusters with, each release that has the current data format."""
 
 from __future__ import annotations
 
 import compileall
 import shutil
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
-from tempfile import mkdtemp
 
 import pytest
 
 from e2e.conftest import Make, MakeGroup, config_of
 from harness.daemons.cluster import Instance
-from harness.daemons.daemon import Backend, under_load, until
+from harness.daemons.daemon import Backend, Daemon, under_load, until
 from harness.daemons.programs import lb
 from harness.tested_build import IMPORT_PATH
-from lb import __version__
-from versions.record import name_of, program_of, versions
+from versions.record import Release, install, program_of, releases
 
-pytestmark = pytest.mark.parametrize("version", versions(), scope="module")
+pytestmark = pytest.mark.parametrize("release", releases(converted=False), scope="module")
 
 
 @pytest.fixture(scope="module")
-def shared_program(tmp_path_factory: pytest.TempPathFactory, version: Path | None) -> Path:
-    """The import path of a version's program. The tests share its bytecode, which is slow to compile."""
-    program = program_of(version, tmp_path_factory.mktemp("version") / "left")
+def shared_program(tmp_path_factory: pytest.TempPathFactory, release: Release) -> Path:
+    """The import path of a release's program. The tests share its bytecode, which is slow to compile."""
+    program = program_of(release, tmp_path_factory.mktemp("version"))
     assert compileall.compile_dir(program / "lb", quiet=1)
     return program
 
 
+def upgrade(one: Daemon, source: Path) -> None:
+    """Install the program at the import path `source` for an instance, and switch to it."""
+    install(source, Path(one.environ["PYTHONPATH"]))
+    before = one.admin("/v1/status").json()["build"]
+    until(lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left")
+    one.wait_upgraded()
+    assert one.admin("/v1/status").json()["build"] != before
+
+
 @pytest.mark.expects_crash("process died")  # A config parser may start while its package is replaced.
 def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
-    daemon: Make, backends: list[Backend], tmp_path: Path, version: Path | None, shared_program: Path
+    daemon: Make, backends: list[Backend], tmp_path: Path, shared_program: Path
 ) -> None:
     program = shutil.copytree(shared_program, tmp_path / "program")
     one = daemon(config_of(backends), node='drain_timeout = "1s"', environ={"PYTHONPATH": str(program)})
     one.start()
-    before = one.admin("/v1/status").json()["version"]
-    assert before == name_of(version)
     with under_load(one.port, fresh=True) as load:
-        for source, expected in ((IMPORT_PATH / "lb", __version__), (shared_program / "lb", before)):
-            copy = shutil.copytree(source, tmp_path / "next")
-            (program / "lb").rename(mkdtemp(dir=tmp_path))
-            copy.rename(program / "lb")
-            until(lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left")
-            one.wait_upgraded()
-            assert one.admin("/v1/status").json()["version"] == expected
+        for source in (IMPORT_PATH, shared_program):
+            upgrade(one, source)
             load.wait_for_more(50)
     assert load.failures == []
+
+
+@pytest.mark.expects_crash("process died")
+def test_cluster_is_upgraded_member_by_member_under_traffic(
+    group: MakeGroup, plain: str, shared_program: Path
+) -> None:
+    three = group(plain)
+    for each in three:
+        each.environ = {"PYTHONPATH": str(shutil.copytree(shared_program, each.directory / "program"))}
+    three.start()
+    cluster, added = three["a"].cluster_view()["id"], set()
+
+    with ExitStack() as stack:
+        loads = [stack.enter_context(under_load(each.port, 1, fresh=True)) for each in three]
+        for upgraded in three:
+            upgrade(upgraded, IMPORT_PATH)
+            for each, load in zip(three, loads, strict=True):
+                address = f"10.9.9.{len(added)}:80"
+                until(lambda: each.put(address, state="draining").status < 300, "a write")  # noqa: B023
+                added.add(address)
+                load.wait_for_more(10)
+
+    three.wait_formed()
+    three.wait_on_all(lambda each: added <= each.backends().keys(), "every change")
+    assert [load.failures for load in loads] == [[], [], []]
+    assert {each.cluster_view()["id"] for each in three} == {cluster}
 
 
 def test_recorded_version_runs_in_a_mixed_cluster(group: MakeGroup, plain: str, shared_program: Path) -> None:

@@ -1,95 +1,54 @@
-"""Data in a format that this version cannot read causes a clear error, and is left untouched."""
+"""Data of a later format, which this version cannot read, causes a clear error and is left untouched."""
 
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 
-import pytest
+from click.testing import CliRunner
 
-from e2e.conftest import Make, config_of
-from harness.daemons.daemon import TOKEN, Backend, copy_of_package, under_load
+from e2e.conftest import Make
+from harness.daemons.daemon import TOKEN
 from harness.daemons.programs import lb
-from lb.storage.data_dir import lock_data_dir
-from lb.storage.data_format import DATA_FORMAT, UnsupportedFormatError
-from versions.record import HERE, seen_by, unpacked
+from lb.cli.root import lb as cli
+from lb.storage.atomic_file import encode_checksummed
+from lb.storage.data_format import DATA_FORMAT
+from versions.record import seen_by
 
-MESSAGE = "has format {}, but this version of Accord reads only format"
-
-
-@pytest.fixture(params=[1, 4], ids="format-{}".format)
-def version(request: pytest.FixtureRequest) -> int:
-    return int(request.param)
+LATER = DATA_FORMAT + 1
+MESSAGE = f"has format {LATER}, but this version of Accord reads only formats 1 to {DATA_FORMAT}"
 
 
-@pytest.fixture
-def old(tmp_path: Path, version: int) -> Path:
-    """Return a directory with the data_dir, the config and a backup of an instance that used that format."""
-    return unpacked(HERE / f"unsupported/format-{version}.tar.xz", tmp_path / "old")
+def test_data_directory_is_refused(daemon: Make, plain: str) -> None:
+    instance = daemon(plain, workers=1)
+    instance.data_dir.mkdir()
+    files = {
+        "node.json": encode_checksummed(1, {"name": "one"}),
+        "member.json": encode_checksummed(LATER, {}),
+    }
+    for name, content in files.items():
+        (instance.data_dir / name).write_bytes(content)
 
-
-def contents(directory: Path) -> dict[Path, bytes | None]:
-    return {each: each.read_bytes() if each.is_file() else None for each in directory.rglob("*")}
-
-
-@pytest.mark.parametrize("removed", [(), ("node.json",)], ids=["complete", "without-node-file"])
-def test_data_directory_is_refused(daemon: Make, old: Path, version: int, removed: tuple[str, ...]) -> None:
-    instance = daemon((old / "lb.toml").read_text(), name="a", workers=1)
-    shutil.move(old / "data", instance.data_dir)
-    for name in removed:
-        (instance.data_dir / name).unlink()
-    before = contents(instance.data_dir)
-
+    checked = lb(instance, "check", str(instance.path))
+    preflight = CliRunner().invoke(cli, ["upgrade-preflight", str(instance.path)])
     instance.launch()
 
-    assert instance.wait() != 0
-    assert f"data_dir {instance.data_dir} {MESSAGE.format(version)}" in instance.log()
-    assert contents(instance.data_dir) == before
+    assert 0 not in (checked.status, preflight.exit_code, instance.wait())
+    for text in (checked.err, preflight.output, instance.log()):
+        assert MESSAGE in text
+    assert {each.name: each.read_bytes() for each in instance.data_dir.iterdir()} == files
 
 
-@pytest.mark.parametrize("version", [4])
-@pytest.mark.parametrize("name", ["node.json", "member.json", "last-good.json", "last-applied.json", "raft"])
-def test_each_part_of_the_data_directory_is_refused_on_its_own(tmp_path: Path, old: Path, name: str) -> None:
-    directory = tmp_path / "part"
-    directory.mkdir()
-    shutil.move(old / "data" / name, directory)
-    before = contents(directory)
+def test_backup_is_refused_by_the_cli_and_the_api(daemon: Make, plain: str, tmp_path: Path) -> None:
+    instance = daemon(plain, token=TOKEN, workers=1).start()
+    before, backup = seen_by(instance), {"format": LATER, "id": "a", "revision": 1, "upstreams": {}}
+    (tmp_path / "backup").write_text(json.dumps(backup))
 
-    with pytest.raises(UnsupportedFormatError) as caught:
-        lock_data_dir(directory)
-
-    assert "run the version of Accord that wrote it" in caught.value.hint
-    assert contents(directory) == before
-
-
-def test_upgrade_to_another_format_is_refused_and_costs_no_request(
-    daemon: Make, backends: list[Backend], tmp_path: Path
-) -> None:
-    program = copy_of_package(tmp_path / "program")
-    instance = daemon(config_of(backends), workers=1, environ={"PYTHONPATH": str(program)}).start()
-    module, line = program / "lb/storage/data_format.py", "\nDATA_FORMAT: Final = {}\n"
-    module.write_text(module.read_text().replace(line.format(DATA_FORMAT), line.format(DATA_FORMAT + 100)))
-    before = seen_by(instance)
-
-    with under_load(instance.port, fresh=True) as load:
-        result = lb(instance, "upgrade")
-        load.wait_for_more(50)
+    result = lb(instance, "restore", str(tmp_path / "backup"), "--yes")
+    response = instance.admin("/v1/cluster/restore", "POST", body=backup)
 
     assert result.status != 0
-    assert MESSAGE.format(DATA_FORMAT) in result.err
-    assert (load.failures, seen_by(instance)) == ([], before)
-
-
-def test_backup_is_refused_by_the_cli_and_the_api(daemon: Make, old: Path, version: int) -> None:
-    instance = daemon((old / "lb.toml").read_text(), name="a", token=TOKEN, workers=1).start()
-    before = seen_by(instance)
-
-    result = lb(instance, "restore", str(old / "backup"), "--yes")
-    response = instance.admin("/v1/cluster/restore", "POST", body=json.loads((old / "backup").read_text()))
-
-    assert result.status != 0
-    assert MESSAGE.format(version) in result.err
+    assert MESSAGE in result.err
     assert response.status == 400
-    assert MESSAGE.format(version) in response.json()["detail"]
+    assert MESSAGE in response.json()["detail"]
     assert seen_by(instance) == before

@@ -33,7 +33,7 @@ from soak.day.journal import SITE
 from soak.day.production import ALIAS, Production
 from soak.day.services import sql
 from soak.netns import isolate_process
-from versions.record import name_of, newest_release
+from versions.record import RELEASES
 
 OUTPUT = ROOT / "out/day"
 KINDS = ("home", "static", "search", *checks.DATABASE_KINDS, *streams.KINDS)
@@ -256,7 +256,7 @@ def main() -> int:
         new = unpack_release(arguments.new, production.directory / "new")
         production.open(unpack_release(arguments.old, production.directory / "old"))
         day = Day(production)
-        day.say(f"old: {arguments.old or name_of(newest_release())}\nnew: {arguments.new}")
+        day.say(f"old: {arguments.old or RELEASES[-1].name}\nnew: {arguments.new}")
         has_passed = day.run(new, arguments.seconds, arguments.only or list(events.EVENTS))
         day.say(f"seed {arguments.seed}: {'no check failed' if has_passed else 'FAILED'}")
     return 0 if has_passed else 1

@@ -22,7 +22,7 @@ from harness.daemons.daemon import child_pids, command_line, started
 from harness.daemons.tcp_servers import run
 from soak.cluster import NamespacedInstance
 from soak.day.checks import Sample
-from versions.record import newest_release, program_of
+from versions.record import RELEASES, program_of
 
 SAMPLE_INTERVAL_S = 5.0
 INTERPRETER = "python/bin/python3"  # In a bundle.
@@ -34,10 +34,10 @@ def unpack_release(source: Path | None, directory: Path) -> Path:
     Put a release into `directory` in the layout of a bundle, and return the directory.
 
     `source` is a bundle's archive, the `lb` of an unpacked bundle or of a virtual environment, or None for
-    the result of `newest_release`. An upgrade runs the interpreter at the old path, so all need one layout.
+    the newest of `RELEASES`. An upgrade runs the interpreter at the old path, so all need one layout.
     """
     if source is None:
-        program = program_of(newest_release(), directory.with_suffix(".recorded"))
+        program = program_of(RELEASES[-1], directory.with_suffix(".recorded"))
         copy_into_environment(Path(sys.executable), list(program.iterdir()), directory)
     elif source.name.endswith(".tar.gz"):
         directory.mkdir()

@@ -1,0 +1,159 @@
+"""The conversion of a data directory: its result, and its interruption at every step."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shutil
+import subprocess
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from lb.cluster.conversion.directory import convert_data_dir, plan_conversion
+from lb.cluster.log.last_known_good import LastGoodFile
+from lb.errors import StartError
+from lb.storage.atomic_file import AtomicFileIo, decode_checksummed, encode_checksummed
+from lb.storage.data_dir import oldest_format
+from lb.storage.data_format import DATA_FORMAT
+from versions.record import EARLY_LAST_GOOD, RELEASES, Release, data_of, releases
+
+each_release = pytest.mark.parametrize("release", releases(converted=True))
+OTHER_FILES = (
+    "acme/account.secret",
+    "acme/shop.example.com.pem",
+    "self-signed/shop.localhost.key",
+    "cookie.secret",
+    "deny-lists/a",
+    "trusted-proxies/a",
+)
+
+
+class Killed(BaseException):
+    """The process has ended."""
+
+
+class FailingDisk(AtomicFileIo):
+    """Fails before the operation with the number `step`. It does not sync, which is slow."""
+
+    def __init__(self, step: int = -1, error: BaseException | None = None) -> None:
+        self._steps, self._step, self._error = count(), step, error
+
+    def _next(self) -> None:
+        if next(self._steps) == self._step and self._error:
+            raise self._error
+
+    def sync(self, fd: int) -> None:
+        self._next()
+
+    def rename(self, source: Path, target: Path) -> None:
+        self._next()
+        super().rename(source, target)
+
+    def remove(self, path: Path) -> None:
+        self._next()
+        super().remove(path)
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    files = (each for each in directory.rglob("*") if each.is_file())
+    return {str(each.relative_to(directory)): each.read_bytes() for each in files}
+
+
+@each_release
+def test_other_files_stay_and_the_logged_command_undoes_the_conversion(
+    release: Release, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = data_of(release, tmp_path / "an old one") / "data"
+    for name in OTHER_FILES:
+        (data / name).parent.mkdir(exist_ok=True)
+        (data / name).write_text(name)
+    before = contents(data)
+
+    convert_data_dir(data)
+
+    after = contents(data)
+    assert oldest_format(data) == DATA_FORMAT
+    assert all(after[name] == before[name] for name in (*OTHER_FILES, "changes.jsonl", "rollout.toml"))
+    assert not any(each.stat().st_mode & 0o077 for each in [*data.glob("*.json"), *data.glob("format-*")])
+
+    [command] = re.findall(r"run `(.*?)`", caplog.text)
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    assert {name: each for name, each in contents(data).items() if not name.startswith("format-")} == before
+
+    convert_data_dir(data)
+    assert contents(data / f"format-{release.format}.2") == contents(data / f"format-{release.format}")
+
+
+@each_release
+@pytest.mark.parametrize("last_good", ["early", "missing", "damaged"])
+def test_the_log_supplies_what_the_last_good_registry_lacks(
+    release: Release, last_good: str, tmp_path: Path
+) -> None:
+    data = data_of(release, tmp_path / "old") / "data"
+    expected = decode_checksummed(plan_conversion(data).new["last-good.json"])[1]["registry"]
+    (data / "last-good.json").unlink()
+    if last_good != "missing":
+        early = (data.parent / EARLY_LAST_GOOD).read_bytes()
+        (data / "last-good.json").write_bytes(early if last_good == "early" else early[:-9])
+
+    convert_data_dir(data, FailingDisk())
+
+    found = decode_checksummed((data / "last-good.json").read_bytes())[1]["registry"]
+    registry = LastGoodFile(data).read()
+    assert registry is not None
+    assert {name: summary(each) for name, each in found.pop("upstreams").items()} == {
+        name: summary(each) for name, each in expected.pop("upstreams").items()
+    }
+    for name in ("revision", "locks", "splits", "blocks", "hosts", "maintenance", "members"):
+        assert found.get(name) == expected.get(name), name
+    assert [each.path for each in registry.purges.values()] == ["/news"]
+    assert "203.0.113.7" in str(list(registry.blocks))
+    assert registry.active_rollout is not None
+
+
+def summary(upstream: dict) -> list:
+    return [(each["address"], each.get("state"), each.get("until")) for each in upstream["backends"]]
+
+
+@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[3]], ids=lambda each: each.name)
+@pytest.mark.parametrize("error", [Killed(), OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))], ids=repr)
+def test_the_next_start_finishes_an_interrupted_conversion(
+    release: Release, error: BaseException, tmp_path: Path
+) -> None:
+    original = data_of(release, tmp_path / "old") / "data"
+
+    def fresh_copy() -> Path:
+        shutil.rmtree(tmp_path / "data", ignore_errors=True)
+        return shutil.copytree(original, tmp_path / "data", copy_function=os.link)
+
+    convert_data_dir(data := fresh_copy(), FailingDisk())
+    expected = contents(data)
+
+    for step in count():
+        try:
+            convert_data_dir(data := fresh_copy(), FailingDisk(step, error))
+        except (Killed, StartError):
+            convert_data_dir(data, FailingDisk())
+            assert contents(data) == expected, step
+        else:
+            break
+    assert step > 20
+
+
+@pytest.mark.parametrize("damage", ["log", "registry"])
+def test_data_that_cannot_be_converted_is_left_unchanged(damage: str, tmp_path: Path) -> None:
+    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    if damage == "log":
+        next((data / "raft").glob("snap-*")).write_bytes(b"damaged")
+    else:
+        body = {"registry": {"id": "a", "unknown": 1}, "position": ["", 0, 0]}
+        (data / "last-good.json").write_bytes(encode_checksummed(4, body))
+    before = contents(data)
+
+    with pytest.raises(StartError, match="nothing was changed"):
+        convert_data_dir(data)
+
+    assert contents(data) == before
