@@ -18,7 +18,7 @@ from lb.cli.cluster import lock
 from lb.cli.root import lb
 from lb.cli.toolkit import admin_client, options, polling, writes
 from lb.cli.toolkit.exit_codes import BY_PROBLEM_CODE
-from lb.cli.toolkit.param_types import WAIT
+from lb.cli.toolkit.param_types import DURATION
 from lb.cli.traffic import deploy, docker
 from lb.cluster.log.registry_store import NoQuorum, UnknownOutcome, WriteNotStored, WriteNotStoredNow
 from lb.errors import BusyError, ExitCode, OperatorError
@@ -281,7 +281,7 @@ def test_wait_takes_a_duration_on_every_write_that_spreads() -> None:
         if "--wait" in each.opts
     }
 
-    assert types == dict.fromkeys((WRITES.keys() - WITHOUT_WAIT) | {"status"}, WAIT)
+    assert types == dict.fromkeys((WRITES.keys() - WITHOUT_WAIT) | {"status"}, DURATION)
 
 
 # One response that suits every request of these commands.
