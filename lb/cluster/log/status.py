@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import field
+from itertools import combinations
 from typing import Literal
 
 from lb.support.fast_dataclass import dataclass
@@ -76,6 +77,7 @@ class ClusterStatus:
         alarm_subjects: `InstanceReport.alarm_subjects` of each other member.
         upstream_reports: The `upstreams` and `down_upstreams` of each other member that reports both.
         backend_streaks: The sum of the other members' `InstanceReport.backend_streaks`.
+        broken_links: The names of each two working voters that cannot reach each other, in sorted order.
     """
 
     id: str
@@ -109,6 +111,7 @@ class ClusterStatus:
     non_members: Mapping[str, str] = field(default_factory=dict)
     virtual_addresses: tuple[VirtualAddressStatus, ...] = ()
     is_contacting: bool = False
+    broken_links: tuple[tuple[str, str], ...] = ()
 
     @property
     def unreachable(self) -> list[str]:
@@ -130,7 +133,23 @@ class ClusterStatus:
     @property
     def failure_tolerance(self) -> int:
         """How many more voters can fail. Unresponsive and stuck voters count as failed already."""
-        return max(0, len(self._healthy_voters()) - self._quorum_size())
+        healthy = [each.name for each in self._healthy_voters()]
+        tolerance = max(0, len(healthy) - self._quorum_size())
+        while (
+            tolerance
+            and self.broken_links
+            and not all(map(self._can_elect_leader, combinations(healthy, len(healthy) - tolerance)))
+        ):
+            tolerance -= 1
+        return tolerance
+
+    def _can_elect_leader(self, voters: tuple[str, ...]) -> bool:
+        """Whether one of these voters reaches a quorum of them. Members do not relay messages."""
+        return any(
+            sum((min(one, other), max(one, other)) not in self.broken_links for other in voters)
+            >= self._quorum_size()
+            for one in voters
+        )
 
     def placement_warnings(self) -> list[str]:
         """Describe the zones, and the unlisted members, whose loss would end the quorum."""

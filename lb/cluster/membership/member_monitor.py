@@ -28,6 +28,7 @@ from lb.cluster.log.registry_store import (
 )
 from lb.cluster.log.replica import Replica
 from lb.cluster.membership.bootstrap import Bootstrap
+from lb.cluster.membership.broken_links import BrokenLinks
 from lb.cluster.membership.calls import (
     CheckLinks,
     GetIdentity,
@@ -118,6 +119,7 @@ class MemberMonitor:
         self.relay_addresses: dict[str, tuple[str, ...]] = {}  # Likewise.
         self.listener_addresses: dict[str, tuple[str, ...]] = {}  # Replaced only when it changes.
         self.divergence = DivergenceCheck()
+        self.broken_links = BrokenLinks()
         self.mismatch = ""  # Describes a divergence in which no registry has a majority.
         self.clock_skew = ""  # Describes any wall-clock skew between members.
         # Members that are running but not working with this one.
@@ -163,6 +165,7 @@ class MemberMonitor:
             )
             await self._update_stops()
             self.clock_skew = describe_clock_skew(self.reports, cluster.wall())
+            self.broken_links.observe(cluster.name, self.voter_names(), self.reports, self._loop.time())
             self._detect_own_removal()
             cluster.update_peer_connections()
             await self.halt_if_diverged()
@@ -200,6 +203,12 @@ class MemberMonitor:
         leader = cluster.peers.connected_peer(cluster.leader)
         is_in_contact = leader is not None and self._loop.time() - leader.last_contact <= IN_CONTACT_S
         return self._quiet if is_in_contact else frozenset()
+
+    def voter_names(self) -> set[str]:
+        """Return the names of the voters. There are none with an external store, or without a replica."""
+        replica = self._cluster.replica
+        members = self._cluster.registry.members.values() if replica and replica.has_embedded_log else ()
+        return {each.name for each in members if each.voter}
 
     def _other_members(self) -> list[Member]:
         return [each for each in self._cluster.registry.members.values() if each.id != self._cluster.own_id]

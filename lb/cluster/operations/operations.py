@@ -28,6 +28,7 @@ from lb.cluster.log.status import NO_SYNCS, ClusterState, ClusterStatus, MemberS
 from lb.cluster.log.status import Role as RoleName
 from lb.cluster.member import ClusterMember
 from lb.cluster.membership import calls
+from lb.cluster.membership.broken_links import unreached_voters
 from lb.cluster.membership.member_identity import MemberStage
 from lb.cluster.membership.member_state import LocalMember
 from lb.cluster.membership.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
@@ -123,6 +124,7 @@ class ClusterOperations(LeaderRpc):
             standalone=cluster.config() is None and len(registry.members) <= 1,
             stuck=self._stuck_member_reasons(),
             non_members=cluster.monitor.non_members,
+            broken_links=cluster.monitor.broken_links.found,
             virtual_addresses=self._virtual_addresses(),
             is_contacting=cluster.monitor.is_contacting
             and len(registry.members) > 1
@@ -447,6 +449,9 @@ class ClusterOperations(LeaderRpc):
             registry_hashes=cluster.monitor.divergence.export_hashes(),
             stops=dict(cluster.stops.records),
             virtual_addresses=find_local_addresses(virtual_addresses),
+            unreached_voters=unreached_voters(
+                cluster.name, cluster.monitor.voter_names(), cluster.monitor.reports
+            ),
             has_vote=replica is not None and replica.running and replica.id in replica.status().conf.voters,
         )
 
@@ -558,6 +563,11 @@ def _describe_unavailable_members(
                     f"{', '.join(names)}: {state}; {remedy} the member or, if it is permanently gone, run "
                     f"`lb cluster remove {names[0]}`"
                 )
+    if links := ", and ".join(f"between {one} and {other}" for one, other in status.broken_links):
+        found.append(
+            f"the connection fails {links}, so {_describe_tolerance(status, (), automatic)};"
+            " allow connections between the cluster addresses of all members"
+        )
     found += sentences((name, reason) for name, reason in status.stuck.items() if name not in diagnoses)
     return "; ".join(filter(None, found))
 

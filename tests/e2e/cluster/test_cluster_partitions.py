@@ -118,6 +118,24 @@ def lost_touch(one: Instance, leader: str) -> Callable[[], bool]:
     return lambda: one.status()["leader"] != leader
 
 
+def test_every_member_names_a_broken_link_between_followers(
+    web: Callable[[str], PartitionableCluster],
+) -> None:
+    three = web("abc")
+    one, other = sorted(set("abc") - {three.group.leader().name})
+
+    def reports(instance: Instance, text: str, tolerance: int) -> bool:
+        status = instance.admin("/v1/cluster").json()
+        return status["detail"].partition(",")[0] == text and status["failure_tolerance"] == tolerance
+
+    three.cut(both({(one, other)}))
+    problem = f"the connection fails between {one} and {other}"
+    three.group.wait_on_all(lambda each: reports(each, problem, 0), "the link is named")
+
+    three.heal()
+    three.group.wait_on_all(lambda each: reports(each, "", 1), "the cluster is healthy again")
+
+
 def test_any_link_of_three_fails(web: Callable[[str], PartitionableCluster]) -> None:
     three = web("abc")
     leader = three.group.leader().name
