@@ -127,8 +127,9 @@ async def test_a_rollback_on_any_member_restores_the_deployed_backends(index: in
     for member in members:
         await member.load(shop("c"))
 
-    await members[index].reload(undo=True)
+    reply = await members[index].reload(undo=True)
 
+    assert not any("lb backend enable" in each for each in reply["warnings"])
     restored = cluster.registry.upstreams["shop"].backends
     assert (cluster.serving("shop"), set(restored), restored[B].weight) == ("b", {A, B, D}, 3)
 

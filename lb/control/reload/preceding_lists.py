@@ -75,14 +75,14 @@ class PrecedingLists:
             reply = predict_registry(registry, [command])[1][name]
             is_applied = reply.refusal is None and not reply.skipped
             for each in command.declared or ():
+                if dropped.get(each.address) in (None, Withdrawal.RETIRED):
+                    continue  # Enabling a retired address would mix two versions.
                 if each.address in drained:
                     yield (
                         f"{each.address} stays out of service in upstream {name}, as it was before the config"
                         f" dropped it; to use it, run `lb backend enable {name} {each.key}`"
                     )
-                elif (
-                    is_applied and each.address in dropped and dropped[each.address] is not Withdrawal.RETIRED
-                ):
+                elif is_applied:
                     yield (
                         f"upstream {name} uses {each.address} again, although a command had taken it out of"
                         " service, because it would otherwise have no regular backend"
