@@ -117,7 +117,10 @@ def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
     file = load_partially(path, environ, active["config"], active["files"], code, is_strict=not given)
     baseline = _read_baseline(active)
     running = _from_dump(active["config"], baseline.inheriting_routes if baseline else ())
-    wanted = _from_dump(file.dump, inheriting_routes(file.config))
+    dump = (
+        file.dump if "code" in active.get("baseline", ()) else _with_empty_lists(file.dump, active["config"])
+    )
+    wanted = _from_dump(dump, inheriting_routes(file.config))
     changes = compare(running, wanted)
     changes.changed.extend(_describe_edited_files(file, active))
     preview = Preview([], [], {}, {})
@@ -160,6 +163,18 @@ def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
     elif preview.refused or (preview.undone and changes.changed):  # An unchanged file only causes warnings.
         data["verdict"], status = "refused", ExitCode.REFUSED
     return data, status
+
+
+def _with_empty_lists(dump: Any, running: Any) -> Any:
+    """Adapt a dump to that of the previous release, which shows a list that is not set as an empty one."""
+    if not (isinstance(dump, dict) and isinstance(running, dict)):
+        return dump
+    unset = {
+        key: each
+        for key, each in running.items()
+        if each == [] and key != "backends" and dump.get(key) is None
+    }
+    return {key: _with_empty_lists(each, running.get(key)) for key, each in dump.items()} | unset
 
 
 def _describe_edited_files(file: PartialConfig, active: api.ActiveConfig) -> Iterator[str]:
