@@ -21,6 +21,7 @@ from lb.admin.alarm_api import AlarmApi
 from lb.admin.auth.access import AccessControl
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.endpoints.agents import AgentHandlers
+from lb.admin.endpoints.backend_groups import BackendGroupHandlers
 from lb.admin.endpoints.backends import BackendHandlers
 from lb.admin.endpoints.cache import CacheHandlers
 from lb.admin.endpoints.certificate_backup import CertificateBackupHandlers
@@ -162,6 +163,7 @@ class AdminServer(Server):
             self.request_lists,
             ReadHandlers(instance, self.figures.fresh_stats, self._alarms.monitor),
             BackendHandlers(instance, writes),
+            BackendGroupHandlers(instance, writes),
             ActionHandlers(instance, self._recent),
             CacheHandlers(instance, writes),
             AgentHandlers(instance),

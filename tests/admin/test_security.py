@@ -100,6 +100,7 @@ MAY = {
     "PATCH /v1/splits": "wa",
     "PUT /v1/splits/{name}": "wa",
     "DELETE /v1/splits/{name}": "wa",
+    "PATCH /v1/backends": "wa",
     "POST /v1/upstreams/{upstream}/reset": "a",
     "PUT /v1/upstreams/{upstream}/primary": "wa",
     "PUT /v1/sites/{name}/maintenance": "wa",

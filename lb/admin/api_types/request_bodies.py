@@ -35,6 +35,14 @@ class UpstreamPatch(TypedDict):
     backends: Annotated[dict[str, BackendSpec | None], AlsoAccepts(list[BackendSpec])]
 
 
+class GroupPatch(TypedDict, total=False):
+    """The new state of the backends of a machine or a zone. Exactly one of those two is required."""
+
+    machine: Annotated[str, "An IP address or a host name."]
+    zone: Annotated[str, "A name from the config's `[zones]`."]
+    state: Required[Literal["active", "draining"]]
+
+
 class Purge(TypedDict, total=False):
     """Selects the cached responses that match all of the given fields. At least one is required."""
 

@@ -128,6 +128,10 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         ),
         "baseline": (bool, "Include the runtime state from which `lb config diff` predicts a reload."),
         "force_member": (bool, "Remove the member even if the remaining voters would have no quorum."),
+        "force_group": (
+            bool,
+            "Drain even if too few backends stay active, or if one also has endpoints elsewhere.",
+        ),
         "force_reset": (bool, "Reset the upstream even if too few backends are active, or none works."),
         "force_restore": (
             bool,

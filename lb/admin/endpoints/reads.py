@@ -144,6 +144,7 @@ class ReadHandlers:
             data["coverage"] = stats.coverage()
         if views is not None:
             data["members"] = _views_for_upstream(views, name)
+            data["unreachable"] = self._members_without_view(views)
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", BACKEND, Permission.READ, params=f"{READ_PARAMS} instance")
@@ -161,8 +162,7 @@ class ReadHandlers:
             data["coverage"] = stats.coverage()
         if views is not None:
             data["members"] = _views_for_backend(views, name, key)
-            answers = dict.fromkeys(views.received, True)
-            data["unreachable"] = list(instance.cluster.member.unconfirmed(answers).unreachable)
+            data["unreachable"] = self._members_without_view(views)
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", "/v1/config", Permission.READ, params="baseline")
@@ -243,6 +243,11 @@ class ReadHandlers:
         if not wants_cluster_view(request):
             return None
         return await backend_statuses_by_member(self._instance, upstream)
+
+    def _members_without_view(self, views: Views) -> list[str]:
+        """Return the members that have not responded, but may be serving."""
+        answers = dict.fromkeys(views.received, True)
+        return list(self._instance.cluster.member.unconfirmed(answers).unreachable)
 
     def _respond_with_etag(self, data: T, revision: int) -> JsonResponse[T]:
         text = orjson.dumps(data).decode()

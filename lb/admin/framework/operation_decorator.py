@@ -35,7 +35,7 @@ HEADERS: Final = {
     "if_none_match": ("If-None-Match", "With `*`, only create the backend; return 412 if it exists."),
     "key": ("Idempotency-Key", "A unique key for safe retries: a write with this key is applied once."),
 }
-_MEANING_SUFFIX: Final = re.compile("_(member|reload|reset|restore|lock|host|order|file|site|up_to)$")
+_MEANING_SUFFIX: Final = re.compile("_(group|member|reload|reset|restore|lock|host|order|file|site|up_to)$")
 
 
 class Permission(StrEnum):

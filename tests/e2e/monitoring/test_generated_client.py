@@ -206,6 +206,7 @@ def switch_and_deploy(call: GeneratedClient) -> None:
     [primary] = call.instance.backends("db")
     until(lambda: "receives connections" in call.instance.log(), "a primary")
     call("post_upstreams_upstream_reset", "db")
+    assert call("patch_backends", body={"machine": "127.0.0.1", "state": "active"}).backends
     call("put_upstreams_upstream_primary", "db", body={"backend": primary})
     with closing(Backend("next")) as backend:
         body = {"addresses": [backend.address], "step_time": "1s"}

@@ -1,0 +1,125 @@
+"""`--machine` and `--zone` of `lb backend drain` and `lb backend enable`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_client import ApiProblemError, send_write_request
+from lb.cli.toolkit.completion import backend_names, upstream_names
+from lb.cli.toolkit.options import QUERY_META_KEY, combine_options
+from lb.cli.toolkit.output import echo_err, format_count, print_result, print_table
+from lb.cli.toolkit.writes import finish_write, is_waiting
+from lb.cli.traffic.drain_wait import poll_upstreams, wait_drained
+from lb.errors import UsageError
+
+GROUP_TIMEOUT_S: Final = 120.0  # The request waits for DNS, and for a log entry per upstream or backend.
+
+backend_or_group_arguments = combine_options(
+    click.option(
+        "--machine",
+        "machines",
+        metavar="ADDRESS",
+        multiple=True,  # Otherwise, click would silently drop all but the last.
+        help="Select the backends of all upstreams on the machine with this IP address or host name.",
+    ),
+    click.option(
+        "--zone",
+        "zones",
+        metavar="NAME",
+        multiple=True,
+        help="Select the backends of all upstreams in this zone.",
+    ),
+    click.argument("upstream", required=False, shell_complete=upstream_names),
+    click.argument("address", required=False, shell_complete=backend_names),
+)
+
+
+class OneBackend(NamedTuple):
+    """A backend, as the command line names it."""
+
+    upstream: str
+    address: str
+
+
+class Group(NamedTuple):
+    """The backends of a `machine` or a `zone`."""
+
+    kind: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
+
+
+def parse_target(
+    upstream: str | None, address: str | None, machines: Sequence[str], zones: Sequence[str]
+) -> OneBackend | Group:
+    """Return what `backend_or_group_arguments` select. Raise UsageError unless that is one thing."""
+    groups = [Group("machine", each) for each in machines] + [Group("zone", each) for each in zones]
+    if not groups:
+        if upstream is None or address is None:
+            raise UsageError("no backend was given", "give UPSTREAM and ADDRESS, --machine or --zone")
+        return OneBackend(upstream, address)
+    if len(groups) > 1:
+        raise UsageError("several machines or zones were given", "run the command once for each of them")
+    if upstream is not None:
+        raise UsageError(
+            f"--{groups[0].kind} applies to all upstreams",
+            "remove either the option, or UPSTREAM and ADDRESS",
+        )
+    if click.get_current_context().meta[QUERY_META_KEY]["if_match"]:
+        raise UsageError("--if-match applies to one backend", f"remove it, or --{groups[0].kind}")
+    return groups[0]
+
+
+def drain_group(group: Group) -> None:
+    """Drain a group and, with `--wait`, wait for all of its backends."""
+    data = _set_state(group, "draining")
+    summary = f"draining {format_count(len(data['backends']), 'backend')} of {group}"
+    messages = partial(_print_backends, data), f"{summary} (revision {data['revision']})"
+    if not is_waiting():
+        finish_write(data, *messages)
+        return
+    print_result(data, *messages)
+    keys: dict[str, list[str]] = {}
+    for each in data["backends"]:
+        keys.setdefault(each["upstream"], []).append(each["backend"])
+    wait_drained(str(group), data["revision"], lambda instance: poll_upstreams(instance, keys))
+
+
+def enable_group(group: Group) -> None:
+    """Enable a group, except for the backends that a deploy has retired."""
+    data = _set_state(group, "active")
+    enabled = format_count(sum(not each["retired"] for each in data["backends"]), "backend")
+    summary = f"enabled {enabled} of {group} (revision {data['revision']})"
+    finish_write(data, partial(_print_backends, data), summary)
+
+
+def _set_state(group: Group, state: str) -> api.GroupResult:
+    body = {group.kind: group.name, "state": state}
+    try:
+        return send_write_request(
+            api.GroupResult, "PATCH", "/v1/backends", body, timeout_s=GROUP_TIMEOUT_S
+        ).data
+    except ApiProblemError as error:
+        if error.code == "no-quorum":
+            error.hint += "; `lb backend override` works without a quorum, on one instance"
+        raise
+
+
+def _print_backends(data: api.GroupResult) -> None:
+    backends = data["backends"]
+    rows = [(each["upstream"], each["backend"], each["address"], each["state"]) for each in backends]
+    print_table(("UPSTREAM", "BACKEND", "ADDRESS", "STATE"), rows)
+    for each in backends:
+        if each["retired"]:
+            echo_err(
+                f"{each['upstream']} {each['backend']} is left as it is, because a deploy has retired it"
+            )
+    for warning in data["warnings"]:
+        echo_err(f"warning: {warning}")

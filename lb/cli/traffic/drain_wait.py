@@ -1,0 +1,133 @@
+"""`lb backend drain --wait`: wait until no instance has requests in flight to the drained backends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from time import monotonic
+from typing import Final, NamedTuple
+
+from lb.admin import api_types as api
+from lb.cli.toolkit.admin_client import AdminClient, api_path
+from lb.cli.toolkit.options import ALL_INSTANCES
+from lb.cli.toolkit.output import echo_err, format_count
+from lb.cli.toolkit.writes import require_confirmation, wait_for_effect
+from lb.errors import UnconfirmedError
+
+STATS_DELAY_S: Final = 0.5  # Workers report in-flight counts only a few times per second.
+
+
+class Use(NamedTuple):
+    """One member's view of a drained backend. `backend` names it in messages."""
+
+    upstream: str
+    backend: str
+    member: str
+    view: api.BackendView
+
+
+class Poll(NamedTuple):
+    """The members' views of the drained backends, and the members that may be serving without a view."""
+
+    uses: Sequence[Use]
+    unreachable: Sequence[str]
+
+
+def poll_backend(instance: AdminClient, upstream: str, address: str) -> Poll:
+    """Ask every member about one backend."""
+    data = instance.get(api.Backend, backend_path(upstream, address), view="cluster")
+    standalone: api.BackendView = {"in_flight": data["in_flight"]}
+    views = data.get("members") or {"this instance": standalone}
+    return Poll([Use(upstream, address, *each) for each in views.items()], data.get("unreachable", []))
+
+
+def poll_upstreams(instance: AdminClient, keys_by_upstream: Mapping[str, Sequence[str]]) -> Poll:
+    """Ask every member about many backends, with one request for each upstream."""
+    uses, unreachable = [], set()
+    for upstream, keys in keys_by_upstream.items():
+        path = api_path("v1", "upstreams", upstream)
+        data = instance.get(api.Upstream, path, view="cluster", instance=ALL_INSTANCES)
+        unreachable.update(data["unreachable"])
+        leaving = {each["address"]: each["in_flight"] for each in data["leaving"]}
+        for key in keys:
+            name = f"{upstream} {key}"
+            for member, seen in data["members"].items():
+                if "error" not in seen:
+                    view: api.BackendView = {**seen["backends"].get(key, {}), "revision": seen["revision"]}
+                    uses.append(Use(upstream, name, member, view))
+            if key in leaving:  # Its lease has ended, or a deploy has removed it, during the wait.
+                uses.append(Use(upstream, name, "the instances", {"in_flight": leaving[key]}))
+    return Poll(uses, sorted(unreachable))
+
+
+def wait_drained(subject: str, revision: int, poll: Callable[[AdminClient], Poll]) -> None:
+    """
+    Wait until every member has applied `revision`, and has no request in flight to the polled backends.
+
+    `subject` names what the operator is about to stop. Raises UnconfirmedError if that is not safe yet.
+    """
+    shown: dict[tuple[str, str], str] = {}
+    uses: Sequence[Use] = ()
+    unconfirmed: api.Confirmation = {}
+    idle_since = inf
+
+    def is_drained(instance: AdminClient) -> bool:
+        nonlocal idle_since, shown, uses, unconfirmed
+        idle_before, idle_since = idle_since, inf  # A failed poll interrupts the idle time.
+        uses, unreachable = poll(instance)
+        behind = (each.member for each in uses if each.view.get("revision", revision) < revision)
+        unconfirmed = {"behind": list(dict.fromkeys(behind)), "unreachable": list(unreachable)}
+        remaining = {(each.backend, each.member): text for each in uses if (text := _remaining(each.view))}
+        for (backend, member), amount in remaining.items():
+            if amount != shown.get((backend, member)):
+                echo_err(f"{backend}: {amount} on {member}")
+        shown, now = remaining, monotonic()
+        idle_since = inf if remaining or any(unconfirmed.values()) else min(idle_before, now)
+        return now - idle_since >= STATS_DELAY_S
+
+    is_idle = wait_for_effect(is_drained, 2 * STATS_DELAY_S) or idle_since < inf
+    require_confirmation(unconfirmed, f"do not stop {subject} yet")
+    _report(subject, uses, is_idle=is_idle)
+
+
+def _report(subject: str, uses: Sequence[Use], *, is_idle: bool) -> None:
+    for use in uses:
+        if other := use.view.get("used_as"):
+            raise UnconfirmedError(
+                f"do not stop {subject} yet: {use.member} does not use upstream {use.upstream}, but sends"
+                f" requests to the same address through upstream {other}",
+                f"load the current config on every member, or drain the address in {other} too",
+            )
+    if not is_idle:
+        amounts = (
+            _count_requests(each.view)
+            + ("" if each.backend == subject else f" to {each.backend}")
+            + f" on {each.member}"
+            for each in uses
+            if each.view.get("in_flight")
+        )
+        hint = "wait longer, or abort the requests with `lb backend remove --now`"
+        raise UnconfirmedError(
+            f"{subject} is not drained yet: {', '.join(amounts) or 'its requests are unknown'}", hint
+        )
+    for other in sorted({each.view["also_in"] for each in uses if "also_in" in each.view}):
+        echo_err(
+            f"warning: upstream {other} uses the same address; drain it there too before you stop the server"
+        )
+    echo_err(f"{subject} has no requests left")
+
+
+def _remaining(view: api.BackendView) -> str:
+    """Describe what keeps a member from having finished with a drained backend, or return ""."""
+    if other := view.get("used_as"):
+        return f"still in use through upstream {other}"
+    return f"{_count_requests(view)} left" if view.get("in_flight") else ""
+
+
+def _count_requests(view: api.BackendView) -> str:
+    return format_count(view["in_flight"], "request")
+
+
+def backend_path(upstream: str, address: str) -> str:
+    """Return a backend's path in the admin API."""
+    return api_path("v1", "upstreams", upstream, "backends", address)
