@@ -1,0 +1,109 @@
+"""Groups the differences of a comparison, and describes them as text and as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from os.path import commonprefix
+from typing import Final, NamedTuple
+
+from lb.compare.answers import Answer
+from lb.compare.requests import Request
+from lb.compare.verdicts import Difference, Kind
+from lb.support.json_types import JsonDict
+
+EXAMPLES_MAX: Final = 5  # The requests that the text shows for each group.
+EXCERPT_BYTES: Final = 60
+CONTEXT_BYTES: Final = 20  # The part of an excerpt that precedes the first difference.
+HEADINGS: Final = {
+    Kind.OPENED: "Refused before, served now",
+    Kind.UNREDIRECTED: "Redirected before, served now",
+    Kind.CERTIFICATE: "Certificate trusted before, rejected now",
+    Kind.BROKEN: "Served before, not now",
+    Kind.STATUS: "Another status",
+    Kind.REDIRECT: "Another redirect",
+    Kind.CONTENT: "Other content",
+    Kind.REFUSAL: "Refused in another way",
+    Kind.UNTESTED: "Not compared, because both proxies failed",
+}
+
+
+class Side(NamedTuple):
+    """What one proxy answered. `detail` is a redirect's target, an excerpt, or a certificate's problem."""
+
+    status: int | str
+    detail: str = ""
+
+
+class Finding(NamedTuple):
+    """A difference without its bodies, which would fill the memory of a long comparison."""
+
+    kind: Kind
+    request: Request
+    old: Side
+    new: Side
+
+
+def to_finding(difference: Difference) -> Finding:
+    """Reduce a difference to what the report shows."""
+    kind, request, old, new = difference
+    at = len(commonprefix([old.body, new.body]))  # noqa: RUF071  # These are no paths.
+
+    def side(answer: Answer) -> Side:
+        excerpt = answer.body[max(at - CONTEXT_BYTES, 0) :][:EXCERPT_BYTES].decode(errors="replace")
+        return Side(answer.status, " ".join(excerpt.split()) if kind is Kind.CONTENT else answer.location)
+
+    return Finding(kind, request, side(old), side(new))
+
+
+class Report(NamedTuple):
+    """The outcome of a comparison. `rules` has the place in nginx's config that a request is meant for."""
+
+    scheme: str
+    compared: int
+    findings: Sequence[Finding]
+    rules: Mapping[Request, str]
+
+    def to_dict(self) -> JsonDict:
+        """Return the JSON output, which has every difference."""
+        differences = [
+            {
+                "kind": each.kind,
+                "group": group,
+                "method": each.request.method,
+                "url": self._url(each.request),
+                "old": each.old._asdict(),
+                "new": each.new._asdict(),
+            }
+            for groups in self._grouped().values()
+            for group, findings in groups.items()
+            for each in findings
+        ]
+        return {"compared": self.compared, "differences": differences}
+
+    def lines(self) -> Iterator[str]:
+        """Yield the text output, which has a few examples of each group."""
+        for kind, groups in self._grouped().items():
+            yield f"{HEADINGS[kind]} ({sum(map(len, groups.values()))}):"
+            for group, findings in groups.items():
+                yield f"  {group}"
+                for each in findings[:EXAMPLES_MAX]:
+                    yield from self._describe(each)
+                if len(findings) > EXAMPLES_MAX:
+                    yield f"    and {len(findings) - EXAMPLES_MAX} more, which -o json lists"
+            yield ""
+
+    def _describe(self, finding: Finding) -> Iterator[str]:
+        _, request, old, new = finding
+        yield f"    {old.status} -> {new.status}  {request.method} {self._url(request)}"
+        for name, side in (("old", old), ("new", new)):
+            if side.detail:
+                yield f"      {name}: {side.detail}"
+
+    def _url(self, request: Request) -> str:
+        return f"{self.scheme}://{request.host}{request.target}"
+
+    def _grouped(self) -> dict[Kind, dict[str, list[Finding]]]:
+        kinds: dict[Kind, dict[str, list[Finding]]] = {kind: {} for kind in Kind}
+        for each in self.findings:
+            kinds[each.kind].setdefault(self.rules.get(each.request, each.request.area), []).append(each)
+        return {kind: groups for kind, groups in kinds.items() if groups}
