@@ -52,11 +52,13 @@ class PartialConfig:
         missing_includes: The `include` patterns that match files on the instance, but none here.
         unknown_code: The plugins that were not run, because the instance does not run that code.
         pages: The `page_digests` of the readable error pages, by their file names on the instance.
+        tables: The same for the files of `redirect_map`.
     """
 
     config: Config
     dump: JsonDict
     pages: Mapping[str, str]
+    tables: Mapping[str, str]
     unreadable_files: tuple[str, ...] = ()
     unset_variables: tuple[str, ...] = ()
     missing_includes: tuple[str, ...] = ()
@@ -92,16 +94,17 @@ def load_partially(
     config = validated.config
     unknown = [] if is_strict else find_unknown_code(config, running_code)
     unreadable: list[str] = []
+    tables: dict[str, str] = {}
     if unknown:
-        dump, unreadable = _dump_incomplete(validated, running, unknown)
+        dump, unreadable, tables = _dump_incomplete(validated, running, unknown)
     else:
         try:
             config = complete_config(validated, environ).config
-            dump = config.model_dump(mode="json")
+            dump, tables = config.model_dump(mode="json"), config.plugins.table_files
         except ConfigErrors:
             if is_strict:
                 raise
-            dump, unreadable = _dump_incomplete(validated, running, ())
+            dump, unreadable, tables = _dump_incomplete(validated, running, ())
             if not unreadable:
                 raise
     directories = validated.directory, os.path.dirname(running_files[0])
@@ -118,6 +121,7 @@ def load_partially(
         config,
         _with_running_values(dump, running, directories, lacks_secrets=bool(unreadable or unknown)),
         {_name_on_instance(file, directories): digest for file, digest in pages.items()},
+        {_name_on_instance(file, directories): digest for file, digest in tables.items()},
         tuple(each for each in unreadable if PLACEHOLDER not in each),
         tuple(placeholders),
         tuple(missing),
@@ -181,8 +185,8 @@ def _may_be_plugin_secret(path: Path) -> bool:
 
 def _dump_incomplete(
     validated: ValidatedFiles, running: JsonDict, unknown_code: Collection[str]
-) -> tuple[JsonDict, list[str]]:
-    """Return the dump of a config that cannot be completed, and the unreadable files that it needs."""
+) -> tuple[JsonDict, list[str], dict[str, str]]:
+    """Return the dump of a config that cannot be completed, its unreadable files and its `table_files`."""
     config, files = validated.config, validated.files
     plugins = validate_plugins(config, validated.directory, skipped=unknown_code)
     findings = [
@@ -219,7 +223,7 @@ def _dump_incomplete(
             value = _value_at(running, path)
             value = value if value and value["use"] == entry.use else {"use": entry.use}
         _value_at(dump, path[:-1])[path[-1]] = value
-    return dump, list(dict.fromkeys(needed))
+    return dump, list(dict.fromkeys(needed)), plugins.redirects.files
 
 
 def _unreadable_files(validated: ValidatedFiles) -> Iterator[tuple[Path, str]]:

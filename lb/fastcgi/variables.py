@@ -7,11 +7,10 @@ from typing import Final
 
 from lb.fastcgi.records import encode_variable
 from lb.http.files.script_call import ScriptCall
-from lb.http.message import memoise_by_name
+from lb.http.message import PROTOCOLS, memoise_by_name
 
 # WordPress offers clean permalinks only on a server whose name it knows.
 SERVER_SOFTWARE: Final = b"Accord (like nginx)"
-_PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0", b"HTTP/3.0")  # The index is `RequestHead.minor`.
 # With any other character, a name could pass for a header that Accord or a plugin has set.
 _PLAIN_NAME: Final = re.compile(rb"[A-Za-z0-9-]+")
 # Libraries take HTTP_PROXY for their outbound proxy (httpoxy). The others describe the body's framing.
@@ -76,7 +75,7 @@ def header_variables(lines: bytes, minor: int, scheme: bytes) -> Variables:
     variables: Variables = {}
     host = _add_headers(variables, lines)
     variables.update(_origin_variables(scheme, host))
-    set_variable(variables, b"SERVER_PROTOCOL", _PROTOCOLS[minor])
+    set_variable(variables, b"SERVER_PROTOCOL", PROTOCOLS[minor])
     return variables
 
 

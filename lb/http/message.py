@@ -21,6 +21,7 @@ NAMES_CACHED_MAX: Final = 1024  # Header names whose rule is memoised.
 NAME_CACHED_BYTES_MAX: Final = 128  # The rule for a longer name is not memoised.
 # Schemes that authenticate a connection instead of a request: NTLM, Negotiate, Nego2, Kerberos.
 _CONNECTION_AUTH: Final = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
+PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0", b"HTTP/3.0")  # The index is `RequestHead.minor`.
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 

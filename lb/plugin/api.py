@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Pro
 from lb.errors import ClientError
 from lb.http.headers import RESPONSE_READ_ONLY, header_pairs, is_valid_header
 from lb.http.local_reply import BODILESS
-from lb.http.message import cookie_value, header_values
+from lb.http.message import PROTOCOLS, cookie_value, header_values
 from lb.http.paths import normalise_path
 from lb.http.reply import Reply
 from lb.net.address_lists import AddressList
@@ -212,6 +212,21 @@ class Request(RequestState):
     def _request_start(self) -> str:
         """The `{request_start}` of the `headers` plugin. rack-timeout accepts only exactly three decimals."""
         return f"t={wall_time() - (monotonic() - self._origin.started):.3f}"
+
+    @property
+    def _protocol(self) -> str:
+        """The `{protocol}` of the `headers` plugin."""
+        return PROTOCOLS[self._head.minor].decode()
+
+    @property
+    def _received_target(self) -> str:
+        """The `{target}` of the `headers` plugin, which no rewrite changes."""
+        return self._head.target.decode("latin-1")
+
+    @property
+    def _received_query(self) -> str:
+        """The `{query}` of the `headers` plugin."""
+        return self._received_target.partition("?")[2]
 
     @property
     def request_id(self) -> str:

@@ -27,6 +27,10 @@ class WorkerServices(ABC):
         """Return the table of a limit, in which the controller charges the counts of the other members."""
 
     @abstractmethod
+    def redirect_table(self) -> dict[str, str]:
+        """Return the table that the config loader has built for this plugin entry. Do not change it."""
+
+    @abstractmethod
     def send_subrequest(self, request: Subrequest, on_result: ResultCallback) -> Call | None:
         """Send a request to an upstream. See `lb.plugin.subrequests`."""
 
@@ -40,6 +44,9 @@ class OfflineServices(WorkerServices):
 
     def limit_table(self, limit_id: str) -> Table:
         return self._context.table(limit_id)
+
+    def redirect_table(self) -> dict[str, str]:
+        return {}
 
     def send_subrequest(self, request: Subrequest, on_result: ResultCallback) -> None:
         on_result(SubrequestResult(0, [], None, "upstreams exist only in a worker"))

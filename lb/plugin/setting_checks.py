@@ -6,11 +6,17 @@ import re
 from typing import Final
 
 from lb.http.header_policy import DROPPED_FROM_REQUEST
-from lb.http.headers import FRAMING_HEADERS, Headers
+from lb.http.headers import FRAMING_HEADERS, Headers, is_valid_header
 
 _DOLLAR_VARIABLE: Final = re.compile(
     r"\$(?:[1-9]|args|host|http_host|remote_addr|request_id|request_uri|scheme|server_name|uri)\b"
 )
+
+
+def check_header_name(key: str, name: str) -> None:
+    """Raise ValueError if no header can have this name, which is a part of the setting `key`."""
+    if not is_valid_header(name, ""):
+        raise ValueError(f'{key}: "{name}" is not a valid header name')
 
 
 def check_readable_header(name: str) -> None:

@@ -23,6 +23,7 @@ class PluginTraits:
         service_upstream_key: The setting that may name an upstream to which it sends its own requests.
         rewrites_path: It changes the path that the backend gets.
         redirects: It sends clients to another URL.
+        has_redirect_table: The config loader builds a table for it from its `paths` and `file`.
         answers_requests: It answers ordinary requests, so a route's fixed response is only a fallback.
         chooses_backend: It lets a client's requests select their backend.
         runs_in_maintenance: It runs on a route in maintenance mode, because a browser would otherwise hide
@@ -39,6 +40,7 @@ class PluginTraits:
     service_upstream_key: str = ""
     rewrites_path: bool = False
     redirects: bool = False
+    has_redirect_table: bool = False
     answers_requests: bool = False
     chooses_backend: bool = False
     runs_in_maintenance: bool = False

@@ -37,6 +37,10 @@ BUILTIN_TRAITS: Final = {
         service_url_keys=("url",),
         service_upstream_key="upstream",
     ),
+    "header_filter": PluginTraits(
+        access="none",
+        grants_by_path=False,
+    ),
     "headers": PluginTraits(
         access="none",
         grants_by_path=False,
@@ -76,6 +80,11 @@ BUILTIN_TRAITS: Final = {
         grants_by_path=False,
         redirects=True,
         answers_requests=True,
+    ),
+    "redirect_map": PluginTraits(
+        access="none",
+        grants_by_path=False,
+        has_redirect_table=True,
     ),
     "request_id": PluginTraits(
         access="none",

@@ -113,3 +113,39 @@ def test_response_rules_on_proxy_generated_errors(request_: str, errors: bool, c
     backends = ("b1",) if request_ == "GET /pages" else ()
     got = call(PLUGIN, request_, config=config, response="404 Not Found", backends=backends).received
     assert (got.headers.get("cache-control") == "public") is changed
+
+
+def test_placeholders_describe_the_request() -> None:
+    values = {"X-A": "{protocol} {target}", "X-B": "{query}", "X-C": "{header:X-Org}"}
+    outcome = call(
+        PLUGIN, "GET /a%20b?c=d\nX-Org: \xff\nX-Org:\nx-org: 2", config={"request": {"set": values}}
+    )
+    assert [outcome.sent.headers.get(name) for name in values] == ["HTTP/1.1 /a%20b?c=d", "c=d", "\xff, 2"]
+
+
+def test_empty_copy_removes_the_value_of_the_client() -> None:
+    changes = {"set": {"X-B": "{query}", "X-C": "{header:x-org}"}, "append": {"X-D": "{query}"}}
+    outcome = call(PLUGIN, "GET /\nX-B: forged\nX-C: forged\nX-D: own", config={"request": changes})
+    assert [outcome.sent.headers.all(name) for name in ("x-b", "x-c", "x-d")] == [[], [], ["own"]]
+
+
+def test_response_varies_by_the_headers_that_it_copies() -> None:
+    changes = {"set": {"X-Trace": "{header:X-Trace}"}, "append": {"vary": "origin"}}
+    for head, trace in (("GET /\nX-Trace: 1", "1"), ("GET /", None)):
+        headers = call(PLUGIN, head, config={"response": changes}).received.headers
+        assert (headers.get("x-trace"), headers.all("vary")) == (trace, ["origin, x-trace"])
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        ({"response": {"set": {"X-A": "{header:Cookie}"}}}, "credential"),
+        ({"response": {"append": {"Access-Control-Allow-Origin": "{header:origin}"}}}, "cors"),
+        ({"request": {"set": {"X-A": "{header:x-real-ip}"}}}, "removes it"),
+        ({"request": {"set": {"X-A": "{header:}"}}}, "not a valid header name"),
+        ({"request": {"remove": ["X-B"], "set": {"X-A": "{header:x-b}"}}}, "always empty"),
+    ],
+)
+def test_unsafe_or_empty_copies_are_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
+        make(PLUGIN, config)

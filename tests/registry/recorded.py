@@ -7,6 +7,7 @@ failing. An intended change needs a new data format; see docs/internals/formats.
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass
@@ -106,7 +107,7 @@ def defaults(kind: type) -> dict[str, Any]:
 
 def course(commands: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Apply commands and yield a record of the state after each."""
-    registry = new_registry()
+    registry = dataclasses.replace(new_registry(), feature_level=1)  # The recorded hashes include the level.
     for plain in commands:
         registry, reply = apply(registry, command_from_dict(plain), term=1)
         assert reply.refusal is None, reply.refusal

@@ -53,6 +53,7 @@ class ReloadBaseline(TypedDict):
     state: Annotated[JsonDict, "It is internal, and may change in any version."]
     code: NotRequired[Annotated[dict[str, str], "A digest of the code of each plugin in use, by name."]]
     error_pages: NotRequired[Annotated[dict[str, str], "A digest of each error page, by file name."]]
+    redirect_files: NotRequired[Annotated[dict[str, str], "A digest of each redirect table's file."]]
 
 
 class ActiveConfig(ConfigSource):

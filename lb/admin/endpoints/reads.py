@@ -187,6 +187,7 @@ class ReadHandlers:
             "state": cast(Any, orjson.Fragment(state)),
             "code": code_digests(config.plugins.code),
             "error_pages": page_digests(config),
+            "redirect_files": config.plugins.table_files,
         }
         return respond(data)
 

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from lb.http.headers import HeaderChanges, Headers
 from lb.plugin.message_state import RequestState, ResponseState, headers_of_request, headers_of_response
+
+HEADER_PREFIX: Final = "header:"
+RECEIVED_QUERY: Final = "_received_query"
 
 
 class Template:
@@ -11,25 +16,40 @@ class Template:
     A header whose value has placeholders.
 
     `pieces` alternates between text and the names of attributes, and begins and ends with text. The
-    attribute `backend` belongs to the response, and all others to the request.
+    attribute `backend` belongs to the response, and all others to the request. A name with
+    `HEADER_PREFIX` stands for a request header.
     """
 
     def __init__(self, name: str, pieces: list[str], *, appends: bool) -> None:
         self._name = name
         self._pieces = pieces
         self._appends = appends
+        self._copies = any(each.startswith(HEADER_PREFIX) for each in pieces[1::2])
+        self._may_be_absent = self._copies or RECEIVED_QUERY in pieces[1::2]
 
     def write(self, headers: Headers, req: object, res: object) -> None:
         """Set or append the header. Raise ValueError if its name or value is invalid."""
         pieces = self._pieces
         value = pieces[0]
         for at in range(1, len(pieces), 2):
-            text: str = getattr(res if pieces[at] == "backend" else req, pieces[at])
+            name = pieces[at]
+            if self._copies and name.startswith(HEADER_PREFIX):
+                text = _request_header(req, name.removeprefix(HEADER_PREFIX))
+            else:
+                text = getattr(res if name == "backend" else req, name)
             value = value + text + pieces[at + 1]
-        if self._appends:
+        if self._may_be_absent and not value:
+            if not self._appends:  # The client's own value must not pass for the configured one.
+                headers.remove(self._name)
+        elif self._appends:
             headers.append(self._name, value)
         else:
             headers.set(self._name, value)
+
+
+def _request_header(req: object, name: str) -> str:
+    values = headers_of_request(req).all(name) if isinstance(req, RequestState) else []
+    return ", ".join([each for each in values if each])
 
 
 class HeaderSteps:

@@ -17,7 +17,12 @@ from lb.cli.toolkit.admin_client import resolve_admin_client
 from lb.cli.toolkit.formats import now
 from lb.cli.toolkit.options import api_options, get_option
 from lb.cli.toolkit.output import echo, echo_err, print_result
-from lb.config.display.diff import ConfigDiff, describe_code_changes, describe_edited_pages
+from lb.config.display.diff import (
+    ConfigDiff,
+    describe_code_changes,
+    describe_edited_pages,
+    describe_edited_tables,
+)
 from lb.config.display.diff import diff as compare
 from lb.config.display.drift import find_backend_drift
 from lb.config.display.toml_writer import format_value
@@ -178,12 +183,13 @@ def _with_empty_lists(dump: Any, running: Any) -> Any:
 
 
 def _describe_edited_files(file: PartialConfig, active: api.ActiveConfig) -> Iterator[str]:
-    """Name the plugins and error pages that have new content, which a dump does not show."""
+    """Name the plugins, error pages and redirect tables that have new content, which a dump does not show."""
     if "baseline" in active:
         running, wanted = active["baseline"].get("code", {}), code_digests(find_custom_code(file.config))
         shared = sorted(running.keys() & wanted.keys())
         yield from describe_code_changes({x: running[x] for x in shared}, {x: wanted[x] for x in shared})
         yield from describe_edited_pages(active["baseline"].get("error_pages", {}), file.pages)
+        yield from describe_edited_tables(active["baseline"].get("redirect_files", {}), file.tables)
 
 
 def _find_runtime_changes(

@@ -66,12 +66,22 @@ def diff(old: Config, new: Config) -> ConfigDiff:
             else:
                 changes.changed.append(line)
     changes.changed.extend(describe_edited_pages(page_digests(old), page_digests(new)))
+    changes.changed.extend(describe_edited_tables(old.plugins.table_files, new.plugins.table_files))
     return changes
 
 
 def describe_edited_pages(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
     """Name the error pages whose content differs between two results of `page_digests`."""
-    return [f"error page {file} has new content" for file in new if old.get(file, new[file]) != new[file]]
+    return _describe_edited_files("error page", old, new)
+
+
+def describe_edited_tables(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    """Name the files whose content differs between two values of `Plugins.table_files`."""
+    return _describe_edited_files("redirect_map file", old, new)
+
+
+def _describe_edited_files(kind: str, old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    return [f"{kind} {file} has new content" for file in new if old.get(file, new[file]) != new[file]]
 
 
 def keys_needing_restart(running: Config, wanted: Config) -> list[str]:

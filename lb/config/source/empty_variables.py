@@ -25,6 +25,8 @@ def widening_variables(path: Path, written: str, environ: Mapping[str, str]) -> 
     names = list(dict.fromkeys(empty_variables(written, environ)))
     if keys and keys[0] in _CONDITIONS:
         yield from ((name, "this condition would match requests that lack its value") for name in names)
+    elif "plugins" in path and "deny" in path[path.index("plugins") : -1] and _is_pattern(written):
+        yield from ((name, "this pattern would refuse requests that lack its value") for name in names)
     elif keys in _PATHS:
         marks = {name: f"{_MARK}{name}{_MARK}" for name in names}
         segment = _last_segment(expand_variables(written, {**environ, **marks})[0])
@@ -32,6 +34,10 @@ def widening_variables(path: Path, written: str, environ: Mapping[str, str]) -> 
             effect = "this route would match" if keys == ("path",) else "this would expose"
             effect += " everything in the parent directory"
             yield from ((name, effect) for name in names if marks[name] in segment)
+
+
+def _is_pattern(written: str) -> bool:
+    return written.startswith(("*", "~")) or written.endswith("*")
 
 
 def _last_segment(text: str) -> str:

@@ -81,6 +81,11 @@ class ValuePattern:
         if kind is PatternKind.REGEX and _REGEX_SYNTAX.search(text):
             self._needle = None
 
+    @property
+    def needle(self) -> bytes | None:
+        """What a matching value contains if line feeds enclose it, or None for a true regular expression."""
+        return self._needle
+
     def compile(self) -> None:
         """Prepare the regular expression, if there is one. Raises ValueError if it is invalid."""
         if self._needle is None and self._regex is None:

@@ -1,0 +1,1 @@
+"""The parts of the `header_filter` plugin."""

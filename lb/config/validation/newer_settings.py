@@ -1,0 +1,34 @@
+"""
+Finds the feature level that a rollout needs.
+
+A vote alone does not keep a newer setting from an older member: one that is down does not vote, and one
+that does not know `{header:NAME}` takes it for plain text.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterator
+from typing import Any, Final
+
+from lb.config.sections.plugin_sections import iter_plugin_entries
+from lb.config.sections.schema import Config
+from lb.config.validation.validate import non_empty_strings
+
+_LEVEL_2_PLUGINS: Final = ("header_filter", "redirect_map")
+_LEVEL_2_PLACEHOLDER: Final = re.compile(r"\{(?:protocol|target|query|header:[^{}]*)\}")
+
+
+def level_for_rollout(text: str, config: Config) -> int:
+    """Return the feature level for a rollout's `text`, which has been loaded as `config`."""
+    return 2 if any(_uses_of_level_2(tomllib.loads(text), config)) else 1
+
+
+def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:
+    yield "site_defaults" in tree
+    yield from ("skip" in site for site in tree.get("site", {}).values())
+    for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
+        yield entry.use in _LEVEL_2_PLUGINS
+        for _, value in non_empty_strings(entry.values or {}) if entry.use == "headers" else ():
+            yield _LEVEL_2_PLACEHOLDER.search(value) is not None

@@ -1,0 +1,23 @@
+"""The settings that a rollout may use only once all members support them."""
+
+import pytest
+
+from lb.config.validation.newer_settings import level_for_rollout
+
+SITE = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:9001"\n'
+
+
+@pytest.mark.parametrize(
+    ("settings", "level"),
+    [
+        ('plugins = { use = "headers", request.set.X-A = "{client}" }', 1),
+        ('plugins = { use = "redirect", to = "https://other.test{path}?{query}" }', 1),
+        ('plugins = { use = "headers", request.set.X-A = "${VALUE}" }', 2),
+        ('plugins = { use = "headers", response.append.X-A = "{protocol}" }', 2),
+        ('plugins = { use = "header_filter", deny.referer = "*spam*" }', 2),
+        ('[plugins]\nuse = { use = "redirect_map", paths."/a" = "/b" }', 2),
+    ],
+)
+def test_level(workdir, settings, level):
+    config = workdir.load(SITE + settings, {"VALUE": "{header:x-b}"}).config
+    assert level_for_rollout(SITE + settings, config) == level
