@@ -140,9 +140,12 @@ def _extract(tar: bytes, directory: Path) -> None:
 def use_program(one: Daemon, release: Release, program: Path) -> None:
     """Make an instance run a release from its next start."""
     one.environ = {"PYTHONPATH": str(program)}
+    text = one.path.read_text()
+    if release.format <= 2:
+        text = text.replace(TRUST_LOCAL_USERS, "")
     if release.format == 1:
-        text = one.path.read_text().replace("[instance]", "[node]").replace(TRUST_LOCAL_USERS, "")
-        one.path.write_text(text.replace("[cluster]\naddress", "[cluster]\nlisten"))
+        text = text.replace("[instance]", "[node]").replace("[cluster]\naddress", "[cluster]\nlisten")
+    one.path.write_text(text)
 
 
 def use_this_version(one: Daemon) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import shutil
+import signal
 from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
@@ -15,7 +17,8 @@ from harness.daemons.daemon import under_load, until
 from harness.daemons.programs import lb
 from harness.store_servers import Etcd, Redis, ZooKeeper
 from harness.tested_build import IMPORT_PATH
-from versions.record import RELEASES, install, program_of, use_program, use_this_version
+from lb.storage.data_dir import oldest_format
+from versions.record import RELEASES, data_of, install, program_of, seen_by, use_program, use_this_version
 
 Programs = Callable[[int], Path]
 
@@ -60,7 +63,7 @@ def lock(member: Instance, name: str) -> int:
     return int(member.admin(f"/v1/locks/{name}", "PUT", body={"owner": "cron", "ttl": "1h"}).json()["token"])
 
 
-@pytest.mark.parametrize(("version", "election"), [(1, "raft"), (4, "paxos")])
+@pytest.mark.parametrize(("version", "election"), [(1, "raft"), (2, "raft"), (4, "paxos")])
 def test_cluster_forms_again_without_a_dead_voter(
     group: MakeGroup, plain: str, programs: Programs, version: int, election: str
 ) -> None:
@@ -158,6 +161,54 @@ def test_registry_in_a_store_is_converted_after_the_last_old_member(
         writes.check(cluster)
     finally:
         server.kill()
+
+
+def test_old_member_that_missed_the_conversion_of_its_store_acknowledges_nothing(
+    group: MakeGroup, plain: str, programs: Programs, tmp_path: Path
+) -> None:
+    server = Etcd(tmp_path)
+    try:
+        server.start()
+        cluster, writes = group(plain, names="ab"), Writes()
+        a, b = cluster
+        for each in cluster:
+            each.configure(plain, {}, more=f'store = "{server.url}"')
+        launch_old(cluster, programs, 3)
+        until(lambda: all(len(each.cluster_view()["members"]) == 2 for each in cluster), "two members")
+        writes.add(b)
+
+        b.send_all(signal.SIGSTOP)
+        restart_new(a)
+        writes.add(a)
+        b.send_all(signal.SIGCONT)
+
+        assert until(lambda: b.put("10.8.8.8:80"), "a response").status >= 500
+        assert b.ask().status == 200
+        restart_new(b)
+        writes.add(b)
+        writes.check(cluster)
+    finally:
+        server.kill()
+
+
+def test_rollout_that_is_now_invalid_delays_the_conversion_until_it_is_corrected(
+    daemon: Make, tmp_path: Path
+) -> None:
+    old = data_of(RELEASES[3], tmp_path / "old")
+    one = daemon((old / "lb.toml").read_text(), name="a", workers=1)
+    one.environ = {"PORT": str(one.port)}
+    shutil.move(old / "data", one.data_dir)
+    stored = one.data_dir / "rollout.toml"
+    valid = stored.read_text()
+    stored.write_text(valid + 'plugins = [{ use = "rate_limit", rate = "1/s", statuses = [401] }]\n')
+
+    one.launch()
+    assert one.wait() != 0
+    assert "login_limit" in one.log()
+    assert oldest_format(one.data_dir) == 4
+
+    stored.write_text(valid)
+    assert seen_by(one.start(), 4) == json.loads((old / "seen.json").read_text())
 
 
 @pytest.mark.expects_crash("process died")  # The old config parser starts after its package is replaced.
