@@ -2,8 +2,8 @@
 Converts a data directory of an earlier format, so that a crash at any point loses nothing.
 
 `plan_conversion` only reads. The old files are then copied to `format-N/`, with their replacements in its
-subdirectory `new/`. That directory appears by one rename, which commits the conversion. What follows needs
-no disk space, only renames and deletes, and is repeated by the next start for as long as `new/` exists.
+subdirectory `new/`. That directory appears by one rename, and replacing `node.json` then commits the
+conversion. What follows only renames and deletes files, and the next start repeats it while `new/` exists.
 """
 
 from __future__ import annotations
@@ -92,7 +92,11 @@ def convert_data_dir(directory: Path, disk: AtomicFileIo | None = None) -> None:
     disk = disk or AtomicFileIo()
     try:
         for unfinished in sorted(directory.glob(f"{KEPT_PREFIX}*/{NEW_DIRECTORY}")):
-            _install(unfinished.parent, disk)
+            if (unfinished / NODE_FILE).exists():
+                # Nothing was replaced yet, so the old version may have run since, and the plan is made again.
+                disk.rename(unfinished.parent, directory / STAGING_DIRECTORY)
+            else:
+                _install(unfinished.parent, disk)
         if (version := oldest_format(directory)) < DATA_FORMAT:
             _install(_stage(directory, version, plan_conversion(directory), disk), disk)
     except OSError as error:

@@ -16,7 +16,7 @@ from lb.cluster.conversion.directory import convert_data_dir, plan_conversion
 from lb.cluster.log.last_known_good import LastGoodFile
 from lb.errors import StartError
 from lb.storage.atomic_file import AtomicFileIo, decode_checksummed, encode_checksummed
-from lb.storage.data_dir import oldest_format
+from lb.storage.data_dir import oldest_format, read_stored_name
 from lb.storage.data_format import DATA_FORMAT
 from versions.record import EARLY_LAST_GOOD, RELEASES, Release, data_of, releases
 
@@ -141,6 +141,23 @@ def test_the_next_start_finishes_an_interrupted_conversion(
         else:
             break
     assert step > 20
+
+
+def test_changes_of_the_old_version_after_an_early_interruption_are_kept(tmp_path: Path) -> None:
+    class KilledBeforeTheFirstReplacement(FailingDisk):
+        def rename(self, source: Path, target: Path) -> None:
+            if target.name == "node.json":
+                raise Killed
+            super().rename(source, target)
+
+    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    with pytest.raises(Killed):
+        convert_data_dir(data, KilledBeforeTheFirstReplacement())
+    (data / "node.json").write_bytes(encode_checksummed(4, {"name": "later"}))
+
+    convert_data_dir(data, FailingDisk())
+
+    assert read_stored_name(data) == "later"
 
 
 @pytest.mark.parametrize("damage", ["log", "registry"])
