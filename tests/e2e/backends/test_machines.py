@@ -86,6 +86,19 @@ def test_a_retired_backend_stays_retired(backends: list[Backend], daemon: Make) 
     assert f"web {old.address} is left as it is, because a deploy has retired it" in enabled.err
 
 
+def test_a_running_deploy_keeps_an_old_backend(daemon: Make) -> None:
+    with closing(Backend("old", "127.0.0.2")) as old, closing(Backend("new")) as new:
+        text = config(api=["127.0.0.1:1", "127.0.0.2:1"], web=[old.address])
+        one = daemon(text + 'health = { path = "/healthz", interval = "200ms" }', workers=1).start()
+        started = one.admin("/v1/deploys/web", "POST", body={"addresses": [new.address], "step_time": "1h"})
+        assert started.status < 300, started.text
+
+        refused = lb(one, "backend", "drain", "--zone", "far")
+
+        assert (refused.status, drained(one)) == (ExitCode.REFUSED, set())
+        assert "no old backend left to return to" in refused.err
+
+
 def test_a_cluster_waits_for_every_upstream_and_member(group: MakeGroup) -> None:
     with closing(Backend("slow", "127.0.0.2")) as slow, ThreadPoolExecutor() as pool:
         text = config(api=["127.0.0.2:1", "127.0.0.1:1"], web=[slow.address])
