@@ -32,7 +32,7 @@ LINK = re.compile(r"(?<=\]\()[^)#\s:]+(?=[)#])")
 NAV_LINK = re.compile(r"^- \[(.+?)\]\((.+?)\)", re.MULTILINE)
 CONTRIBUTOR_PAGES = (DOCS / "architecture.md", DOCS / "internals", DOCS / "decisions")
 KEYWORDS = ROOT / "tools/search_keywords.toml"
-MIGRATION_GUIDE = DOCS / "guides/migrating.md"
+EQUIVALENTS = DOCS / "reference/other-proxies.md"
 SETTINGS = """
 [project.theme]
 font = false  # The site must work without network access.
@@ -96,10 +96,10 @@ def navigation(text: str, level: int = 2) -> list[str]:
 
 
 def migration_keywords() -> Iterator[tuple[str, str]]:
-    """Yield the other proxies' terms in the migration guide's tables, as `keywords` returns them."""
-    for others, accord in re.findall(r"^\|(.+)\|(.+)\|$", MIGRATION_GUIDE.read_text(), re.MULTILINE):
+    """Yield the other proxies' terms in the tables of equivalents, as `keywords` returns them."""
+    for others, accord in re.findall(r"^\|(.+)\|(.+)\|$", EQUIVALENTS.read_text(), re.MULTILINE):
         if link := re.search(r"\]\(([^)#]+)#?([^)]*)\)", accord):
-            page = (MIGRATION_GUIDE.parent / link[1]).resolve().relative_to(DOCS)
+            page = (EQUIVALENTS.parent / link[1]).resolve().relative_to(DOCS)
             section = f"{page}#{link[2]}"
         elif plugin := re.match(r" The `(\w+)` plugin", accord):
             section = f"reference/plugins.md#{plugin[1]}"

@@ -1,4 +1,4 @@
-"""The equivalent configs in the guide to migrating from other proxies behave the same."""
+"""The equivalent configs in the migration guide and in its reference page behave the same."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ import pytest
 
 from e2e.conftest import Make
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Backend, HttpResponse, ask, free_ports, until
+from harness.daemons.programs import lb
 from harness.needs import program
 
-PAGE = (ROOT / "docs/guides/migrating.md").read_text()
+GUIDE = (ROOT / "docs/guides/migrating.md").read_text()
+REFERENCE = (ROOT / "docs/reference/other-proxies.md").read_text()
 HOST = {"Host": "shop.example.com"}
 SERVERS = {"10.0.0.11": "p1", "10.0.0.12": "p2", "10.0.0.21": "a1", "10.0.0.22": "a2"}
 
 
-def configs_for(kind: str, servers: dict[str, Backend]) -> list[str]:
+def configs_for(kind: str, servers: dict[str, Backend], page: str = REFERENCE) -> list[str]:
     """Return the page's configs of one kind, with real addresses substituted."""
-    text = "\0".join(re.findall(rf"^```{kind}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
+    text = "\0".join(re.findall(rf"^```{kind}\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
     for address, backend in servers.items():
         text = text.replace(f"{address}:80", backend.address)
     return text.split("\0")
@@ -60,27 +62,48 @@ def answers(port: int) -> dict[str, object]:
     }
 
 
-def test_three_proxies_behave_the_same(daemon: Make, servers: dict[str, Backend], tmp_path: Path) -> None:
-    nginx_port, haproxy_port = free_ports(2)
-    nginx, haproxy = tmp_path / "nginx.conf", tmp_path / "haproxy.cfg"
+def test_nginx_behaves_the_same(daemon: Make, servers: dict[str, Backend], tmp_path: Path) -> None:
+    [nginx_port] = free_ports(1)
+    nginx = tmp_path / "nginx.conf"
     [site] = configs_for("nginx", servers)
     site = site.replace("listen 80;", f"listen 127.0.0.1:{nginx_port};")
     nginx.write_text(
         f"daemon off; master_process off; pid {tmp_path}/pid; error_log stderr;\n"
         f"events {{}}\nhttp {{ access_log off; port_in_redirect off;\n{site}}}\n"
     )
-    [text] = configs_for("haproxy", servers)
-    haproxy.write_text(text.replace("bind :80", f"bind 127.0.0.1:{haproxy_port}"))
     text, _ = configs_for("toml", servers)
     ours = daemon(text.replace('":80"', '"127.0.0.1:{port}"'))
 
-    with (
-        running(program("nginx"), "-c", nginx, "-p", tmp_path),
-        running(program("haproxy"), "-db", "-f", haproxy),
-    ):
+    with running(program("nginx"), "-c", nginx, "-p", tmp_path):
         ours.start()
-        for port in (nginx_port, haproxy_port, ours.port):
+        for port in (nginx_port, ours.port):
             until(partial(does, port), f"port {port} does so")
+
+
+def test_haproxy_behaves_the_same(daemon: Make, servers: dict[str, Backend], tmp_path: Path) -> None:
+    [port] = free_ports(1)
+    haproxy, urls = tmp_path / "haproxy.cfg", tmp_path / "urls"
+    [text] = configs_for("haproxy", servers, GUIDE)
+    haproxy.write_text(text.replace("bind :80", f"bind 127.0.0.1:{port}").replace("inter 2s", "inter 100ms"))
+    text = configs_for("toml", servers, GUIDE)[-1].replace('"2s"', '"100ms"')
+    ours = daemon('[listener.web]\naddress = "127.0.0.1:{port}"\n' + text, workers=1).start()
+    urls.write_text("/\n/old\n/api/x\n/apis\n")
+
+    def serves(names: set[str]) -> bool:
+        return all({ask(each, fields=HOST).text for _ in range(8)} == names for each in (port, ours.port))
+
+    with running(program("haproxy"), "-db", "-f", haproxy):
+        for each in (port, ours.port):
+            until(partial(does, each), f"port {each} does so")
+        servers["10.0.0.11"].healthy = False
+        until(partial(serves, {"p2"}), "both avoid the unhealthy backend")
+        origins = (f"http://127.0.0.1:{each}" for each in (port, ours.port))
+        compared = lb(
+            ours, "compare", *origins, "--urls", str(urls), "--host", HOST["Host"], "--rate", "1000"
+        )
+        assert compared.status == 0, compared.out
+        servers["10.0.0.12"].healthy = False
+        until(partial(serves, {"a2"}), "both use the backup")
 
 
 def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, Backend]) -> None:
