@@ -15,7 +15,7 @@ from aiohttp import web
 from pydantic import Field
 
 from lb.admin import api_types as api
-from lb.admin.api_types.problem_details import BadRequest
+from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_network, parse_seconds, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
@@ -32,9 +32,11 @@ from lb.support.wall_clock import wall_time
 
 ROWS_MAX: Final = 100
 DEFAULT_BLOCK_S: Final = 3_600.0  # Default duration of a block.
-FORGIVEN_MAX: Final = 1_000  # The latest ends of lockouts whose responses are kept for a retry.
+UNBLOCKS_MAX: Final = 1_000  # The latest unblocks without a commit whose outcomes are kept for a retry.
 
 log = logging.getLogger("lb.audit")
+
+_Attempt = tuple[str, str, str]  # A token's name, an idempotency key and a client.
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +89,8 @@ class ClientHandlers(WriteHandlers):
 
     def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
         super().__init__(instance, writes)
-        # The end of a lockout is no command, so the registry has no record of its idempotency key.
-        self._forgiven: dict[tuple[str, str, str], api.WriteResult] = {}  # By token name, key and client.
+        # An unblock that finds no block commits nothing, so the registry has no record of its key.
+        self._unblocks: dict[_Attempt, api.WriteResult | ApiProblem] = {}
 
     @Operation("GET", "/v1/clients", Permission.READ)
     async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
@@ -156,14 +158,21 @@ class ClientHandlers(WriteHandlers):
         self._writes.check_wait(request)
         by = common["by"]
         attempt = by.token, common["idempotency_key"], client
-        if attempt in self._forgiven:
-            return respond(self._forgiven[attempt])
+        if (earlier := self._unblocks.get(attempt)) is not None:
+            if isinstance(earlier, ApiProblem):
+                raise _copy_of(earlier)
+            return respond(earlier)
         if self._writes.is_retry(request):  # This only repeats the recorded result, or refuses a reused key.
             return await self._propose_block(request, 0.0)
         call = ForgiveClient(client)
         replies = await instance.cluster.member.ask_all(call, self.local_forgive(call))
         if not any(each.had_charges for each in replies.received.values()):
-            return await self._propose_block(request, 0.0)
+            try:
+                return await self._propose_block(request, 0.0)
+            except ApiProblem as problem:
+                if problem.code == "not-found":
+                    self._remember(attempt, _copy_of(problem))
+                raise
         author = (by.token or by.source) + (f": {by.note}" if by.note else "")
         log.info("audit: the wrong passwords of %s are forgiven; by %s", client, author)
         undone = [name for name, each in replies.received.items() if not each.is_done]
@@ -185,10 +194,13 @@ class ClientHandlers(WriteHandlers):
         data: api.WriteResult = {"revision": registry.revision, "routed": True}
         if warnings:
             data["warnings"] = warnings
-        self._forgiven[attempt] = data
-        if len(self._forgiven) > FORGIVEN_MAX:
-            del self._forgiven[next(iter(self._forgiven))]
+        self._remember(attempt, data)
         return respond(data)
+
+    def _remember(self, attempt: _Attempt, outcome: api.WriteResult | ApiProblem) -> None:
+        self._unblocks[attempt] = outcome
+        if len(self._unblocks) > UNBLOCKS_MAX:
+            del self._unblocks[next(iter(self._unblocks))]
 
     async def _propose_block(
         self, request: web.Request, duration: float, warning: str = ""
@@ -197,6 +209,11 @@ class ClientHandlers(WriteHandlers):
         common = self._writes.common_command_fields(request)
         command = BlockClient(client=client, duration_s=duration, **common)
         return await self._writes.write(request, command, warning)
+
+
+def _copy_of(problem: ApiProblem) -> ApiProblem:
+    """Return a problem without its traceback, which would keep the request in memory."""
+    return ApiProblem(problem.code, problem.message, problem.hint, **problem.extensions)
 
 
 def parse_client_network(text: str) -> str:
