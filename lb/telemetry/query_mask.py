@@ -60,15 +60,21 @@ def _query_entries(names: Iterable[str]) -> frozenset[str]:
 
 class QueryMask:
     """
-    Applies the entries `query` and `query:NAME` of `access_log.redact` and `reveal`, and ignores the others.
+    Applies `access_log.redact` and `reveal` to query strings.
+
+    A name without `query:` in `redact` may be meant as a header or as a parameter, so it hides both.
 
     Attributes:
-        entries: Those entries of `redact`.
-        revealed: Those entries of `reveal`.
+        entries: The entries of `redact`, as `query` or `query:NAME`.
+        revealed: The entries of `reveal` that have one of these forms.
     """
 
     def __init__(self, redact: Iterable[str], reveal: Iterable[str] = ()) -> None:
-        self.entries, self.revealed = _query_entries(redact), _query_entries(reveal)
+        listed = frozenset(redact)
+        explicit = _query_entries(listed)
+        self.revealed = _query_entries(reveal)
+        implied = frozenset([PARAMETER_PREFIX + each for each in listed - explicit])
+        self.entries = explicit | (implied - frozenset([each.lower() for each in self.revealed]))
         self._hides_all = WHOLE_QUERY in self.entries
         public = [each.removeprefix(PARAMETER_PREFIX) for each in self.revealed]
         self._credentials = None if WHOLE_QUERY in self.revealed else CredentialMask(public)

@@ -119,3 +119,11 @@ def test_a_message_keeps_the_text_around_a_url() -> None:
     text = "why? GET 'http://a/b?page=1&token={}' failed"
 
     assert mask_credentials_in_text(text.format("hunter2")) == text.format("***")
+
+
+@pytest.mark.parametrize(
+    ("reveal", "logged"),
+    [([], b"SSN=***&page=2"), (["query"], b"SSN=***&page=2"), (["query:SSN"], b"SSN=1&page=2")],
+)
+def test_a_name_without_a_prefix_also_hides_a_parameter(reveal: list[str], logged: bytes) -> None:
+    assert QueryMask(["ssn", "referer"], reveal).apply(b"SSN=1&page=2") == logged

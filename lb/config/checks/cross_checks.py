@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any, Final
 
 from lb.config.checks.fastcgi_checks import fastcgi_warnings, find_fastcgi_errors
-from lb.config.checks.ineffective import find_ineffective_settings, redact_warnings, unused_section_warnings
+from lb.config.checks.ineffective import find_ineffective_settings, unused_section_warnings
 from lb.config.checks.lint_auth_bypass import (
     build_routes_for_lint,
     find_auth_bypasses,
@@ -152,7 +152,6 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
         *zone_warnings(config),
         *config.kubernetes.warnings(),
         *_first_warnings(unused_section_warnings(config)),
-        *_first_warnings(redact_warnings(config)),
         *_first_warnings(_trusted_proxy_warnings(config)),
     )
 

@@ -242,20 +242,6 @@ def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
             )
 
 
-def redact_warnings(config: Config) -> Iterator[str]:
-    """Warn about names in `access_log.redact` that hide nothing, and may be meant as query parameters."""
-    names = [name.lower() for name in config.access_log.redact]
-    if "query" in names:
-        return
-    logged = _logged_headers(config) | set(HEADER_FIELDS.values())
-    for name in names:
-        if not name.startswith("query:") and name not in logged and f"query:{name}" not in names:
-            yield (
-                f"access_log.redact: {quote_value(name)} hides nothing, because no header with that name is"
-                f" logged; to hide a query parameter, write {quote_value(f'query:{name}')}"
-            )
-
-
 def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
     limits = listener.limits
     if limits.request_line_size > max(limits.header_size, ListenerLimits().request_line_size):

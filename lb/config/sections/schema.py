@@ -210,7 +210,7 @@ class AccessLog(Section):
     redact: OneOrMany[Annotated[str, RedactedName()]] = setting(
         [],
         'Values to mask in the access log: "query" for whole query strings, "query:NAME" for one parameter,'
-        " or the names of headers.",
+        " or a name for both the header and the parameter.",
         ["query:api_key", "referer"],
     )
 
