@@ -21,6 +21,8 @@ PHP_SITE = f'{SITE}protocol = "fastcgi"\nfiles = "www"\n'
 FLAT = f'{LISTENER}[upstream]\nshop.backends = "10.0.0.5:80"\nchat.backends = "10.0.0.6:80"\n[route]\n'
 WRITES = 'method = ["POST", "DELETE"], respond.status = 405'
 BACKUPS = "path = '~[.]bak$', respond.status = 403"
+DIRECTORIES = "path = '~^/[^/]+/', respond.status = 403"
+VERSIONED = "path = '~^/api/v[0-9]+/admin', respond.status = 403"
 TUNED = 'path = "/api/", body_max = "5MiB"'
 OFFICE = 'plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
 
@@ -152,7 +154,11 @@ def test_the_remedies_keep_a_refusal_by_expression(workdir: ConfigDir) -> None:
         (WRITES, 'files = "www"', False),
         (BACKUPS, 'files = "www/old"', False),
         (BACKUPS, 'files = "media"', False),
-        ("path = '~^/[^/]+/', respond.status = 403", f'files = "www", {PHP}', False),
+        (DIRECTORIES, f'files = "www", {PHP}', True),
+        (DIRECTORIES, 'files = "www"', True),
+        (DIRECTORIES, f'files = "www/tools", {PHP}', False),  # It would serve nothing otherwise.
+        (DIRECTORIES, 'files = "media"', False),
+        (DIRECTORIES, 'files = "www", method = "GET"', False),
         ('path = "/tools/", respond.status = 403', f'files = "www", {PHP}', False),  # The workers apply it.
     ],
 )
@@ -215,3 +221,67 @@ def test_routes_are_compared_only_with_those_near_their_paths(
     workdir.load(SITE + "".join(f'route.a{n} = {{ header.x-tenant = "{n}", {OFFICE} }}\n' for n in tenants))
 
     assert 0 < len(calls) <= 5 * len(tenants)
+
+
+@pytest.mark.parametrize("route", [TUNED, 'path = "/api/"', 'path = "/api/", backends = "10.0.0.6:80"'])
+def test_a_refusal_that_a_prefix_hides_entirely_is_an_error(workdir: ConfigDir, route: str) -> None:
+    [error] = workdir.errors(site(VERSIONED, route))
+
+    assert "refuses nothing, because the prefix of site.shop.route.api" in error.message
+    deny = re.search(r"deny = \[.*?\"\]", error.hint)[0]
+    fixed = GuardedSite(workdir, f"{SITE}{deny}\nroute.api = {{ {route} }}")
+    assert fixed.request("/api/v1/admin").route.name == "shop._deny"
+
+
+def test_the_remedy_uncovers_a_flat_refusal(workdir: ConfigDir) -> None:
+    [error] = workdir.errors(flat(VERSIONED, 'path = "/api/"', "chat"))
+    keys = re.match(r"set (.*?) and (.*?) on route.api", error.hint)
+
+    fixed = GuardedSite(workdir, flat(VERSIONED, f"{keys[1]}, {keys[2]}", "chat"))
+
+    assert [fixed.request(each).route.name for each in ("/api/v1/admin", "/api/v1/a")] == ["no", "api"]
+
+
+@pytest.mark.parametrize(
+    ("guard", "route"),
+    [
+        (VERSIONED, 'path = "/api/v1/admin/health/"'),
+        (VERSIONED, 'path = "/api/", method = "GET"'),
+        (VERSIONED, 'path = "/api/", respond.status = 404'),
+        (VERSIONED, f'path = "/api/", {OFFICE}'),
+        (VERSIONED.replace("403", "410"), TUNED),
+        ("path = '~^/api/.*[.]php$', respond.status = 403", 'path = "/api/", files = "www"'),
+    ],
+)
+def test_a_hidden_refusal_loads_if_it_exposes_nothing_by_accident(workdir: ConfigDir, guard, route) -> None:
+    workdir.write("", "www/index.html")
+
+    workdir.load(site(guard, route))
+
+
+HOSTS = f'{FLAT}a = {{ host = "a.test", upstream = "shop" }}\nb = {{ host = "b.test", upstream = "chat" }}\n'
+ADMIN = 'path = "/admin/", respond.status = 403'
+
+
+@pytest.mark.parametrize("guard", [ADMIN, BACKUPS, WRITES])
+def test_a_refusal_without_a_host_must_protect_something(workdir: ConfigDir, guard: str) -> None:
+    [error] = workdir.errors(f"{HOSTS}no = {{ {guard} }}")
+
+    assert error.hint == 'set host = ["a.test", "b.test"] here'
+    assert workdir.load(f'{HOSTS}no = {{ {guard}, host = ["a.test", "b.test"] }}').warnings == ()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{HOSTS}no.respond.status = 403",
+        f"{HOSTS}no = {{ {ADMIN} }}\nrest.upstream = 'shop'",
+        f"{HOSTS}no = {{ {ADMIN} }}".replace(LISTENER, f"{LISTENER}{PHP}\n"),
+        f"{HOSTS}no = {{ {ADMIN} }}\nown = {{ {ADMIN}, host = 'a.test' }}",
+        f"{HOSTS}no = {{ {ADMIN.replace('403', '410')} }}",
+        f"{HOSTS}no = {{ method = 'TRACE', respond.status = 405 }}",
+        f"{FLAT}a = {{ host = 'a.test', path = '/api/', upstream = 'shop' }}\nno = {{ {ADMIN} }}",
+    ],
+)
+def test_a_refusal_for_other_hosts_loads(workdir: ConfigDir, text: str) -> None:
+    workdir.load(text)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.path_index import directory_of
 from lb.config.checks.route_nesting import RouteNesting, RoutePath
 from lb.config.checks.route_overlap import redirects_everything
 from lb.config.sections.schema import Route
@@ -29,9 +30,8 @@ _RoutesByPrefix = dict[tuple[str, str | None], list[tuple[str, Route]]]  # The k
 def find_shadowed_routes(routes: Mapping[str, Route]) -> Iterator[str]:
     """Yield a warning for each shadowed route, naming the winning route and a fix."""
     yield from _shadowed_by_host(routes)
-    prefixes = _by_prefix(routes)
-    yield from _shadowed_by_prefix(routes, prefixes)
-    for inner, outer in _leaving_a_mount(routes, prefixes):
+    yield from (_describe_shadow(*pair) for pair in shadowed_expressions(routes))
+    for inner, outer in _leaving_a_mount(routes, _by_prefix(routes)):
         yield f"{inner.key_path}: {_describe_mount(inner, outer)}; {_how_to_choose_destination(inner, outer)}"
 
 
@@ -92,19 +92,26 @@ def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
                 break
 
 
-def _shadowed_by_prefix(routes: Mapping[str, Route], prefixes: _RoutesByPrefix) -> Iterator[str]:
-    """Find regex routes that another route's prefix shadows. In nginx the regex would win."""
+def shadowed_expressions(routes: Mapping[str, Route]) -> Iterator[tuple[RoutePath, RoutePath]]:
+    """Yield each regex that another route's prefix shadows, and that prefix. In nginx the regex would win."""
+    prefixes = _by_prefix(routes)
     for name, route in routes.items():
         for path in route.path:
             for prefix in _covering_prefixes(path):
                 candidates = prefixes.get(("".join(route.host[:1]), prefix), ())
                 if winner := next((other for other, each in candidates if _shadows(each, route)), ""):
-                    yield (
-                        f'{route.key_path(name)}: "{path}" never matches, because the prefix "{prefix}" of'
-                        f" {routes[winner].key_path(winner)} takes precedence over regular expressions;"
-                        f" {_how_to_replace_prefix(prefix, routes[winner])}"
-                    )
+                    own = next(each for each in routes[winner].path if normalise_path_pattern(each) == prefix)
+                    yield RoutePath(name, route, path), RoutePath(winner, routes[winner], own)
                     break
+
+
+def _describe_shadow(shadowed: RoutePath, winner: RoutePath) -> str:
+    prefix = directory_of(winner.path)
+    return (
+        f'{shadowed.key_path}: "{shadowed.path}" never matches, because the prefix "{prefix}" of'
+        f" {winner.key_path} takes precedence over regular expressions;"
+        f" {_how_to_replace_prefix(prefix, winner.route)}"
+    )
 
 
 def _how_to_replace_prefix(prefix: str, route: Route) -> str:

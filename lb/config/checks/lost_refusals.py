@@ -2,7 +2,8 @@
 Rejects a route that switches off another route's 401, 403 or 405 by accident.
 
 A more specific route is also how an exception is written. A route therefore counts as an accident only if it
-evidently has another purpose: it tunes a path, or mounts a directory a second time.
+evidently has another purpose: it tunes a path, or mounts a directory a second time. A route that leaves
+nothing of the refusal is no exception either.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, product
 from typing import Final
 
 from lb.config.checks.ineffective import IneffectiveSetting
+from lb.config.checks.lint_shadowed_routes import shadowed_expressions
 from lb.config.checks.path_index import PathIndex, directory_of
 from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.checks.route_nesting import (
@@ -31,6 +33,7 @@ from lb.config.checks.route_overlap import (
     describe_protection,
     path_takes_requests_from,
     paths_overlap,
+    redirects_everything,
 )
 from lb.config.sections.routes import Route, RouteHandling
 from lb.http.routes.pattern_prefixes import matches_all_from, may_match_from
@@ -45,6 +48,7 @@ _NOT_TUNING: Final = ("upstream", "files", "respond", "plugins", "client_auth")
 _TUNING_KEYS: Final = RouteHandling.model_fields.keys() - _NOT_TUNING
 _DEFAULTS: Final = RouteHandling()
 _ANCHORED: Final = re.compile(r"~(?:\(\?[a-zA-Z]+\))?\^(?!/?\(?\.[*+])")  # `^.*` anchors nothing.
+_PHP_NAMES: Final = re.compile(r"(?:\\\.|\[\.\])php\$?$")
 
 
 def find_lost_refusals(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
@@ -55,6 +59,8 @@ def find_lost_refusals(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
         if inner.name not in reported and (error := _check_path(nesting, refusals, inner)):
             reported.add(inner.name)
             yield error
+    yield from _find_unreachable_expressions(nesting, refusals, reported)
+    yield from _find_refusals_without_a_host(nesting)
 
 
 class _Refusals:
@@ -159,7 +165,12 @@ def _check_path(nesting: RouteNesting, refusals: _Refusals, inner: RoutePath) ->
         runs_scripts = nesting.config.uses_fastcgi(inner.route)
         relevant = (each for each in guards if runs_scripts or _is_expression(each.path))
         guard = next(
-            (each for each in relevant if refusals.is_scattered(each) or _closes_part(each, inner)), None
+            (
+                each
+                for each in relevant
+                if refusals.is_scattered(each) or _closes_part(each, inner) or _reopens(each, inner, outer)
+            ),
+            None,
         )
     else:
         return None
@@ -171,6 +182,64 @@ def _check_path(nesting: RouteNesting, refusals: _Refusals, inner: RoutePath) ->
         f"{_how_to_keep(refusals, guard, inner)}; to make an exception, set"
         f" method = {json.dumps(_COMMON_METHODS)} here",
     )
+
+
+def _find_unreachable_expressions(
+    nesting: RouteNesting, refusals: _Refusals, reported: set[str]
+) -> Iterator[IneffectiveSetting]:
+    """Yield an error for each refusing expression whose every request a prefix takes and serves."""
+    for guard, winner in shadowed_expressions(nesting.routes):
+        route = winner.route
+        if not _is_protective(guard.route) or winner.name in reported:
+            continue
+        if route.respond is not None or route.internal or nesting.added_restriction(winner):
+            continue
+        if not route.upstream_names() and (not route.files or _PHP_NAMES.search(guard.path or "")):
+            continue  # A route without backends serves no PHP files anyway.
+        reported.add(winner.name)
+        yield IneffectiveSetting(
+            ("route", guard.name, "path"),
+            f"{json.dumps(guard.path)} refuses nothing, because the prefix of {winner.key_path} takes"
+            " precedence over regular expressions",
+            _how_to_keep(refusals, guard, winner, f"on {winner.key_path}"),
+        )
+
+
+def _find_refusals_without_a_host(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+    """
+    Yield an error for each flat refusal without a host, if all that is served has a host and outranks it.
+
+    Beside a default upstream or another route without a host, it may be meant only for those.
+    """
+    flat = {name: each for name, each in nesting.routes.items() if not each.site}
+    guards = {name: each for name, each in flat.items() if not each.host and _is_protective(each)}
+    serving = [each for each in flat.values() if each.respond is None and not each.internal] if guards else []
+    repeated = {
+        (host, path)
+        for each in flat.values()
+        if each.responds_with_error()
+        for host in each.host
+        for path in each.path
+    }
+    for name, guard in guards.items():
+        if set(guard.paths()) & {None, "/"} and not has_condition(guard):
+            continue  # It refuses unknown hosts.
+        others = [each for each in serving if share_listener(each, guard)]
+        if not all(each.host for each in others) or any(one.upstream for one in nesting.listeners_of(guard)):
+            continue
+        hosts = {
+            host: None
+            for each in others
+            if not redirects_everything(each)
+            and any(paths_overlap(*pair) for pair in product(each.paths(), guard.paths()))
+            for host in each.host
+        }
+        if hosts and repeated.isdisjoint(product(hosts, guard.path)):
+            yield IneffectiveSetting(
+                ("route", name),
+                "this route protects nothing, because it has no host, and routes with a host take precedence",
+                f"set host = {json.dumps(list(hosts))} here",
+            )
 
 
 def _is_deliberate(nesting: RouteNesting, inner: RoutePath) -> bool:
@@ -219,16 +288,33 @@ def _closes_part(guard: RoutePath, mount: RoutePath) -> bool:
     return may_match_from(expression, start) and not matches_all_from(guard.path, start)
 
 
-def _how_to_keep(refusals: _Refusals, guard: RoutePath, inner: RoutePath) -> str:
+def _reopens(guard: RoutePath, mount: RoutePath, first: RoutePath) -> bool:
+    """
+    Whether a mount has all the files of `first`, of which an expression closes only some there.
+
+    The mount then has a purpose without those files. A rewrite shows that it is meant for certain targets.
+    """
+    if len(directory_of(guard.path)) > len(directory_of(first.path)):
+        return False  # The expression is about the mount's own URLs.
+    if any(each.traits.rewrites_path for each in mount.route.plugins):
+        return False
+    own, other = (os.path.realpath(each.route.files or "") for each in (mount, first))
+    return os.path.commonpath([own, other]) == own and _closes_part(guard, first)
+
+
+def _how_to_keep(refusals: _Refusals, guard: RoutePath, inner: RoutePath, where: str = "here") -> str:
     if admitting := refusals.admitting(guard):
-        return f"repeat the condition of {admitting.key_path} here"
+        return f"repeat the condition of {admitting.key_path} {where}"
     if not _is_expression(guard.path):
         paths = [*(guard.route.path or ["/"]), inner.path]
         return f"set path = {json.dumps(paths)} on {guard.key_path}"
+    is_mount = inner.route.files is not None and not inner.route.inherits_destination
+    if is_mount and matches_all_from(guard.path, directory_of(inner.path) + "/"):
+        return "set files to a subdirectory that may be public"  # `deny` would close the whole mount.
     if inner.route.site and not has_condition(guard.route):
         return f"replace {guard.key_path} with deny = {json.dumps(guard.route.path)} on the site"
-    if inner.route.files is None or inner.route.inherits_destination:
+    if not is_mount:
         expression = f"~^{re.escape(directory_of(inner.path))}(/|$)"
         paths = [expression if each == inner.path else each for each in inner.route.path]
-        return f"set path = {json.dumps(paths)} and priority = {guard.route.priority - 1} here"
+        return f"set path = {json.dumps(paths)} and priority = {guard.route.priority - 1} {where}"
     return f"use deny = {json.dumps(guard.route.path)} in a [site.NAME], or mount another directory"
