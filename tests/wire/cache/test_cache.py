@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
@@ -419,6 +420,35 @@ def test_write_on_another_route_invalidates(hosts: tuple[str, ...], writer_cache
         assert [body(ask(proxy, "/p", host="www.a")) for _ in range(2)] == [b"1", b"1"]
         ask(proxy, "/p?utm=1", method="POST", host="www.a")
         assert body(ask(proxy, "/p", host="www.a")) == b"3"
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        (replace(ROUTE, cache=None),),
+        (replace(ROUTE, path="/static"), replace(ROUTE, name="rest", cache=None)),
+        (replace(ROUTE, cache=RouteCache(ignore_query=("a",))),),
+    ],
+)
+def test_write_in_progress_invalidates_what_a_new_config_caches(before: tuple[Any, ...]) -> None:
+    go = threading.Event()
+    number = iter(range(1, 100))
+
+    def script(connection: Connection, _: int) -> None:
+        while (request := connection.request()) is not None:
+            if request[:3] != b"GET":
+                go.wait(DEADLINE_S)
+            connection.send(response(b"%d" % next(number), MINUTE))
+
+    with caching(script) as (proxy, origin), ThreadPoolExecutor(1) as pool:
+        proxy.install(replace(proxy._plans, routes=before))
+        write = pool.submit(ask, proxy, "/p?a=1", method="DELETE")
+        until(lambda: origin.requests)
+        proxy.install(replace(proxy._plans, routes=(ROUTE,)))
+        assert [body(ask(proxy, "/p?a=1")) for _ in range(2)] == [b"1", b"1"]
+        go.set()
+        assert body(write.result()) == b"2"
+        assert body(ask(proxy, "/p?a=1")) == b"3"
 
 
 @pytest.mark.parametrize(("host", "path"), [("a", "/api/1"), ("b", "/static/1")])
