@@ -81,3 +81,29 @@ def test_warning_about_an_include_shows_no_value(workdir: ConfigDir) -> None:
     (warning,) = workdir.load('include = "${X}/*.toml"' + SMALLEST, {"X": "Zq9k"}).warnings
 
     assert "Zq9k" not in warning
+
+
+GUARDED = 'upstream = "app"\nplugins = { use = "ip_filter", allow = "10.0.0.0/8" }\n'
+
+
+@pytest.mark.parametrize("value", ["Zq9k-0123456789", "Zq9k.01234/Zq9k"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        f'{SMALLEST}[route.all]\nupstream = "app"\n[route.hook]\npath = "/hook/${{X}}"\n{GUARDED}',
+        TO_APP + 'path = "~^/api/${X}$"\n[route.api]\npath = "/api/"\nupstream = "app"',
+    ],
+)
+def test_warnings_show_no_value_of_a_variable(workdir: ConfigDir, text: str, value: str) -> None:
+    (warning,) = workdir.load(text, {"X": value}).warnings
+
+    assert "${X}" in warning
+    assert "Zq9k" not in warning
+
+
+def test_warning_names_a_table_that_is_named_like_a_value(workdir: ConfigDir) -> None:
+    text = TO_APP + 'host = "${X}.example"\n[upstream.production]'
+
+    (warning,) = workdir.load(text, {"X": "production"}).warnings
+
+    assert warning.startswith("upstream.production is not used")

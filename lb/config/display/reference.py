@@ -41,7 +41,8 @@ Without a default, an unset variable is an error.
 So is an empty one in a route's `header`, `cookie` or `query`.
 The same holds for the last segment of `files`, `fastcgi.root` or `path`.
 Elsewhere, an empty variable causes a warning; to allow it anywhere, write `${VAR:-}`.
-Errors show the reference instead of the variable's value.
+Errors and warnings show the reference instead of the variable's value.
+A warning may show a value of fewer than eight characters.
 For a literal `${`, write `$${`.
 Accord sees a variable's new value only after a restart.
 To change a secret without a restart, store it in a file, and use a key such as `secret_file`.

@@ -1,5 +1,5 @@
 """
-Keeps the values of environment variables out of errors.
+Keeps the values of environment variables out of errors and warnings.
 
 Whoever can edit a config or read its errors, as in a CI log, need not be allowed to read the variables.
 An error therefore quotes a value as it is written.
@@ -25,6 +25,8 @@ from lb.support.sanitize import sanitize
 _PUBLIC_VARIABLES: Final = re.compile(r"(CREDENTIALS|STATE|CACHE|LOGS|RUNTIME|CONFIGURATION)_DIRECTORY")
 _WORD_CHARS_MIN: Final = 4  # A shorter value, such as "1" or "on", is also an ordinary word of a message.
 _QUOTED: Final = re.compile(r"""(?<=")[^"]{2,}(?=")|(?<=')[^'\s]{2,}(?=')""")
+
+_LEADING_KEY_PATH: Final = re.compile(r"(?:(?:site|route|upstream|listener)\.\S+)?")
 
 
 class _Expansion(NamedTuple):
@@ -56,6 +58,12 @@ class ExpandedValues:
         """Return any error with a reference in place of each long value that it quotes."""
         message, hint = (_replace_all(each, self._references) for each in (problem.message, problem.hint))
         return replace(problem, message=message, hint=hint)
+
+    def restore_warning(self, warning: str) -> str:
+        """Do the same for a warning. Its key path has no variables, even if a table is named like a value."""
+        found = _LEADING_KEY_PATH.match(warning)
+        start = found.end() if found else 0
+        return warning[:start] + _replace_all(warning[start:], self._references)
 
     def restore_at(self, path: Path, text: str, *, is_hint: bool = False) -> str:
         """Restore the text of an error about the setting at `path`, including short and partial values."""
@@ -89,7 +97,7 @@ def _keys(path: Path) -> Path:
 
 def _forms(value: str) -> Iterator[str]:
     """Yield what becomes of a value when it is normalised or escaped."""
-    for text in (value, value.strip(), value.lower(), os.path.normpath(value)):
+    for text in (value, value.strip(), value.lower(), os.path.normpath(value), value.replace(".", "[.]")):
         yield from (text, repr(text)[1:-1], sanitize(redact_password(text)))
 
 
