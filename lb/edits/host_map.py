@@ -136,6 +136,7 @@ def describe_conditions(route: Route) -> tuple[str, tuple[str, ...]]:
     """Return a route's conditions as `Requests.conditions` and `Requests.hidden`."""
     hidden = []
     parts = [f"method {' or '.join(sorted(route.method))}"] if route.method else []
+    parts += [f"client {' or '.join(sorted(route.client))}"] if route.client else []
     headers = {name.lower(): value for name, value in route.header.items()}
     for kind, patterns in (("header", headers), ("cookie", route.cookie), ("query", route.query)):
         for name, value in sorted(patterns.items()):

@@ -36,7 +36,7 @@ def relayed_clients(listener: Listener, sender: str, block: bytes) -> list[str]:
         sender: The request's `verified_address`.
         block: The request's header lines, each preceded by CRLF.
     """
-    if listener.declares_proxies or sender not in _PRIVATE or _FORWARDING_HEADER.search(block) is None:
+    if listener.declares_proxies or sender not in _PRIVATE or not has_forwarding_header(block):
         return []
     lower = block.lower()
     # A proxy appends its entry, so a visitor cannot push that beyond the limit.
@@ -47,6 +47,11 @@ def relayed_clients(listener: Listener, sender: str, block: bytes) -> list[str]:
     ]
     addresses = [canonical_address(each.strip(b" \t").decode("latin-1")) for each in entries if each]
     return [each for each in addresses if each and each not in _PRIVATE]
+
+
+def has_forwarding_header(block: bytes) -> bool:
+    """Whether a request says that a proxy has sent it."""
+    return _FORWARDING_HEADER.search(block) is not None
 
 
 def _joined(block: bytes, lower: bytes, name: bytes) -> bytes:

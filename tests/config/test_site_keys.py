@@ -20,6 +20,7 @@ EXPANDED_KEYS = (
     "redirect_from",
     "route",
     "runtime_hosts",
+    "skip",
     "tls",
 )
 

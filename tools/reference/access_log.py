@@ -61,6 +61,8 @@ TEXT: Final = """\
 
 Accord writes one line per request, when the request ends.
 `access_log.output` sets the destination: a file path, `"stdout"`, `"off"`, syslog or journald.
+With `access_log.site_output`, each site's lines go to its own file instead, in the same format.
+A worker keeps at most 64 of these files open, and drops and counts the lines for one that it cannot open.
 For log rotation, see [Monitoring](../guides/monitoring.md).
 
 ## Formats

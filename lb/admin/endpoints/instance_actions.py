@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from typing import Final, cast
@@ -83,6 +84,8 @@ class ActionHandlers:
         stopping = self._instance.status().stopping
         # `explain` builds a router from every route, so run it in a thread.
         result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
+        listener = next(each for each in decoded.config.listeners if each.name == result["listener"])
+        query = replace(query, received_on=listener)
         result = await run_in_thread(partial(add_rewrite_explanation, result, query, decoded, on_disk=True))
         result = await add_static_file_explanation(result, decoded.config, query.values(), query.budget)
         result = await run_in_thread(partial(add_rewrite_explanation, result, query, decoded, on_disk=False))
@@ -94,7 +97,6 @@ class ActionHandlers:
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):
             config = self._instance.config
-            listener = next(each for each in decoded.config.listeners if each.name == result["listener"])
             copies = tuple(
                 each.copy_for_workers(config) for each in list_files(config) if not each.lists_proxies
             )

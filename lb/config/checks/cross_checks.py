@@ -44,7 +44,7 @@ from lb.support.fast_dataclass import dataclass
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
 # The keys that select which requests a route matches.
-MATCH_KEYS: Final = ("listener", "host", "path", "method", "header", "cookie", "query")
+MATCH_KEYS: Final = ("listener", "host", "path", "method", "header", "cookie", "query", "client")
 
 SERVED_VARIABLE_ERROR = (
     "this value is sent to clients, so a rollout must not use an environment variable in it",
@@ -320,7 +320,7 @@ def _check_route_conflicts(config: Config, raw: Mapping[str, Any]) -> Iterator[C
         yield ConfigErrorAtKey(
             ("route", second),
             f"routes {quote_value(first)} and {quote_value(second)} match the same requests",
-            "give them a different host, path, method, header, cookie or query",
+            "give them a different host, path, method, header, cookie, query or client",
             at_key=True,
         )
 

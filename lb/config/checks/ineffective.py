@@ -12,12 +12,14 @@ cases are harmless and are accepted (see docs/decisions/0068-accepted-settings-h
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Iterator
 from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from lb.config.files.log_files import site_log_files
 from lb.config.sections.listeners import ListenerLimits
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.sections.schema import Config, Health, Listener, Route, Upstream
@@ -74,6 +76,7 @@ def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
     yield from _check_token_store_and_kubernetes(config)
     yield from _check_access_log_fields(config)
     yield from _check_access_log_redact(config)
+    yield from _check_site_logs(config)
     for name, listener in config.listener.items():
         yield from prepend_key_path(("listener", name), _check_listener(listener))
     for name, route in config.route.items():
@@ -110,6 +113,10 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
     rest of the config invalid.
     """
     yield from _unused_cache_warnings(config)
+    if config.access_log.site_output and not config.site_names():
+        yield "access_log.site_output is not used, because there is no site"
+    if config.site_defaults is not None:  # The expansion of sites removes the section.
+        yield "[site_defaults] is not used, because there is no site; it does not apply to flat routes"
     certificates = (each for listener in config.listener.values() for each in listener.tls)
     if non_default_keys(config.acme) and not any(each.uses_acme for each in certificates):
         yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
@@ -220,6 +227,18 @@ def _why_not_revealed(entry: str, redact: list[str], reveal: list[str]) -> str:
     return (
         "" if QueryMask(redact, reveal).apply(sample) == sample else "has no effect, because redact masks it"
     )
+
+
+def _check_site_logs(config: Config) -> Iterator[IneffectiveSetting]:
+    log = config.access_log
+    if log.site_output and log.output == "off":
+        hint = 'remove one of them; to log only the requests of sites, set output = "/dev/null"'
+        yield no_effect_finding("access_log.site_output", 'while output is "off"', hint)
+    others = {os.path.normpath(each) for each in (log.output, config.log.output)}
+    for site, file in site_log_files(config).items():
+        if os.path.normpath(file) in others:
+            message = f"the log of site {quote_value(site)} would be {file}, which is already another log"
+            yield IneffectiveSetting(("access_log", "site_output"), message, "rename the site or the file")
 
 
 def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:

@@ -33,6 +33,26 @@ def find_shadowed_routes(routes: Mapping[str, Route]) -> Iterator[str]:
     yield from (_describe_shadow(*pair) for pair in shadowed_expressions(routes))
     for inner, outer in _leaving_a_mount(routes, _by_prefix(routes)):
         yield f"{inner.key_path}: {_describe_mount(inner, outer)}; {_how_to_choose_destination(inner, outer)}"
+    yield from _missing_a_client_route(routes)
+
+
+def _missing_a_client_route(routes: Mapping[str, Route]) -> Iterator[str]:
+    """Find the paths on which a route for some clients of a whole site loses to the site's own backends."""
+    for name, route in routes.items():
+        is_for_whole_site = route.site and route.client and set(route.paths()) <= {None, "/"}
+        if not is_for_whole_site or not route.upstream or route.inherits_destination:
+            continue
+        siblings = {key: each for key, each in routes.items() if each.site == route.site}
+        copied = {path for each in siblings.values() if each.client == route.client for path in each.path}
+        for other, winner in siblings.items():
+            paths = [each for each in winner.path if each not in copied]
+            if paths and winner.inherits_destination and winner.upstream and not winner.client:
+                yield (
+                    f'{winner.key_path(other)}: requests for "{paths[0]}" go to the site\'s backends even for'
+                    f" the clients of {route.key_path(name)}, because a path takes precedence; to change"
+                    f' that, add a copy with client and upstream = "{route.upstream_names()[0]}", and to'
+                    " confirm it, name the site's upstream here"
+                )
 
 
 def find_misdirected_logins(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
@@ -75,9 +95,7 @@ def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
     catch_alls = {
         name: route
         for name, route in routes.items()
-        if route.host
-        and set(route.paths()) <= {None, "/"}
-        and not (route.method or route.header or route.cookie or route.query)
+        if route.host and set(route.paths()) <= {None, "/"} and not route.has_condition
     }
     for name, route in routes.items():
         if route.host or route.site or route.internal or set(route.paths()) & {None, "/"}:
@@ -205,6 +223,8 @@ def _shadows(winner: Route, route: Route) -> bool:
     for wanted, given in ((winner.listener, route.listener), (winner.matched_methods(), route.method)):
         if wanted and not (given and set(given) <= set(wanted)):
             return False
+    if winner.client and not (route.client and set(route.client) <= set(winner.client)):
+        return False
     same_level = bool(winner.host) == bool(route.host) and set(route.host) <= set(winner.host)
     tables = ((winner.header, route.header), (winner.cookie, route.cookie), (winner.query, route.query))
     return same_level and all(

@@ -22,7 +22,6 @@ from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.checks.route_nesting import (
     RouteNesting,
     RoutePath,
-    has_condition,
     is_open_filter,
     scopes_of,
     share_listener,
@@ -76,7 +75,7 @@ class _Refusals:
             for key in _keys(each):
                 if each.route.responds_with_error():
                     self._by_path.setdefault(key, []).append(each)
-                elif has_condition(each.route):
+                elif each.route.has_condition:
                     self._admitting.setdefault(key, each)
         for each in nesting.paths():
             if _is_protective(each.route) and (_is_expression(each.path) or self.is_scattered(each)):
@@ -87,14 +86,14 @@ class _Refusals:
 
     def is_scattered(self, guard: RoutePath) -> bool:
         """Whether a refusal is for only some requests of a path, so a route within it is no exception."""
-        if has_condition(guard.route) or self.admitting(guard):
+        if guard.route.has_condition or self.admitting(guard):
             return True
         return _is_expression(guard.path) and not _ANCHORED.match(guard.path or "")
 
     def admitting(self, guard: RoutePath) -> RoutePath | None:
         """Return the route that serves the path of `guard` on a condition, so that it refuses the rest."""
         found = (self._admitting.get(key) for key in _keys(guard))
-        return None if has_condition(guard.route) else next(filter(None, found), None)
+        return None if guard.route.has_condition else next(filter(None, found), None)
 
     def switched_off(self, inner: RoutePath, outer: RoutePath | None) -> Iterator[RoutePath]:
         """Yield the refusals that would apply below the enclosing route `outer`, but not on `inner`."""
@@ -222,7 +221,7 @@ def _find_refusals_without_a_host(nesting: RouteNesting) -> Iterator[Ineffective
         for path in each.path
     }
     for name, guard in guards.items():
-        if set(guard.paths()) & {None, "/"} and not has_condition(guard):
+        if set(guard.paths()) & {None, "/"} and not guard.has_condition:
             continue  # It refuses unknown hosts.
         others = [each for each in serving if share_listener(each, guard)]
         if not all(each.host for each in others) or any(one.upstream for one in nesting.listeners_of(guard)):
@@ -247,7 +246,7 @@ def _is_deliberate(nesting: RouteNesting, inner: RoutePath) -> bool:
     route = inner.route
     if route.respond is not None or route.internal or not route.path or (inner.path or "")[:1] == "=":
         return True
-    if has_condition(route) or route.priority or route.skip or route.exposes:
+    if route.has_condition or route.priority or route.skip or route.exposes:
         return True
     return bool(nesting.added_restriction(inner)) or any(
         not is_open_filter(each)
@@ -311,7 +310,7 @@ def _how_to_keep(refusals: _Refusals, guard: RoutePath, inner: RoutePath, where:
     is_mount = inner.route.files is not None and not inner.route.inherits_destination
     if is_mount and matches_all_from(guard.path, directory_of(inner.path) + "/"):
         return "set files to a subdirectory that may be public"  # `deny` would close the whole mount.
-    if inner.route.site and not has_condition(guard.route):
+    if inner.route.site and not guard.route.has_condition:
         return f"replace {guard.key_path} with deny = {json.dumps(guard.route.path)} on the site"
     if not is_mount:
         expression = f"~^{re.escape(directory_of(inner.path))}(/|$)"

@@ -15,7 +15,6 @@ from lb.config.checks.route_nesting import (
     RouteNesting,
     RoutePath,
     excludes_strangers,
-    has_condition,
     is_other_site,
     scopes_of,
     share_listener,
@@ -68,7 +67,7 @@ def _restriction(nesting: RouteNesting, each: RoutePath) -> str:
     if check := nesting.added_restriction(each):
         return check
     listeners = nesting.listeners_of(each.route)
-    is_whole_site = each.path in (None, "/") and not has_condition(each.route)
+    is_whole_site = each.path in (None, "/") and not each.route.has_condition
     return (
         "listener's access control" if is_whole_site and listeners and all(map(_restricts, listeners)) else ""
     )
@@ -104,7 +103,7 @@ class _PathRules:
     def __init__(self, nesting: RouteNesting) -> None:
         self._index: PathIndex[RoutePath] = PathIndex()
         for each in nesting.paths():
-            if not each.route.header and not each.route.cookie and not each.route.query:
+            if not (each.route.header or each.route.cookie or each.route.query or each.route.client):
                 for scope in scopes_of(each.route):
                     self._index.add(each.path, each, scope)
 

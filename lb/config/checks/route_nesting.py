@@ -56,11 +56,6 @@ def is_open_filter(entry: PluginEntry) -> bool:
     return lists_everyone("allow") or is_public_filter(entry.use, entry.settings)
 
 
-def has_condition(route: Route) -> bool:
-    """Whether a route selects requests by more than their listener, host and path."""
-    return bool(route.method or route.header or route.cookie or route.query)
-
-
 def scopes_of(route: Route) -> list[tuple[str, str]]:
     """Return the keys that a route shares with those that compete for its requests."""
     hosts = route.host[:1] if route.site else route.host  # The routes of a site all have the same hosts.
@@ -95,7 +90,7 @@ class RouteNesting:
     def _prefixes(self) -> PathIndex[RoutePath]:
         index: PathIndex[RoutePath] = PathIndex()
         for each in self.paths():
-            if (each.path or "/")[0] == "/" and not has_condition(each.route):
+            if (each.path or "/")[0] == "/" and not each.route.has_condition:
                 for scope in scopes_of(each.route):
                     index.add(each.path, each, scope)
         return index

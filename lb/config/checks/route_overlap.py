@@ -15,6 +15,7 @@ from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.routes import Route, RouteMatch
 from lb.config.values.value_errors import quote_value
+from lb.http.routes.client_networks import share_clients
 from lb.http.routes.pattern_prefixes import common_start, matches_all_from
 from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern, path_matches
@@ -110,6 +111,8 @@ def path_takes_requests_from(route: model.Route, other: model.Route) -> bool:
     """Like `takes_requests_from`, for two routes with one path each, if the paths overlap."""
     if route.methods and other.methods and set(route.methods).isdisjoint(other.methods):
         return False
+    if route.clients and other.clients and not share_clients(route.clients, other.clients):
+        return False
     patterns = dict(header_cookie_query_patterns(route))
     for key, theirs in header_cookie_query_patterns(other):
         ours = patterns.get(key)
@@ -127,6 +130,7 @@ def as_model(name: str, route: RouteMatch, path: str | None) -> model.Route:
         headers=tuple((header.lower(), value) for header, value in route.header.items()),
         cookies=tuple(route.cookie.items()),
         query=tuple(route.query.items()),
+        clients=tuple(route.client or ()),
         priority=route.priority,
     )
 

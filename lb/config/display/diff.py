@@ -47,7 +47,7 @@ def diff(old: Config, new: Config) -> ConfigDiff:
     )
     auth_keys = cluster_auth_keys_needing_restart(old, new)
     for key in Config.model_fields:
-        if key in ("site", "upstream_defaults"):
+        if key in ("site", "site_defaults", "upstream_defaults"):
             continue  # Their effects appear in the individual listeners, routes and upstreams.
         if key in NAMED_SECTIONS:
             tables = getattr(old, key), getattr(new, key)

@@ -49,7 +49,7 @@ To change a secret without a restart, store it in a file, and use a key such as 
 `lb check` reads the variables from your shell, unless the systemd service runs the config.
 With `lb rollout`, each instance reads the variables from its own environment.
 """
-_FIRST_TABLES = ("site", "site.route", "upstream", "upstream_defaults", "listener", "route")
+_FIRST_TABLES = ("site", "site.route", "site_defaults", "upstream", "upstream_defaults", "listener", "route")
 _LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\{\w+\}|\$\w+|X-Forwarded-\*')
 # The examples of a type that the page header explains, and all but the first example of any other type.
 _EXAMPLES = re.compile(r'(duration|size|percentage), such as .*|(such as "[^"]*")(?:(?:,| or) "[^"]*")+')

@@ -29,6 +29,15 @@ SECTION_EXAMPLES: Final = {
         host = "shop.example.com"
         upstream = "app"
     """,
+    "site_defaults": """
+        [site_defaults]
+        body_max = "20MiB"
+        deny = "~/[.]git"
+
+        [site.shop]
+        host = "shop.example.com"
+        backends = "10.0.0.11:8000"
+    """,
     "upstream_defaults": """
         [upstream_defaults]
         health.path = "/healthz"

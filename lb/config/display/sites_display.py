@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.sections.schema import Config
-from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, Site, SiteRoute
+from lb.config.sections.sites_schema import UPSTREAM_OPTIONS, Site, SiteDefaults, SiteRoute
 from lb.config.sites.output import Table, Written
 from lb.config.source.sources import ConfigFiles
 from lb.config.values.secrets import redact_passwords
@@ -35,17 +35,20 @@ def with_written_sites(dump: Table, config: Config, path: str, environ: Mapping[
     files.read(path)
     tree = files.tree
     context = {"folder": os.path.dirname(os.path.abspath(path))}
-    sites = Config.model_validate({"site": tree.get("site", {})}, context=context).site
+    sections = {key: tree[key] for key in ("site", "site_defaults") if key in tree}
+    parsed = Config.model_validate(sections, context=context)
     secrets: dict[str, set[str]] = {}
     for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         secrets.setdefault(entry.use, set()).update(entry.secrets)
-    tables = {name: _dump(site, secrets) for name, site in sites.items()}
+    tables = {name: _dump(site, secrets) for name, site in parsed.site.items()}
     for name, table in tables.items():
         site = tree["site"][name]
         table.update(_upstream_options(site, dump["upstream"].get(name)))
         for route, nested in table.get("route", {}).items():
             nested.update(_upstream_options(site["route"][route], dump["upstream"].get(f"{name}.{route}")))
     result = dump | {"site": redact_passwords(tables)}
+    if parsed.site_defaults is not None:
+        result["site_defaults"] = redact_passwords(_dump(parsed.site_defaults, secrets))
     for kind in ("listener", "route", "upstream"):
         result[kind] = {name: table for name, table in dump[kind].items() if name in tree.get(kind, {})}
     for name, table in result["listener"].items():
@@ -56,7 +59,7 @@ def with_written_sites(dump: Table, config: Config, path: str, environ: Mapping[
     return result
 
 
-def _dump(section: Site | SiteRoute, secrets: Mapping[str, set[str]]) -> Table:
+def _dump(section: Site | SiteDefaults | SiteRoute, secrets: Mapping[str, set[str]]) -> Table:
     """Return the keys that were written. `secrets` has the secret settings of each plugin."""
     values = section.model_dump(mode="json", exclude_unset=True, exclude={"plugins", "route"})
     table = {key: False if value is None else value for key, value in values.items()}  # As in `tls = false`.

@@ -126,7 +126,7 @@ def _upstreams_behind(config: Config, url: str) -> Iterator[str]:
         patterns = [*patterns_that_cover(host), *([_ANY_HOST] if is_own else [])]
         for route in _matching_routes(config, name, patterns, parts.path or "/"):
             yield from route.upstream_names()
-            if not (route.method or route.header or route.cookie or route.query or listener.protocol == TCP):
+            if not (route.has_condition or listener.protocol == TCP):
                 break
         else:
             if is_own and (default := listener.upstream or config.implicit_upstream()):

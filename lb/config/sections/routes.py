@@ -229,6 +229,12 @@ class RouteMatch(Section):
         " `header`. Names and values are percent-decoded before matching.",
         {"version": "2"},
     )
+    client: OneOrMany[Annotated[str, Network()]] | None = setting(
+        None,
+        "Match only clients in these networks. Behind `trusted_proxies`, this is the address that the proxy"
+        " reports. A client whose address is unknown never matches. To refuse clients, use `ip_filter`.",
+        ["192.0.2.0/24"],
+    )
     priority: Annotated[int, Integer(-1000, 1000)] = setting(
         0,
         "Order of this route's regular expressions in `path` among those of other routes. The highest"
@@ -248,6 +254,18 @@ class RouteMatch(Section):
                 )
             seen.add(str(name).lower())
         return value
+
+    @field_validator("client")
+    @classmethod
+    def _reject_empty_client(cls, value: list[str] | None) -> list[str] | None:
+        if value == []:
+            raise value_error("client lists no network", "list one, or remove this route")
+        return value
+
+    @property
+    def has_condition(self) -> bool:
+        """Whether the route selects requests by more than their listener, host and path."""
+        return bool(self.method or self.header or self.cookie or self.query or self.client)
 
     @model_validator(mode="after")
     def _check_priority(self) -> Self:
@@ -483,6 +501,13 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
             raise value_error(
                 "a route must not have both upstream and respond", "remove one of them", at=("respond",)
             )
+        if self.client and self.responds_with_error():
+            raise value_error(
+                "a route cannot refuse clients by address, because other routes and clients with an unknown"
+                " address would evade it",
+                "use the ip_filter plugin",
+                at=("client",),
+            )
         _validate_static_files(self)
         if self.upstream is None and self.respond is None and self.files is None:
             hint = "add upstream, files or respond"
@@ -536,6 +561,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
             "headers": tuple((header.lower(), value) for header, value in self.header.items()),
             "cookies": tuple(self.cookie.items()),
             "query": tuple(self.query.items()),
+            "clients": tuple(self.client or ()),
             "priority": self.priority,
         }
 

@@ -36,12 +36,12 @@ from lb.config.sections.plugin_sections import (
 )
 from lb.config.sections.routes import Route
 from lb.config.sections.runtime_hosts import describe_divided_upstream
-from lb.config.sections.sites_schema import Site
+from lb.config.sections.sites_schema import Site, SiteDefaults
 from lb.config.sections.upstreams import Health, Upstream
 from lb.config.sections.zones import ZoneNetwork, check_zones
 from lb.config.values.address_types import DnsServer
 from lb.config.values.addresses import parse_listen_address
-from lb.config.values.log_types import LogField, LogFormat, LogOutput
+from lb.config.values.log_types import LogField, LogFormat, LogOutput, SiteLogFile
 from lb.config.values.match_values import RedactedName
 from lb.config.values.secrets import redact_passwords
 from lb.config.values.section import (
@@ -188,6 +188,12 @@ class AccessLog(Section):
         "/var/log/lb/access.log",
         "syslog+tcp://logs.internal:514?facility=local7&tag=edge",
     )
+    site_output: Annotated[str, SiteLogFile()] | None = setting(
+        None,
+        'File for the requests of each site, in whose name "{site}" stands for the site. All other requests'
+        " go to `output`. A relative path is relative to the config file.",
+        "/var/log/lb/{site}.access.log",
+    )
     format: Annotated[str, LogFormat()] = setting(
         "json",
         'Access log format: "json", "combined" (the combined log format of nginx and Apache), or a'
@@ -298,6 +304,13 @@ class Config(Section):
         {},
         "A site serves a set of host names, like a virtual host. Accord obtains certificates for these"
         " names, and the site's routes inherit its plugins and limits.",
+        exclude=True,
+    )
+    site_defaults: SiteDefaults | None = setting(
+        None,
+        "Limits and rules for all sites. A site's own limit replaces the default, whereas its `deny` and"
+        " `plugins` add to those of this section.",
+        {"body_max": "20MiB", "deny": "~/[.]git"},
         exclude=True,
     )
     listener: dict[NameStr, Listener] = setting({}, "Listeners, which accept client connections.")

@@ -17,9 +17,21 @@ from lb.config.sections.routes import INTERNAL_SETTING, RouteHandling, RouteMatc
 from lb.config.sections.runtime_hosts import RuntimeHosts
 from lb.config.sections.upstreams import Backend, UpstreamKeys, UpstreamTls
 from lb.config.values.http_types import DeniedPath, HostPattern
-from lb.config.values.section import Bool, NameStr, OneOrMany, Section, config_keys, setting
-from lb.config.values.value_errors import value_error
+from lb.config.values.section import (
+    Bool,
+    Bytes,
+    NameStr,
+    OneOrMany,
+    Seconds,
+    Section,
+    String,
+    config_keys,
+    setting,
+)
+from lb.config.values.value_errors import quote_value, value_error
 from lb.config.values.value_types import Flag
+from lb.model import MAINTENANCE
+from lb.traits import BUILTIN_TRAITS
 
 ANY_HOST: Final = "*"  # As a site's `host`: all names that no other site or route has.
 # The keys of a site or nested route that tune its own upstream, each with its name in that upstream.
@@ -106,7 +118,7 @@ class SiteRoute(SiteHandling, RouteMatch):
 
     @model_validator(mode="after")
     def _require_condition(self) -> SiteRoute:
-        if not (self.path or self.method or self.header or self.cookie or self.query):
+        if not (self.path or self.has_condition):
             raise value_error(
                 "a site's route requires a condition",
                 'add one such as path = "/api/", or move its settings to the site',
@@ -176,6 +188,38 @@ class _SiteScope(Section):
         return value
 
 
+class SiteDefaults(Section):
+    """The limits and rules of all sites."""
+
+    noun = "[site_defaults]"
+
+    body_max: Bytes | None = setting(None, "The `body_max` of each site that does not set it.", "20MiB")
+    timeout: Seconds = setting(0.0, "The `timeout` of each site that does not set it.")
+    deny: OneOrMany[Annotated[str, DeniedPath()]] = setting(
+        [], "Paths that every site denies, in addition to its own `deny`.", ["~/[.]git"]
+    )
+    plugins: OneOrMany[PluginEntry] = setting(
+        [],
+        "Plugins that every site runs before its own, each site with its own state. Only an entry with an"
+        " `id` can be skipped.",
+        [{"use": "header_filter", "id": "crawlers", "deny": {"user-agent": "*ExampleBot*"}}],
+    )
+
+    @model_validator(mode="after")
+    def _check_ids(self) -> SiteDefaults:
+        """Reject an id that an existing `skip` could have with another meaning."""
+        taken = {MAINTENANCE, *BUILTIN_TRAITS, *(each.use for each in self.plugins)}
+        for index, entry in enumerate(self.plugins):
+            if entry.id in taken:
+                raise value_error(
+                    f"the id {quote_value(entry.id)} already has another meaning in skip",
+                    'name the purpose of the entry, as in id = "crawlers"',
+                    at=("plugins", str(index), "id"),
+                )
+            taken.update([entry.id] if entry.id else [])
+        return self
+
+
 class Site(SiteHandling, _SiteScope):
     """A site, which owns host names and passes its settings on to its routes."""
 
@@ -186,6 +230,12 @@ class Site(SiteHandling, _SiteScope):
         "Plugins that run, in this order, for all routes of this site that do not skip them. They run"
         " after the listener's plugins.",
         [{"use": "basic_auth", "file": "staging.htpasswd"}],
+    )
+    skip: OneOrMany[String] = setting(
+        [],
+        "Rules of [site_defaults] that do not apply to this site: the `id` of a plugin, or an entry of `deny`"
+        " exactly as it is written there.",
+        "crawlers",
     )
     route: dict[NameStr, SiteRoute] = setting(
         {},

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lb.config.sections.sites_schema import ANY_HOST, Site
+from lb.config.sections.sites_schema import ANY_HOST, Site, SiteDefaults
+from lb.config.sites.defaults import SharedRules
 from lb.config.sites.listeners import (
     add_certificates,
     add_implicit_listeners,
@@ -26,20 +27,20 @@ from lb.config.sites.listeners import (
     https_redirect,
     place_site,
 )
-from lb.config.sites.output import Expansion, Table, Written
+from lb.config.sites.output import DEFAULTS, Expansion, Table, Written
 from lb.config.sites.ownership import claim_hosts
 from lb.config.sites.routes import NOT_FOUND, SiteRoutes
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_errors import quote_value
 
 
-def expand_sites(tree: Table, sites: Mapping[str, Site]) -> Expansion:
+def expand_sites(tree: Table, sites: Mapping[str, Site], defaults: SiteDefaults | None = None) -> Expansion:
     """
     Return the flat form of a config tree, which is left unchanged.
 
-    `sites` is the validated form of `tree["site"]`. The rest of the tree need not be valid.
+    `sites` and `defaults` are the validated forms of their sections. The rest of the tree need not be valid.
     """
-    expansion = Expansion({key: value for key, value in tree.items() if key != "site"})
+    expansion = Expansion({key: value for key, value in tree.items() if key not in ("site", DEFAULTS)})
     for kind in ("listener", "route", "upstream"):
         tables = tree.get(kind, {})
         if not isinstance(tables, dict):
@@ -47,8 +48,10 @@ def expand_sites(tree: Table, sites: Mapping[str, Site]) -> Expansion:
         expansion.tree[kind] = dict(tables)
     add_implicit_listeners(expansion, sites)
     listeners = http_listeners(expansion.tree)
-    for name, settings in sites.items():
-        site = place_site(expansion, name, settings, Written(tree["site"][name], ("site", name)), listeners)
+    shared = SharedRules(defaults or SiteDefaults(), Written(tree.get(DEFAULTS, {}), (DEFAULTS,)))
+    for name, own in sites.items():
+        settings, written = shared.apply(expansion, own, Written(tree["site"][name], ("site", name)))
+        site = place_site(expansion, name, settings, written, listeners)
         _check_names(expansion, name, settings)
         expansion.sites.append(site)
     valid = [site for site in expansion.sites if claim_hosts(expansion, site)]

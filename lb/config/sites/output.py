@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import field
-from typing import Any, NamedTuple
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.sections.plugin_sections import INTERNAL_PREFIX, GeneratedKey
@@ -15,6 +17,7 @@ from lb.config.values.value_types import NAME_MAX
 from lb.model import runtime_pattern
 from lb.support.fast_dataclass import dataclass
 
+DEFAULTS: Final = "site_defaults"
 Table = dict[str, Any]  # A TOML table that has not been validated.
 
 
@@ -23,16 +26,26 @@ class Written(NamedTuple):
 
     value: Any
     path: Path
+    moved: Mapping[Path, Path] = MappingProxyType({})  # Where the parts of a merged value were written.
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the value comes from `[site_defaults]`."""
+        return self.path[0] == DEFAULTS
 
     def get(self, key: str) -> Written:
         """Return a key of this table. Its value is None if the table does not have it."""
-        return Written(self.value.get(key), (*self.path, key))
+        return self._part(self.value.get(key), key)
 
     def items(self) -> list[Written]:
         """Return the items of this list. A single value may be written in place of a list."""
         if isinstance(self.value, list):
-            return [Written(each, (*self.path, index)) for index, each in enumerate(self.value)]
+            return [self._part(each, index) for index, each in enumerate(self.value)]
         return [] if self.value is None else [self]
+
+    def _part(self, value: Any, key: str | int) -> Written:
+        path = (*self.path, key)
+        return Written(value, self.moved.get(path, path), self.moved)
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,9 +86,7 @@ def _site_that_covers(
 
 def _site_that_escapes(route: Route, sites: list[PlacedSite]) -> PlacedSite | None:
     """Return a site that takes precedence over a route that protects some requests on many hosts."""
-    is_partial = (
-        set(route.paths()) - {None, "/"} or route.method or route.header or route.cookie or route.query
-    )
+    is_partial = set(route.paths()) - {None, "/"} or route.has_condition
     wildcards = {host for host in route.host if host.startswith("*.")}
     if not is_partial or (route.host and not wildcards) or not describe_protection(route):
         return None

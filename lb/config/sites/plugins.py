@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from lb.config.sections.plugin_sections import PluginEntry
-from lb.config.sites.output import PlacedSite, Table, Written, internal_keys
+from lb.config.sites.output import DEFAULTS, PlacedSite, Table, Written, internal_keys
 
 
 class SitePlugin(NamedTuple):
@@ -20,12 +20,15 @@ class SitePlugin(NamedTuple):
 def site_plugins(site: PlacedSite) -> list[SitePlugin]:
     """Return a site's entries, each marked so that all routes share one instance of it."""
     found = []
-    seen: Counter[str] = Counter()
+    seen: Counter[tuple[str, str]] = Counter()
     for entry, written in zip(site.settings.plugins, site.written.get("plugins").items(), strict=True):
-        seen[entry.use] += 1
-        suffix = f"#{seen[entry.use]}" if seen[entry.use] > 1 else ""
+        place = f"site.{site.name}"
+        if written.is_shared:  # A new shared entry must not take over the state of the site's own.
+            place += f"#{DEFAULTS}.{entry.id}" if entry.id else f"#{DEFAULTS}"
+        seen[place, entry.use] += 1
+        suffix = f"#{seen[place, entry.use]}" if seen[place, entry.use] > 1 else ""
         table = {"use": written.value} if isinstance(written.value, str) else written.value
-        owner = internal_keys(owner=f"site.{site.name}{suffix}")
+        owner = internal_keys(owner=place + suffix)
         found.append(SitePlugin(entry, Written(table | owner, written.path)))
     return found
 
@@ -44,17 +47,23 @@ def inherited_plugins(
     has_upstream: bool,
 ) -> list[Written]:
     """Return the site's entries that run on a route, before the route's `own` entries."""
-    overridden = {name for each in own if each.use == "headers" for name in _replaced_headers(each)}
+    running = [each for each in plugins if not any(each.entry is other for other in skipped)]
+    of_route = _headers_replaced_by(own)
+    of_site = _headers_replaced_by(entry for entry, written in running if not written.is_shared)
     found = []
-    for entry, written in plugins:
-        if any(entry is each for each in skipped) or (entry.traits.chooses_backend and not has_upstream):
+    for entry, written in running:
+        if entry.traits.chooses_backend and not has_upstream:
             continue
-        table = written.value
+        table, overridden = written.value, of_route | of_site if written.is_shared else of_route
         if entry.use == "headers" and overridden:
             table = _without_response_headers(table, overridden)
         if table:
             found.append(Written(table, written.path))
     return found
+
+
+def _headers_replaced_by(entries: Iterable[PluginEntry]) -> set[str]:
+    return {name for each in entries if each.use == "headers" for name in _replaced_headers(each)}
 
 
 def _replaced_headers(entry: PluginEntry) -> list[str]:

@@ -19,7 +19,7 @@ from lb.config.checks.route_overlap import (
 )
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.sites_schema import Site, SiteRoute
-from lb.config.sites.output import Expansion, PlacedSite
+from lb.config.sites.output import DEFAULTS, Expansion, PlacedSite
 from lb.config.sites.plugins import entries_named
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_errors import quote_value
@@ -112,7 +112,10 @@ def check_nested_route(
             )
     if rules.denies_entirely(route):
         message = "no request can reach this route, because the site's deny has no exceptions"
-        expansion.fail(written.get("path").path, message, "make deny narrower, or remove this route")
+        hint = "make deny narrower, or remove this route"
+        if any(each.is_shared for each in site.written.get("deny").items()):
+            hint += f"; to do without an entry of [{DEFAULTS}], list it in the site's skip"
+        expansion.fail(written.get("path").path, message, hint)
     return skipped
 
 
@@ -150,11 +153,15 @@ def _resolve_skip(
     expansion: Expansion, site: PlacedSite, name: str, path: Path, of_siblings: list[PluginEntry]
 ) -> list[PluginEntry]:
     """Return the entries of the site or of sibling routes that a name in `skip` refers to."""
-    candidates = [*site.settings.plugins, *of_siblings]
-    found = entries_named(name, candidates)
+    count = sum(each.is_shared for each in site.written.get("plugins").items())
+    shared, candidates = site.settings.plugins[:count], [*site.settings.plugins[count:], *of_siblings]
+    # Only its id names a shared entry, or else an existing `skip` would remove a newly shared rule.
+    found = [*(each for each in shared if each.id == name), *entries_named(name, candidates)]
     if not found and name != MAINTENANCE:
-        known = sorted({MAINTENANCE, *(each.id or each.use for each in candidates)})
-        hint = did_you_mean(name, known) or "remove it; global and listener plugins cannot be skipped"
+        known = {MAINTENANCE, *(each.id or each.use for each in candidates), *(x.id for x in shared if x.id)}
+        hint = did_you_mean(name, sorted(known)) or "remove it; global and listener plugins cannot be skipped"
+        if any(each.use == name for each in shared):
+            hint = f"remove it, or name the entry's id, which alone can skip a plugin of [{DEFAULTS}]"
         expansion.fail(path, f"{quote_value(name)} is not a plugin of site {quote_value(site.name)}", hint)
     elif len(found) > 1 and found[0] in site.settings.plugins:
         message = f"{quote_value(name)} is ambiguous, because it names {len(found)} plugin entries"

@@ -215,6 +215,8 @@ class SiteRoutes:
         table = {"path": paths.value, "respond": {"status": 403}} | internal_keys(refusal=DENIED)
         table |= _BEFORE_MAINTENANCE
         self._expansion.origins.add(("route", name, "path"), paths.path)
+        for index, each in enumerate(paths.items() if paths.moved else ()):
+            self._expansion.origins.add(("route", name, "path", index), each.path)
         plugins = [*self._https_redirect, *self._headers_entries()]
         self._add(name, self._with_error_pages(name, table), paths.path, plugins)
 
@@ -233,7 +235,8 @@ class SiteRoutes:
         self._add(name, table | internal_keys(canonical_host=target), origin, [*plugins, redirect])
 
     def _headers_entries(self) -> list[Written]:
-        return [written for entry, written in self._plugins if entry.use == "headers"]
+        entries = (each for each in self._plugins if each.entry.use == "headers")
+        return inherited_plugins(entries, (), (), has_upstream=False)
 
     def _add(self, name: str, table: Table, origin: Path, plugins: Sequence[Written] = ()) -> None:
         """Add a route for the site's hosts and listeners, unless `table` names others."""

@@ -38,6 +38,7 @@ SHARED_SECTIONS = (
     "plugins",
     "cache",
     "site",
+    "site_defaults",
     "listener",
     "route",
     "upstream",

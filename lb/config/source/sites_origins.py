@@ -43,7 +43,9 @@ class Origins:
 
 
 def without_nesting(path: Path) -> Path:
-    """Return a key path in a nested route as it would be in a flat route, and any other path unchanged."""
+    """Return a key path in a nested route or `[site_defaults]` as in a flat route, and others unchanged."""
+    if path[:1] == ("site_defaults",):
+        return ("route", "", *path[1:])
     is_nested = len(path) > 3 and path[0] == "site" and path[2] == "route"
     return path[2:] if is_nested else path
 

@@ -28,6 +28,7 @@ def level_for_rollout(text: str, config: Config) -> int:
 def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:
     yield "site_defaults" in tree
     yield from ("skip" in site for site in tree.get("site", {}).values())
+    yield from (route.client is not None for route in config.route.values())
     for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         yield entry.use in _LEVEL_2_PLUGINS
         for _, value in non_empty_strings(entry.values or {}) if entry.use == "headers" else ():

@@ -28,6 +28,7 @@ _CHECKED_SECTIONS: Final = (
     "plugins",
     "cache",
     "site",
+    "site_defaults",
     "listener",
     "route",
     "upstream",

@@ -103,18 +103,19 @@ def _expand_sites(
         return Expansion(files.tree)
     context = {"folder": directory}
     validate = Config.model_validate if cache is None else cache.validate
+    sections = {key: files.tree[key] for key in ("site", "site_defaults") if key in files.tree}
     try:
-        sites = validate({"site": files.tree["site"]}, context=context).site
+        written = validate(sections, context=context)
     except ValidationError as error:
         details = error.errors(include_url=False, include_input=False)
     else:
-        expansion = expand_sites(files.tree, sites)
+        expansion = expand_sites(files.tree, written.site, written.site_defaults)
         files.use_expanded_tree(expansion.tree, expansion.origins)
         files.warnings += expansion.warnings
         return expansion
     # The other tables can still be checked, except for listeners, whose TLS may depend on the sites.
     try:
-        others = {key: value for key, value in files.tree.items() if key not in ("site", "listener")}
+        others = {key: value for key, value in files.tree.items() if key not in (*sections, "listener")}
         Config.model_validate(others, context=context)
     except ValidationError as error:
         details += error.errors(include_url=False, include_input=False)

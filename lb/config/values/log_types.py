@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from pydantic_core import core_schema
@@ -9,6 +10,7 @@ from pydantic_core import core_schema
 from lb.config.values.value_errors import quote_value, value_error
 from lb.config.values.value_types import FileName, Text, ValueType, enum_or_other_schema
 from lb.errors import OperatorError
+from lb.model import SITE_PLACEHOLDER
 from lb.telemetry.access_log_format import check_format, parse_field
 from lb.telemetry.log_receiver import parse_receiver
 
@@ -43,6 +45,21 @@ class LogOutput(FileName):
     def schema(self) -> dict[str, Any]:
         others = sorted(_OUTPUT_KEYWORDS.difference(self.options))
         return enum_or_other_schema(self.options, {"type": "string", "minLength": 1, "not": {"enum": others}})
+
+
+class SiteLogFile(FileName):
+    """The name of each site's log file."""
+
+    def parse(self, value: object) -> str:
+        """Parse a path. Rollouts name sites, so a site must not choose the directory or the file's type."""
+        text = FileName.parse(self, value)
+        start, _, end = text.partition(SITE_PLACEHOLDER)
+        if "://" in start or re.search(r"[{}]", start) or not re.fullmatch(r"[^/{}]*[._]\w+", end):
+            raise value_error(
+                "site_output must be a file whose name has {site} once, before a fixed extension",
+                'write a path such as "/var/log/lb/{site}.access.log"',
+            )
+        return text
 
 
 class LogFormat(ValueType):

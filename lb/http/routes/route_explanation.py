@@ -12,8 +12,8 @@ from lb.http.routes.route_patterns import (
     path_matches,
 )
 from lb.http.routes.runtime_hosts import describe_host, describe_host_condition, is_runtime_pattern
-from lb.http.routes.value_patterns import PatternKind, ValueLookup, ValuePattern, redact_pattern_if_secret
-from lb.model import DENIED, Route
+from lb.http.routes.value_patterns import PatternKind, ValueLookup, pattern_for, redact_pattern_if_secret
+from lb.model import CLIENT_KEY, DENIED, Route
 from lb.support.fast_dataclass import dataclass
 
 
@@ -38,10 +38,7 @@ def explain_route(
         *([f"path {route.path}"] if route.path is not None else []),
         *([f"priority {route.priority}"] if route.priority and (route.path or "")[:1] == "~" else []),
         *([f"method {method}"] if route.methods else []),
-        *(
-            f"{_describe_lookup_key(key)}: {redact_pattern_if_secret(pattern)}"
-            for key, pattern in route.value_patterns()
-        ),
+        *(f"{_describe_lookup_key(key)}: {_redact(key, pattern)}" for key, pattern in route.value_patterns()),
     ]
     return MatchExplanation(route.name, True, ", ".join(conditions) or "the route matches all requests")
 
@@ -66,14 +63,20 @@ def _describe_mismatch(
 
 def _describe_value_mismatch(route: Route, values: ValueLookup) -> str:
     for key, source in route.value_patterns():
-        pattern, found = ValuePattern(source), values(key)
+        pattern, found = pattern_for(key, source), values(key)
         if not pattern.matches(found):
             required = f"the route requires {_describe_lookup_key(key)} to {pattern.kind.value}"
             if pattern.kind is PatternKind.PRESENT:
                 return required
-            shown = pattern.text if redact_pattern_if_secret(source) == source else "***"
+            shown = pattern.text if _redact(key, source) == source else "***"
+            if key == CLIENT_KEY:
+                return f"{required} {shown}, not {' relaying '.join(found) or 'unknown'}"
             return f"{required} {shown}, not {', '.join(found) or 'none'}"
     return ""
+
+
+def _redact(key: str, pattern: str) -> str:
+    return pattern if key == CLIENT_KEY else redact_pattern_if_secret(pattern)
 
 
 def _describe_lookup_key(key: str) -> str:

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+from lb.http.routes.client_networks import count_addresses
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern
 from lb.http.routes.value_patterns import PatternKind
 from lb.model import DENIED, Route
 
-ConditionRank = tuple[int, int, int, int, int, str]
+ConditionRank = tuple[int, int, int, int, int, int, str]
 PathRank = tuple[int, int, int, ConditionRank]
 
 
 def rank_conditions(route: Route) -> ConditionRank:
     """Return the sort key for routes with the same host and path. The first route wins."""
     patterns = [pattern for _, pattern in header_cookie_query_patterns(route)]
-    inexact = [each for each in patterns if each.kind is not PatternKind.EXACT]
+    inexact = [each for each in patterns if each.kind not in (PatternKind.EXACT, PatternKind.NETWORK)]
     return (
         -(bool(route.listeners) + bool(route.methods) + len(patterns)),
         len(inexact),
         -sum(len(each.text) for each in inexact if each.kind is not PatternKind.REGEX),
         sum(each.kind is PatternKind.PRESENT for each in inexact),
         "GET" in route.methods or "HEAD" not in route.methods,  # A route for HEAD wins over one for GET.
+        count_addresses(route.clients) if route.clients else 0,
         route.name,
     )
 

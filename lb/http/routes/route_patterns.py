@@ -6,10 +6,11 @@ from collections.abc import Sequence
 
 from lb.http.paths import decode_path, fold_case, normalise_path
 from lb.http.regex import compile_regex
+from lb.http.routes.client_networks import are_ambiguous
 from lb.http.routes.host_readings import HOST_LENGTH_MAX
-from lb.http.routes.value_patterns import ValuePattern
+from lb.http.routes.value_patterns import ValuePattern, pattern_for
 from lb.http.work_budget import charge_rules
-from lb.model import PHP_INDEX, Route
+from lb.model import CLIENT_KEY, PHP_INDEX, Route
 
 
 def normalise_path_pattern(pattern: str | None) -> str | None:
@@ -92,8 +93,8 @@ def applies_to_listener(route: Route, listener: str) -> bool:
 
 
 def header_cookie_query_patterns(route: Route) -> list[tuple[str, ValuePattern]]:
-    """Return a route's header, cookie and query conditions, each with its `ValueLookup` key."""
-    return [(key, ValuePattern(pattern)) for key, pattern in route.value_patterns()]
+    """Return a route's header, cookie, query and client conditions, each with its `ValueLookup` key."""
+    return [(key, pattern_for(key, pattern)) for key, pattern in route.value_patterns()]
 
 
 def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
@@ -110,12 +111,17 @@ def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
             frozenset(route.hosts),
             normalise_path_pattern(route.path),
             frozenset(route.methods),
-            frozenset((key, each.kind, each.text) for key, each in header_cookie_query_patterns(route)),
+            frozenset(
+                (key, each.kind, "" if key == CLIENT_KEY else each.text)
+                for key, each in header_cookie_query_patterns(route)
+            ),
         )
         others = by_conditions.setdefault(conditions, [])
         for other in others:
             if other.name == route.name:
                 continue  # The route lists the same path twice.
+            if route.clients and not are_ambiguous(route.clients, other.clients):
+                continue
             shared = set(route.listeners) & set(other.listeners)
             if shared or not route.listeners or not other.listeners:
                 found.append((other.name, route.name))

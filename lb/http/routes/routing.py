@@ -39,6 +39,7 @@ from lb.http.routes.route_tables import HostTable, PathTable, RouteConditions
 from lb.http.routes.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.routes.value_patterns import ValueLookup
 from lb.model import DENIED, TCP, Listener, Respond, Route
+from lb.net.cidr import Networks
 
 
 class Router:
@@ -46,6 +47,7 @@ class Router:
     Finds the route for a request. It is built once per config, and only `runtime` and `maintenance` change.
 
     Attributes:
+        client_networks: By site, or "" for flat routes, the networks of each distinct `client` condition.
         has_limited_paths: Whether a route with a path has a rate limit.
         maintenance: The sites whose routes count as protected because they are in maintenance mode.
     """
@@ -56,6 +58,7 @@ class Router:
         "_runtime",
         "_sole_upstream",
         "_tables",
+        "client_networks",
         "has_limited_paths",
         "maintenance",
     )
@@ -71,6 +74,7 @@ class Router:
         self._runtime = runtime or RuntimeHosts()
         self._routes: list[Route] = []
         self._has_protected_routes = False
+        self.client_networks: dict[str, dict[tuple[str, ...], Networks]] = {}
         self.has_limited_paths = False
         self._tables = {
             each.name: HostTable(_default_match(each.upstream), self._runtime)
@@ -93,6 +97,8 @@ class Router:
             rules.append(RouteConditions(route))
             rules[-1].path = decoded
         self._routes.append(route)
+        if route.clients:
+            self.client_networks.setdefault(route.site, {})[route.clients] = Networks(route.clients)
         self._has_protected_routes |= rule.match.is_bypassed_by(UNPROTECTED)
         if rule.path not in (None, "/") and rule.match.has_rate_limit_missing_from(UNPROTECTED):
             self.has_limited_paths = True

@@ -21,10 +21,14 @@ from lb.http.paths import percent_decode_lines
 from lb.http.regex import compile_re2, overlap_work
 from lb.http.regex_syntax import check_syntax
 from lb.http.regex_work import OverlapWork
+from lb.http.relayed_clients import is_named_gateway, relayed_clients
 from lb.http.routes.match_values import Values
 from lb.http.work_budget import STEP_WORK, charge
+from lb.model import CLIENT_KEY, NETWORK_SEPARATOR, Listener
+from lb.net.cidr import Networks
 
-# Returns all values of a lower-case header name, of `cookie:NAME` or of `query:NAME`.
+# Returns all values of a lower-case header name, of `cookie:NAME` or of `query:NAME`. For `CLIENT_KEY`,
+# they are the verified address, followed by its `relayed_clients`.
 ValueLookup = Callable[[str], Sequence[str]]
 
 SECRET_LENGTH_MIN: Final = 16  # A shorter value is guessable, so it is not treated as a secret.
@@ -56,6 +60,7 @@ class PatternKind(Enum):
     SUBSTRING = "contain"
     REGEX = "match"
     PRESENT = "be present"
+    NETWORK = "be in"
 
 
 class ValuePattern:
@@ -123,6 +128,31 @@ class ValuePattern:
         return (self._needle or b"") in (other._needle or b"")
 
 
+class NetworkPattern(ValuePattern):
+    """A route's `client`."""
+
+    __slots__ = ("_networks",)
+
+    def __init__(self, pattern: str) -> None:
+        super().__init__(pattern)
+        self.kind = PatternKind.NETWORK
+        self._networks = Networks(pattern.split(NETWORK_SEPARATOR))
+
+    def matches(self, values: Sequence[str]) -> bool:
+        """Whether the sender is in a network, and is not an undeclared proxy that relays a stranger."""
+        if not values:
+            return False
+        sender, networks = values[0], self._networks
+        if sender not in networks:
+            return sender == self.text  # The checks of a config send each pattern's text as its value.
+        return all(each in networks for each in values[1:]) or is_named_gateway(sender, networks)
+
+
+def pattern_for(key: str, source: str) -> ValuePattern:
+    """Return the pattern for an entry of `Route.value_patterns`."""
+    return NetworkPattern(source) if key == CLIENT_KEY else ValuePattern(source)
+
+
 def _pattern_kind_and_text(pattern: str) -> tuple[PatternKind, str]:
     if pattern[:1] in ("=", "~"):
         return PatternKind.EXACT if pattern[0] == "=" else PatternKind.REGEX, pattern[1:]
@@ -155,12 +185,18 @@ class HeaderCookieQueryLookup:
     """
     The headers, cookies and query parameters of one request. Each is extracted at most once.
 
-    `block` holds the header lines, each preceded by CRLF. `target` is the request target.
+    `block` holds the header lines, each preceded by CRLF. `target` is the request target. `client` is the
+    verified address of a client on `listener`, or "" if it is unknown.
     """
 
-    __slots__ = ("_block", "_found", "_names", "_target")
+    __slots__ = ("_block", "_client", "_found", "_listener", "_names", "_senders", "_target")
 
-    def __init__(self, block: bytes, target: bytes) -> None:
+    def __init__(
+        self, block: bytes, target: bytes, client: str = "", listener: Listener | None = None
+    ) -> None:
+        self._client = client
+        self._listener = listener
+        self._senders: list[str] | None = None
         self._block = block
         self._target = target
         self._found: dict[str, Values] | None = None
@@ -176,6 +212,8 @@ class HeaderCookieQueryLookup:
         if self._found is None:
             charge(4 * (len(self._block) + len(self._target)))
             self._found = {}
+        if key == CLIENT_KEY:  # It has only one reading, so it stays out of `_found`.
+            return self._client_values()
         values = self._found.get(key)
         if values is None:
             source, name = _split_key(key)
@@ -191,6 +229,14 @@ class HeaderCookieQueryLookup:
                 lines = _decode_parameters(_parameter_pattern(name.encode()).findall(query))
             values = self._found[key] = Values(_split_lines(lines))
         return values
+
+    def _client_values(self) -> list[str]:
+        if self._senders is None:
+            client, listener = self._client, self._listener
+            self._senders = []
+            if client and listener is not None:
+                self._senders = [client, *relayed_clients(listener, client, self._block)]
+        return self._senders
 
     def _names_in(self, source: str) -> set[bytes]:
         """Return the names of all headers, cookies or query parameters of the request."""
@@ -276,6 +322,8 @@ class _FoldedReadings:
         return values if key == changed else self._get(key)
 
     def _get(self, key: str) -> Sequence[str]:
+        if key == CLIENT_KEY:
+            return self._exact(key)
         if key not in self._merged:
             exact = self._merged[key] = self._exact(key)
             if others := sorted(set(self._folded_values(key)).difference(exact)):

@@ -67,7 +67,7 @@ def probe_script_name(route: Route | None) -> str:
     """
     if route is None or route.fastcgi is None:
         return _MISSING_SCRIPT
-    has_conditions = route.methods or route.headers or route.cookies or route.query
+    has_conditions = route.methods or route.value_patterns()
     serves_home = route.path in (None, "/", "=/") and not has_conditions
     name = route.fastcgi.fallback or (_MISSING_SCRIPT if route.fastcgi.scripts else PHP_INDEX)
     return name if serves_home or (route.inherits_destination and name == PHP_INDEX) else _MISSING_SCRIPT

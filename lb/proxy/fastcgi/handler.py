@@ -22,10 +22,10 @@ from lb.http.files.static_mounts import Mount
 from lb.http.files.static_paths import add_trailing_slash
 from lb.http.reply import Reply
 from lb.http.routes.routing import normalise_host
-from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import FastCgi
 from lb.proxy.fastcgi.assets import AssetFinder, open_script_directory
 from lb.proxy.interfaces.filters import FilterExchange
+from lb.proxy.interfaces.routing_values import values_of
 from lb.proxy.plugins.target_check import PROTECTED, RateLimitHook, log_refusal
 from lb.proxy.static.check_context import RECHECK_S, STAT_INTERVAL_S, WARM_S
 from lb.proxy.static.entries import CachedFile, LookupResult
@@ -254,7 +254,7 @@ class ScriptHandler:
         verdict = self._verdicts.get(key)
         if verdict is not None:
             return verdict
-        values = HeaderCookieQueryLookup(head.fields.block, head.target)
+        values = values_of(exchange, head.target)
         url = "/" if path == b"*" else path.decode("ascii")
         changed = b"" if rewritten == path else rewritten
         with head.work_budget():
@@ -263,7 +263,7 @@ class ScriptHandler:
             has_new_query = target[len(rewritten) :] != head.target[len(path) :]
             if verdict.refusal is None and values.was_queried and has_new_query:
                 # A rewrite can move a part of the path into the query that the script gets.
-                sent = HeaderCookieQueryLookup(head.fields.block, target)
+                sent = values_of(exchange, target)
                 request.headers = sent.get
                 request.is_query_rewritten = True
                 verdict = guards.check_script(request, sent, script, rewritten)

@@ -12,9 +12,9 @@ from lb.http.access.exposes import TargetRefusal, Verdict
 from lb.http.access.rewrite_guards import RewriteGuard
 from lb.http.reply import Reply
 from lb.http.routes.routing import normalise_host
-from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.model import DENIED, PluginUse
 from lb.proxy.interfaces.filters import FilterExchange
+from lb.proxy.interfaces.routing_values import values_of
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ class RewriteCheck:
         verdict = self._verdicts.get(key)
         if verdict is not None:
             return verdict
-        values = HeaderCookieQueryLookup(head.fields.block, target)
+        values = values_of(exchange, target)
         method = head.method.decode().upper()
         with head.work_budget():
             verdict = self._guard.check(

@@ -15,6 +15,7 @@ from typing import Final
 
 from lb.model import AccessLog
 from lb.proxy.records.recent_requests import RecentRequests
+from lb.proxy.records.site_logs import SiteLogs
 from lb.support.log_throttle import LogThrottle
 from lb.telemetry.access_log_format import JsonFormat, Redaction, make_log_formatter
 from lb.telemetry.line_writer import LineWriter
@@ -49,6 +50,8 @@ class AccessLogWriter:
         self._dropped = meters.counter("lb_access_log_dropped_total", worker=str(worker))
         self._stale = meters.gauge("lb_access_log_stale", worker=str(worker))
         self._writer: LineWriter | None = None
+        self._sites: SiteLogs | None = None
+        self._site_throttle = LogThrottle(WARN_INTERVAL_S)
         self._flushed_at = 0.0
         self._lost = 0  # Lines lost by the current writer that the metrics already include.
         self._log_throttle = LogThrottle(WARN_INTERVAL_S)  # For warnings about lost lines.
@@ -80,6 +83,9 @@ class AccessLogWriter:
             self.flush()
             if self._writer is not None:
                 self._warn_about_losses(self._writer, self._count_lost_lines(self._writer), now)
+            if self._sites is not None:
+                self._sites.tick(now)
+                self._report_site_losses(self._sites, now)
 
     def flush(self) -> None:
         records = self.records.copy()
@@ -88,16 +94,24 @@ class AccessLogWriter:
             return
         if self._writer is not None:
             lines = self._format.lines(records)
-            line_max = self._writer.line_max
-            if line_max is not None:
-                for index, line in enumerate(lines):
-                    if len(line) > line_max:
-                        lines[index] = self._format.truncated_line(records[index], line_max)
-            self._writer.write(lines)
+            if self._sites is None:
+                self._write(self._writer, records, lines)
+            else:
+                self._sites.write(records, lines)
+                if rest := [index for index, record in enumerate(records) if not record.site_name]:
+                    self._write(self._writer, [records[at] for at in rest], [lines[at] for at in rest])
             for record in records if self.wants_head or self.wants_response_head else ():
                 # Do not retain headers: they are large and may hold secrets.
                 record.raw_headers = record.response_headers = b""
             self.recent.add_batch(lines if isinstance(self._format, JsonFormat) else records)
+
+    def _write(self, writer: LineWriter, records: list[Record], lines: list[bytes]) -> None:
+        line_max = writer.line_max
+        if line_max is not None:
+            for index, line in enumerate(lines):
+                if len(line) > line_max:
+                    lines[index] = self._format.truncated_line(records[index], line_max)
+        writer.write(lines)
 
     def recent_requests_json(self, request_id: str) -> bytes:
         """Return a JSON list of the recent requests with this ID."""
@@ -116,6 +130,7 @@ class AccessLogWriter:
     def reopen(self) -> None:
         """Flush to the old file, then reopen the log by name, for log rotation."""
         self.flush()
+        self._close_site_logs()
         if self._writer is not None:
             self._writer.reopen()
             if (reason := self._writer.reopen_error) and self._worker == 0:
@@ -128,6 +143,7 @@ class AccessLogWriter:
     def close(self) -> None:
         """Flush and close the log, waiting up to one second for a stalled reader."""
         self.flush()
+        self._close_site_logs()
         if self._writer is not None:
             self._writer.close()
             self._count_lost_lines(self._writer)
@@ -136,6 +152,8 @@ class AccessLogWriter:
 
     def _apply_settings(self, settings: AccessLog, instance: str) -> None:
         self._settings = settings, instance
+        self._close_site_logs()
+        self._sites = SiteLogs(settings.site_output) if settings.site_output else None
         self._format = make_log_formatter(settings, instance, self._worker)
         self._json_format = JsonFormat(Redaction(settings.redact, settings.reveal), instance, self._worker)
         self.enabled = settings.output != "off"
@@ -147,6 +165,20 @@ class AccessLogWriter:
             self._log_throttle.reset()
             if self._writer.problem and self._worker == 0:  # Warn once, and before any request.
                 _log.warning("access log %s: %s", settings.output, self._writer.problem)
+
+    def _close_site_logs(self) -> None:
+        if self._sites is not None:
+            self._sites.close()
+            self._report_site_losses(self._sites, self._flushed_at)
+
+    def _report_site_losses(self, sites: SiteLogs, now: float) -> None:
+        lost = sites.take_dropped()
+        self._meters.view[self._dropped] += lost
+        if lost and self._site_throttle.allow(now):
+            _log.warning(
+                "access log %s; lines are being dropped and counted in lb_access_log_dropped_total",
+                sites.problem,
+            )
 
     def _count_lost_lines(self, writer: LineWriter) -> int:
         lost = writer.dropped - self._lost

@@ -22,10 +22,10 @@ from lb.http.message import ResponseHead
 from lb.http.reply import Reply
 from lb.http.routes.route_patterns import host_matches, path_matches
 from lb.http.routes.routing import normalise_host, routed_host
-from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Route
 from lb.proxy.interfaces.filters import FilterExchange, ResponseFilter
+from lb.proxy.interfaces.routing_values import values_of
 from lb.proxy.static.entries import CachedFile, Content, LookupResult, Representation
 from lb.proxy.static.file_cache import FileCache
 from lb.proxy.static.responses import (
@@ -182,7 +182,7 @@ class AccelFilter(ResponseFilter):
 
     def _reason_to_withhold(self, route: InternalRoute, path: str, variant: Representation) -> str:
         head = self._exchange.head
-        values = HeaderCookieQueryLookup(head.fields.block, head.target)
+        values = values_of(self._exchange, head.target)
         host = routed_host(self._redirects.hosts, normalise_host(head.fields.host))
         request = RoutingInputs(host, path, "GET", values.get)
         try:

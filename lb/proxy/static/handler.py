@@ -24,8 +24,8 @@ from lb.http.files.static_paths import (
 from lb.http.message import header_values, memoise_by_name
 from lb.http.reply import Reply
 from lb.http.routes.routing import normalise_host
-from lb.http.routes.value_patterns import HeaderCookieQueryLookup
 from lb.proxy.interfaces.filters import FilterExchange
+from lb.proxy.interfaces.routing_values import values_of
 from lb.proxy.plugins.target_check import log_refusal
 from lb.proxy.static.entries import (
     CachedFile,
@@ -242,7 +242,7 @@ class StaticHandler:
         allowed = self._allowed.get(key)
         if allowed is not None:
             return None if allowed else NOT_FOUND
-        headers = HeaderCookieQueryLookup(head.fields.block, head.target)
+        headers = values_of(exchange, head.target)
         try:
             with head.work_budget():
                 request = RoutingInputs(

@@ -1,0 +1,12 @@
+"""Gives the guards of an exchange the same values that routing has used."""
+
+from __future__ import annotations
+
+from lb.http.routes.value_patterns import HeaderCookieQueryLookup
+from lb.proxy.interfaces.filters import FilterExchange
+
+
+def values_of(exchange: FilterExchange, target: bytes) -> HeaderCookieQueryLookup:
+    """Return the values of a request for route conditions, with the query of `target`."""
+    address = exchange.client_info.verified_address
+    return HeaderCookieQueryLookup(exchange.head.fields.block, target, address, exchange.listener)
