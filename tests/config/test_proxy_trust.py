@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from harness.worker_config import build_worker_config
+from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, explain_request
+from lb.admin.explain.plugin_dry_run import dry_run_plugins
 from lb.config.checks.cross_checks import collect_warnings
 from lb.config.load import load
 from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import ConfigErrors
+from lb.ipc.worker_messages import SimulatedRequest
+from lb.net.cidr import ClientNetworks
 
 pytestmark = pytest.mark.usefixtures("maintenance_plugin")
 
@@ -71,3 +78,44 @@ def test_trusting_every_client_causes_a_warning(tmp_path: Path, network: str, wa
     config = config_with(tmp_path, f'trusted_proxies = "{network}"')
 
     assert any("every client a trusted proxy" in each for each in collect_warnings(config)) == warns
+
+
+def test_a_file_of_proxies_is_enough(tmp_path: Path) -> None:
+    (tmp_path / "cdn.txt").write_text("10.0.0.0/8\n")
+
+    config = config_with(tmp_path, 'trusted_proxies_file = "cdn.txt"\ntrusted_headers = "Remote-User"')
+
+    assert config.listener["web"].trusted_headers == ["remote-user"]
+
+
+@pytest.mark.parametrize(
+    ("plugin", "known", "unknown"),
+    [
+        ('use = "ip_filter", allow = "0.0.0.0/0"', None, 403),
+        ('use = "ip_filter", deny = "192.0.2.0/24"', None, None),
+        ('use = "maintenance", exempt = "0.0.0.0/0"', None, 503),
+    ],
+)
+def test_client_without_an_address_matches_no_network(
+    tmp_path: Path, plugin: str, known: int | None, unknown: int | None
+) -> None:
+    config = config_with(tmp_path, f"{NAMED}\nplugins = {{ {plugin} }}")
+    (listener,) = build_worker_config(config, "a", "lb-1").listeners
+
+    def status(head: str) -> int | None:
+        request = SimulatedRequest(head, "10.0.0.1", "http", listener="web", route="", upstream="")
+        return asyncio.run(dry_run_plugins(listener.plugins, config, request, listener)).plugins[0]["status"]
+
+    assert (status("GET /\nCF-Connecting-IP: 203.0.113.5"), status("GET /")) == (known, unknown)
+
+
+@pytest.mark.parametrize(("reported", "status"), [("203.0.113.5", None), ("192.0.2.1", 403), ("junk", 503)])
+def test_explain_uses_the_reported_client(tmp_path: Path, reported: str, status: int | None) -> None:
+    config = build_worker_config(config_with(tmp_path, NAMED), "a", "lb-1")
+    config = replace(config, maintenance=(("shop", ("0.0.0.0/0",)),))
+    decoded = DecodedSnapshot(config, {}, {}, 1, blocked=ClientNetworks(["192.0.2.1"]))
+    request = ExplainRequest("GET", "http://a:8080/", [("CF-Connecting-IP", reported)], client="10.0.0.1")
+
+    result = explain_request(request, decoded)
+
+    assert (result["status"] if result["action"] == "refuse" else None) == status
