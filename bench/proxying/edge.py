@@ -34,7 +34,8 @@ from common.proxy_configs import add_build_arguments, run_script, selected_build
 from proxying.compare import comma_list, cpu_model, versions
 from proxying.edge_traffic.certificates import CERTIFICATE_ROWS, measure_certificates
 from proxying.edge_traffic.connections import MEMORY_WORKLOADS, measure_memory, measure_resumption
-from proxying.edge_traffic.cpu import NO_PLUGINS, WORKLOADS, measure_cpu, measure_session
+from proxying.edge_traffic.cpu import NO_PLUGINS, WORKLOADS, measure_cpu, measure_session, measure_site_rule
+from proxying.edge_traffic.site_rules import SITE_ROWS
 from proxying.edge_traffic.testbed import LOAD_CORE, PEERS, Samples, Testbed
 
 CERTIFICATE_ROUNDS_MAX = 3  # Each round starts every proxy again.
@@ -62,6 +63,11 @@ ROWS = {
     "plugins-1k": Row("HTTP/2 with four plugins, 1 KiB: µs per request", 1.4),
     "plugins-32k": Row("HTTP/2 with four plugins, 32 KiB: µs per request", 1.5),
     "session": Row("HTTP/2 with an oidc session and one rule, 1 KiB: µs per request", 1.3, NO_PLUGINS),
+    "filter-10": Row("HTTP/2 with header_filter, 10 patterns: µs per request", 1.15, NO_PLUGINS),
+    "filter-100k": Row("HTTP/2 with header_filter, 100,000 patterns: µs per request", 1.15, NO_PLUGINS),
+    "redirects-10": Row("HTTP/2 with redirect_map, 10 rows: µs per request", 1.15, NO_PLUGINS),
+    "redirects-100k": Row("HTTP/2 with redirect_map, 100,000 rows: µs per request", 1.15, NO_PLUGINS),
+    "site-logs": Row("HTTP/2 with a log for each of 50 sites: µs per request", 1.15, NO_PLUGINS),
     "grpc-unary": Row("gRPC: µs per unary call", 1.5),
     "grpc-stream": Row("gRPC: µs per streamed message", 1.5),
     "sse": Row("Server-sent events: µs per event", 1.5),
@@ -81,7 +87,7 @@ ROWS = {
 
 def measure(testbed: Testbed, arguments: argparse.Namespace) -> Iterator[tuple[str, Samples]]:
     """Yield the name and the samples of each selected row."""
-    rows: list[str] = [row for row in arguments.rows if row != "session"]
+    rows: list[str] = [row for row in arguments.rows if row not in ("session", *SITE_ROWS)]
     for plugins in (False, True):
         if selected := [row for row in rows if row in WORKLOADS and row.startswith("plugins") == plugins]:
             with testbed.proxies(testbed.names, plugins=plugins) as proxies:
@@ -89,6 +95,8 @@ def measure(testbed: Testbed, arguments: argparse.Namespace) -> Iterator[tuple[s
                     yield row, measure_cpu(testbed, proxies, row, arguments.rounds)
     if "session" in arguments.rows:
         yield "session", measure_session(testbed, arguments.rounds)
+    for row in filter(SITE_ROWS.__contains__, arguments.rows):
+        yield row, measure_site_rule(testbed, row, arguments.rounds)
     if selected := [row for row in rows if row in MEMORY_WORKLOADS]:
         yield from measure_memory(testbed, selected, arguments.connections).items()
     if "resume-4w" in rows:

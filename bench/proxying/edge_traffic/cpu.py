@@ -15,7 +15,7 @@ from functools import partial
 
 from common.proxy_configs import BenchError
 
-from proxying.edge_traffic import browser, configs, sessions
+from proxying.edge_traffic import browser, configs, sessions, site_rules
 from proxying.edge_traffic.browser import FORM, Script, grpc_script, http1_script, http2_script, visit
 from proxying.edge_traffic.client import CONNECT_BATCH, Client, close, connect, poll_until_done, run_scripts
 from proxying.edge_traffic.testbed import PROXY_CORE, Samples, Server, Testbed
@@ -23,7 +23,7 @@ from proxying.edge_traffic.testbed import PROXY_CORE, Samples, Server, Testbed
 Rounds = Generator[int, None, None]
 Workload = Callable[[Testbed, Server], Rounds]
 
-NO_PLUGINS = "no-plugins"  # The name of the instance with which a session is compared.
+NO_PLUGINS = "no-plugins"  # The name of the instance with which a session or a site's rule is compared.
 _EVENT = b'data: {"id":"c-118","choices":[{"index":0,"delta":{"content":" token"}}]}\n\n'
 _CLOSE_DELAY_S = 0.05  # This lets the proxy process the closed connections within the measured time.
 
@@ -116,6 +116,10 @@ def _posts(protocol: str, users: int, requests: int, concurrency: int) -> Worklo
     return _requests("web", protocol, scripts, concurrency, 10, (8, 8))
 
 
+def _site_requests(row: str) -> Workload:
+    return _requests("api", "h2", site_rules.scripts(row, 24, 150), 4, 900)
+
+
 # Workloads are built on demand, because encoding their requests takes time.
 WORKLOADS: dict[str, Callable[[], Workload]] = {
     "h2-1k": lambda: _requests("web", "h2", _visits(24, "/1k", 150), 4, 900),
@@ -134,6 +138,7 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "sse": lambda: _streams(1000, 4, grpc=False),
     "tls-full": lambda: _handshakes(100, resume=False),
     "tls-resumed": lambda: _handshakes(100, resume=True),
+    **{row: partial(_site_requests, row) for row in site_rules.SITE_ROWS},
 }
 
 
@@ -170,3 +175,16 @@ def measure_session(testbed: Testbed, rounds: int) -> Samples:
                 sessions.wait_for_discovery(proxy.config.with_suffix(".out"))
             proxies.append(proxy)
         return measure_cpu(testbed, proxies, "session", rounds)
+
+
+def measure_site_rule(testbed: Testbed, row: str, rounds: int) -> Samples:
+    """Measure the same requests in two instances of the main build, with and without the row's feature."""
+    with contextlib.ExitStack() as stack:
+        proxies = []
+        for name in ("accord", NO_PLUGINS):
+            ports = configs.Ports()
+            text = site_rules.config(row, testbed.setup, ports, name, enabled=name != NO_PLUGINS)
+            proxy = stack.enter_context(testbed.server(name, ports, text, "accord").running(PROXY_CORE))
+            proxy.wait_until_proxying()
+            proxies.append(proxy)
+        return measure_cpu(testbed, proxies, row, rounds)
