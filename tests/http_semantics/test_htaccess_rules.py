@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
+from lb.fs.htaccess_file import read_htaccess
+from lb.http.files.htaccess_patterns import NamePattern
 from lb.http.files.htaccess_rules import HtaccessRules
+from lb.http.files.private_files import reason_for_privacy
 from lb.http.files.project_layout import project_web_roots
+from lb.model import Files
 
 BOTH_VERSIONS = """
 <IfModule mod_authz_core.c>
@@ -34,6 +40,8 @@ BOTH_VERSIONS = """
         ("Deny from all\n<Files ~ '\\.png$'>\nAllow from all\n</Files>", True),
         ("Deny from all\n<Files a.sql>\nHeader set A b\n</Files>", True),
         ("</Files>\n<Files>\n</Files>\nDeny from all", True),
+        ("Allow from None\nDeny from all", True),
+        ("Deny from all\nAllow from none 10.0.0.1", False),
         ("Require all granted", False),
         ("Require all denied\nRequire ip 10.0.0.0/8", False),
         ("Order deny,allow\nDeny from all\nAllow from 10.0.0.1", False),
@@ -51,6 +59,52 @@ BOTH_VERSIONS = """
 )
 def test_only_a_denial_for_everyone_closes_a_file(text: str, verdict: bool | None) -> None:
     assert HtaccessRules(text.encode()).denies("a.sql") is verdict
+
+
+NAMES = ("a.sql", "a.png", "A.PNG", "index.php", ".env", ".well-known", "(a)", "a.png.sql")
+
+
+@pytest.mark.parametrize(
+    ("source", "undecided"),
+    [
+        (r"\.(sql|yml)$|^(\.(?!well-known).*|Root)$", ()),
+        (r"^(?!index\.php$)", ()),
+        (r"(?i)^(?!.*\.(png|jpe?g)$).*$", ()),
+        (r"^(?![(]|\)|[^])a-z])", ("a.sql", "a.png", "index.php", "a.png.sql")),
+        (r"(?<!\.png)$", ("A.PNG", "a.png.sql")),
+        (r"\.sql$|^(?=index)", ("index.php",)),
+        (r"\.sql$|^(?!a(?!x))", ("A.PNG", "index.php", ".env", ".well-known", "(a)")),
+    ],
+)
+def test_a_lookaround_denies_only_names_that_apache_denies(source: str, undecided: tuple[str, ...]) -> None:
+    expected = [each for each in NAMES if re.search(source, each) and each not in undecided]
+    assert list(filter(NamePattern(source).matches, NAMES)) == expected
+
+
+@pytest.mark.parametrize("source", ["(?!a", "(?!a))", "[(?!a)", r"(a)\1(?!b)"])
+def test_an_expression_that_cannot_be_read_matches_nothing(source: str) -> None:
+    assert not any(map(NamePattern(source).matches, NAMES))
+
+
+@pytest.mark.parametrize(
+    ("top", "below", "is_private"),
+    [
+        ("<Files *.sql>\nRequire all denied\n</Files>", "Require all granted", True),
+        ("<Files *.sql>\nRequire all denied\n</Files>", "<Files a.*>\nRequire all granted\n</Files>", False),
+        ("<Files *.sql>\nRequire all denied\n</Files>", "Allow from all\nSatisfy any", False),
+        ("<Files *.log>\nRequire all denied\n</Files>\nRequire all denied", "Require all granted", False),
+    ],
+)
+def test_opening_a_directory_keeps_the_denials_by_name(top: str, below: str, is_private: bool) -> None:
+    rules = {"": HtaccessRules(top.encode()), "open/": HtaccessRules(below.encode())}
+    assert bool(reason_for_privacy(Files("/srv"), "open/deep/a.sql", (), rules.get)) is is_private
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be"])
+def test_a_file_in_utf_16_closes_its_directory(tmp_path, encoding: str) -> None:
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/.htaccess").write_text("Deny from all\r\n", encoding)
+    assert HtaccessRules(read_htaccess(str(tmp_path), "data/")).closes_directory
 
 
 @pytest.mark.parametrize(

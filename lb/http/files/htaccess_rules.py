@@ -10,9 +10,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
-from typing import Any, Final
+from typing import Final
 
-from lb.http.regex import compile_re2
+from lb.http.files.htaccess_patterns import NamePattern
 from lb.support.text_files import decode_text
 
 FILE_SECTIONS_MAX: Final = 256  # Later `<Files>` sections are ignored.
@@ -28,27 +28,24 @@ class _Scope:
     def __init__(self, pattern: str = "*", *, is_regex: bool = False) -> None:
         self.denies = False
         self.grants = False  # `Require` admits someone, or `Satisfy any` may do so.
+        self.satisfies_any = False
         self.allows = False  # `Allow` admits someone.
         self.denies_by_default = False  # `Order allow,deny`, in which `Deny` also wins over `Allow`.
         self.denies_all_hosts = False
         self._pattern = pattern
-        self._is_regex = is_regex
-        self._regex: Any = None
-        if is_regex:
-            try:
-                self._regex = compile_re2(pattern)  # Users may upload such files, so nothing may backtrack.
-            except ValueError:
-                self._regex = None
+        self._regex = NamePattern(pattern) if is_regex else None
 
     def add(self, words: list[str], *, is_certain: bool) -> None:
         """Record a directive in lower case. Unless it `is_certain` to apply, only its grants count."""
         name, first = words[0], words[1]
         if words[:3] == ["require", "all", "denied"]:
             self.denies |= is_certain
-        elif (name == "require" and first != "not") or (name == "satisfy" and first == "any"):
+        elif name == "require" and first != "not":
             self.grants = True
+        elif name == "satisfy" and first == "any":
+            self.grants = self.satisfies_any = True
         elif name == "allow":
-            self.allows = True
+            self.allows |= words[2:] != ["none"]  # Apache takes this idiom for a host that no client has.
         elif name == "deny" and "all" in words[2:]:
             self.denies_all_hosts |= is_certain
         elif name == "order" and is_certain:
@@ -61,12 +58,10 @@ class _Scope:
         return True if self.denies or self.denies_all_hosts or self.denies_by_default else None
 
     def covers(self, name: str) -> bool:
-        """Whether a file name matches. A pattern that RE2 cannot read may grant any file, and denies none."""
-        if not self._is_regex:
-            return fnmatchcase(name, self._pattern)
+        """Whether a file name matches. A pattern that RE2 cannot read may grant any file."""
         if self._regex is None:
-            return not self.verdict()
-        return self._regex.search(name.encode(errors="replace")) is not None
+            return fnmatchcase(name, self._pattern)
+        return self._regex.matches(name) or not (self._regex.is_exact or self.verdict())
 
 
 class HtaccessRules:
@@ -105,11 +100,16 @@ class HtaccessRules:
 
     def denies(self, name: str) -> bool | None:
         """Whether everyone is refused the file with this base name, or None if no rule applies to it."""
+        verdict = self.denies_by_name(name)
+        return self._directory.verdict() if verdict is None else verdict
+
+    def denies_by_name(self, name: str) -> bool | None:
+        """Like `denies`, but only for `<Files>` sections, and for `Satisfy any`, which can overrule them."""
         for section in reversed(self._sections):
             verdict = section.verdict()
             if verdict is not None and section.covers(name):
                 return verdict
-        return self._directory.verdict()
+        return False if self._directory.satisfies_any else None
 
 
 def _directives(content: bytes) -> Iterator[list[str]]:

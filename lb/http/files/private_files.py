@@ -28,13 +28,19 @@ def reason_for_privacy(
         return f"files is a whole PHP project, of which only {' and '.join(roots)} is public"
     end = name.rfind("/") + 1
     base = name[end:]
+    is_open = False  # Apache applies the `<Files>` sections further up even to a directory that is open.
     while True:
         rules = rules_of(name[:end])
-        verdict = None if rules is None else rules.denies(base)
-        if verdict and not _is_ignored(files, name[:end]):
-            return f"/{name[:end]}{HTACCESS} denies it or is unreadable, and is not in ignore_htaccess"
-        # An ignored file still grants, because it may be listed only to end a warning.
-        if verdict is False or not end:
+        if rules is not None:
+            by_name = rules.denies_by_name(base)
+            verdict = by_name if is_open else rules.denies(base)
+            if verdict and not _is_ignored(files, name[:end]):
+                return f"/{name[:end]}{HTACCESS} denies it or is unreadable, and is not in ignore_htaccess"
+            # An ignored file still grants, because it may be listed only to end a warning.
+            if by_name is False:
+                return ""
+            is_open = is_open or verdict is False
+        if not end:
             return ""
         end = name.rfind("/", 0, end - 1) + 1
 
