@@ -52,6 +52,22 @@ def test_the_nearest_rule_decides(shared: Shared, tmp_path: Path) -> None:
     until(lambda: "/data/.htaccess denies it" in site.log())
 
 
+def test_other_sites_do_not_publish_what_the_application_closes(shared: Shared, tmp_path: Path) -> None:
+    for top in ("www/shop/media", "docs"):
+        write(tmp_path / top, {"a.css": "text", "paid/a.pdf": "text", "paid/.htaccess": DENY})
+    mounts = {"around": "www", "same": "www/shop", "within": "www/shop/media", "apart": "docs"}
+    routes = [
+        f'route.{name} = {{ path = "/{name}/", files = "{tmp_path / top}" }}' for name, top in mounts.items()
+    ]
+    shop = CONFIG.replace("ROOT", str(tmp_path / "www/shop")).replace('"*"', '"shop.test"')
+    site = shared("\n".join([shop, '[site.assets]\nhost = "*"\ntls = false', *routes]))
+
+    tops = ("around/shop/media", "same/media", "within", "apart")
+    assert len(served(site, *(f"{each}/a.css" for each in tops))) == len(tops)
+    assert served(site, *(f"{each}/paid/a.pdf" for each in tops)) == ["apart/paid/a.pdf"]
+    assert "/paid/.htaccess denies it" in reason(site, "within/paid/a.pdf")
+
+
 def test_a_denial_that_appears_later_closes_remembered_files(shared: Shared, tmp_path: Path) -> None:
     write(tmp_path, {"index.php": "", "exports/2024/a.csv": "text"})
     site = shared(CONFIG.replace("ROOT", str(tmp_path)))
