@@ -48,6 +48,9 @@ def check(workdir: ConfigDir, text: str, message: str) -> None:
     [
         (f'path = "/orders/:id/refund", {LOGIN}', "is literal text"),
         (f'path = ["/a/", "/b/{{id}}"], {OFFICE}', "is literal text"),
+        (f'path = "~^/orders/:id/refund", {LOGIN}', '":id" is literal text'),
+        ('path = "~^/orders/<int:id>$", respond.status = 403', "is literal text"),
+        (f'path = ["~^/a/[:]id/b", "~^/(?:id|b)/", "~^/wiki/Talk:Home", "~^/[[:alpha:]]/x"], {LOGIN}', ""),
         (f'path = "/a/,/b/", {LOGIN}', "is not a single path"),
         (f"path = '~[?&]debug=', {LOGIN}", "cannot match a query string"),
         ('path = "/private/(a|b)", respond.status = 403', "is literal text"),

@@ -50,6 +50,8 @@ _DOTFILES_HINT = '"~/[.]" for names that start with a dot'
 _BARE_EXTENSION = re.compile(r"\.\w[\w.-]*", re.ASCII)
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
 _ANCHORED_WITHOUT_SLASH = re.compile(r"~\^\w(?![?*{])[^|]*")
+# The other forms of `_PATH_PLACEHOLDER` have a meaning in a regular expression.
+_PLACEHOLDER_IN_REGEX = re.compile(r"(?<=/)(?::[A-Za-z_]\w*|\{[A-Za-z_]\w*\}|<[A-Za-z_][\w:]*>)(?=[/$(]|$)")
 # A placeholder: `{id}`, `<int:id>`, or `:id`, `$id` or `[id]` as a segment or before an extension.
 _PATH_PLACEHOLDER = re.compile(
     r"\{[A-Za-z_][^/{},]*\}|<[^/<>]+>"
@@ -202,6 +204,13 @@ def find_doubtful_path(pattern: str, key: str) -> tuple[str, str] | None:
             "use a route with query and respond.status = 403"
             if key == "deny"
             else 'match the parameter with query instead, as in query.debug = "*"',
+        )
+    if pattern.startswith("~") and (found := _PLACEHOLDER_IN_REGEX.search(pattern)):
+        literal = _PLACEHOLDER_IN_REGEX.sub(lambda one: f"[{one[0][0]}]{one[0][1:]}", pattern)
+        return (
+            f"{quote_value(found[0])} is literal text in {quote_value(pattern)}, so it may protect nothing",
+            f"{suggestion_hint(_PLACEHOLDER_IN_REGEX.sub('[^/]+', pattern))}; if the path really has these"
+            f" characters, {suggestion_hint(literal)}",
         )
     return _find_literal_syntax(pattern)
 
