@@ -23,6 +23,7 @@ _PARAMETER_ENDINGS: Final = (
     "pwd", "jwt", "authorization", "sessid", "sessionid", "apikey", "accesskey", "appkey", "authkey",
     "passkey", "privatekey", "secretkey", "passwordconfirm", "passwordconfirmation",
 )  # fmt: skip
+_LAST_WORDS: Final = ("auth", "pass", "pw", "sig")  # Too short to count within a word, as in `bypass`.
 _ORDINARY_KEYS: Final = frozenset((
     "cache", "category", "field", "filter", "foreign", "group", "idempotency", "issue", "lookup", "meta",
     "object", "order", "partition", "primary", "project", "public", "range", "row", "search", "sort",
@@ -42,7 +43,7 @@ A regular expression for the query parameters whose values are hidden when a con
 Use it with `re.IGNORECASE`.
 """
 
-CREDENTIAL_PARAMETER_PART: Final = rb"auth|cookie|credential|jwt|key|pass|pwd|secret|sess|sig|token"
+CREDENTIAL_PARAMETER_PART: Final = rb"auth|cookie|credential|jwt|key|pass|pw|secret|sess|sig|token"
 """A regular expression, in lower case, for a part of each name that `is_credential_parameter` accepts."""
 
 
@@ -65,7 +66,7 @@ def is_credential_parameter(name: str) -> bool:
         return len(words) == 1 or words[-2] not in _ORDINARY_KEYS
     if words[-1] == "session":  # By itself, it is mostly a term or a talk.
         return len(words) > 1
-    return words[-1] in ("auth", "sig") or "".join(words).endswith(_PARAMETER_ENDINGS)
+    return words[-1] in _LAST_WORDS or "".join(words).endswith(_PARAMETER_ENDINGS)
 
 
 def is_secret_file_key(key: str) -> bool:

@@ -77,6 +77,7 @@ def test_every_format_masks_the_parameter(settings: AccessLog, path: bytes, by_d
     [
         *(f"{each}=" for each in ("token", "csrfToken", "client_secret", "X-Goog-Signature", "PHPSESSID")),
         *(f"{each}=" for each in ("APIKEY", "licenseKey", "key", "sig", "auth", "app_session", "session_id")),
+        *("pass=", "user_pass=", "pass1=", "pw=", "adminPw="),
         *("password2=", "password_confirmation=", "user%5Bpassword%5D=", "password[first]=", "token[]="),
         *("%74oken=", "%u0074oken=", "api+key=", "token%00x=", "a=1;token=", "token=&token="),
         *("next=/a?token=", "next=%2Fa%3Fb%3D1%26token%3D", "next=%252F%253Ftoken%253D", "a=1#id_token="),
@@ -93,7 +94,7 @@ def test_credentials_are_masked_by_default(before: str) -> None:
     ["tokens", "token_count", "secretariat", "session", "sortKey", "monkey", "keyword", "reauth", "design"],
 )
 def test_ordinary_parameters_are_not_masked(name: str) -> None:
-    query = f"{name}=a%20b&q=token&token&password=&next=/a?{name}=1".encode()
+    query = f"bypass=1&{name}=a%20b&q=token&token&password=&next=/a?{name}=1".encode()
 
     assert QueryMask(()).apply(query) == query
 

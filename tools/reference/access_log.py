@@ -159,8 +159,8 @@ If a query has more than 512 parameters, the rest may be hidden unread.
 | ends in `token`, `secret`, `password`, `passwd`, `passphrase`, `pwd`, `signature`, `credential`, `jwt`, \
 `cookie`, `authorization`, `sessid` or `session_id` | `accessToken`, `user[password]`, `PHPSESSID`, \
 `page_token` | `max_tokens`, `token_type` |
-| ends in the word `key`, `auth` or `sig`, or has words before `session` | `api_key`, `apikey`, `key`, \
-`app_session` | `sort_key`, `cache_key`, `session` |
+| ends in the word `key`, `auth`, `pass`, `pw` or `sig`, or has words before `session` | `api_key`, \
+`apikey`, `key`, `app_session` | `sort_key`, `cache_key`, `session` |
 
 Add other names, such as `code`, to `access_log.redact`.
 
