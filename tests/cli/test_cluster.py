@@ -170,9 +170,10 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
             "warning: the members' configs differ",
         ),
         (
-            group("forming", id="", leader="", waiting_for=["b", "c"], members=[]),
+            group("forming", id="", leader="", waiting_for=["b", "c"], members=[], revision=0),
             "not in a cluster yet: waiting for b, c; until then, this instance uses the backends",
         ),
+        (group("forming", leader="", waiting_for=["b"]), "this instance uses the last known backends"),
         (
             group("no-quorum", leader="", age_s=75.0),
             "still routed with the last known backends, last confirmed 1m 15s ago (revision 17)",

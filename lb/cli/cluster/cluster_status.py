@@ -183,10 +183,8 @@ def _describe_forming(status: api.ClusterDetails) -> Iterator[str]:
         yield from filter(None, [status["detail"]])
         return
     waiting = ", ".join(status["waiting_for"]) or "the other members"
-    yield (
-        f"not in a cluster yet: waiting for {waiting}; until then, this instance uses the backends in"
-        " its config file"
-    )
+    backends = "the last known backends" if status["revision"] else "the backends in its config file"
+    yield f"not in a cluster yet: waiting for {waiting}; until then, this instance uses {backends}"
     # Only the controller knows whether a cluster exists, and so whether it is safe to suggest a bootstrap.
     yield from filter(None, [status["detail"]])
 
