@@ -21,6 +21,7 @@ from lb.cluster.conversion.election import Ballot, Candidate, ConvertedLog
 from lb.cluster.conversion.replay import LastGood, replay_log
 from lb.cluster.conversion.steps import MALFORMED, Conversion
 from lb.cluster.log.last_known_good import NO_POSITION
+from lb.config.source.rollout import ROLLOUT_FILE
 from lb.errors import AccordError, StartError, error_reason
 from lb.registry.serialize import to_dict
 from lb.registry.state import Registry, registry_from_dict
@@ -73,7 +74,7 @@ class Plan:
     The changes to a data directory.
 
     Attributes:
-        kept: The old files, by name. Those without a replacement in `new` leave the directory.
+        kept: The old files, by name. A JSON file without a replacement in `new` leaves the directory.
         new: The new files, by their path in the directory.
         replaces_log: The old log is moved aside.
     """
@@ -136,6 +137,8 @@ def _plan(directory: Path) -> Plan:
     with suppress(FileNotFoundError):
         cache = read_state_file(directory / OLD_DNS_CACHE_FILE)
         plan.kept[OLD_DNS_CACHE_FILE] = plan.new["dns-cache.json"] = cache
+    with suppress(FileNotFoundError):  # The old version may be unable to start with a later rollout.
+        plan.kept[ROLLOUT_FILE] = read_state_file(directory / ROLLOUT_FILE)
     for name in plan.kept.keys() & UNCHANGED_FILES:
         plan.write(name, files[name][1])
     registry = _plan_registry(directory, files, plan)
@@ -220,7 +223,7 @@ def _stage(directory: Path, version: int, plan: Plan, disk: AtomicFileIo) -> Pat
             disk.write(parent / name, content)
     for each in directories:
         disk.sync_directory(each)
-    # An operator who went back has left the directory of an earlier conversion.
+    # An operator who went back in another way may have left the directory of an earlier conversion.
     names = (f"{KEPT_PREFIX}{version}" + (f".{number}" if number > 1 else "") for number in count(1))
     kept = next(directory / name for name in names if not (directory / name).exists())
     disk.rename(staging, kept)
@@ -249,10 +252,21 @@ def _install(kept: Path, disk: AtomicFileIo) -> None:
     disk.sync_directory(kept)
     log.warning(
         "converted data_dir to format %d, and kept the old files in %s; to go back, which loses later "
-        "changes, stop this instance, run `cd %s && rm -rf raft *.json && cp -a %s/. .`, and start the old "
-        "version; for a cluster, see docs/guides/backup-and-recovery.md",
+        "changes, stop this instance and every other converted member, run `%s`, and start the old version; "
+        "for a cluster, see docs/guides/backup-and-recovery.md",
         DATA_FORMAT,
         kept,
-        shlex.quote(str(directory)),
-        kept.name,
+        _command_to_go_back(kept),
+    )
+
+
+def _command_to_go_back(kept: Path) -> str:
+    """
+    Return a shell command that puts the old files back.
+
+    It deletes nothing unless `kept` exists, and uses it up, so that it cannot undo later changes by accident.
+    """
+    return (
+        f"cd {shlex.quote(str(kept))} && rm -rf ../{LOG_DIRECTORY} ../*.json ../{ROLLOUT_FILE} "
+        f"&& mv * .. && cd .. && rmdir {kept.name}"
     )

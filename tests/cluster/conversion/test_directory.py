@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.daemons.daemon import ROOT
 from lb.cluster.conversion.directory import convert_data_dir, plan_conversion
 from lb.cluster.log.last_known_good import LastGoodFile
 from lb.errors import StartError
@@ -80,11 +81,39 @@ def test_other_files_stay_and_the_logged_command_undoes_the_conversion(
     assert not any(each.stat().st_mode & 0o077 for each in [*data.glob("*.json"), *data.glob("format-*")])
 
     [command] = re.findall(r"run `(.*?)`", caplog.text)
+    (data / "rollout.toml").write_text("a later rollout")
     subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
-    assert {name: each for name, each in contents(data).items() if not name.startswith("format-")} == before
+    assert contents(data) == before
+
+    assert subprocess.run(["sh", "-c", command], cwd=data, check=False).returncode != 0
+    assert contents(data) == before
+
+
+def test_the_documented_command_is_the_logged_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    (data / "rollout.toml").unlink()
+    before = contents(data)
+    convert_data_dir(data)
+    (data / "rollout.toml").write_text("the first rollout")
+
+    [logged] = re.findall(r"run `(.*?)`", caplog.text)
+    command = logged.replace(f"{data}/", "")
+    subprocess.run(["sh", "-c", command], cwd=data, check=True)
+
+    assert command in (ROOT / "docs/guides/backup-and-recovery.md").read_text()
+    assert contents(data) == before
+
+
+def test_the_files_of_an_earlier_conversion_stay(tmp_path: Path) -> None:
+    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    (data / "format-4").mkdir()
+    (data / "format-4/node.json").write_text("earlier")
+    node = (data / "node.json").read_bytes()
 
     convert_data_dir(data)
-    assert contents(data / f"format-{release.format}.2") == contents(data / f"format-{release.format}")
+
+    assert contents(data / "format-4") == {"node.json": b"earlier"}
+    assert (data / "format-4.2/node.json").read_bytes() == node
 
 
 @each_release
