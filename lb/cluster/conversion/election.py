@@ -8,14 +8,20 @@ argument of a Raft election, so a dead voter delays nothing.
 Each member backs the newest log that it has seen, and stores that choice before others can read it. It
 withdraws from a candidate only after that candidate has backed another member, which is final. Two members
 can therefore never both count a majority.
+
+The new cluster's ID shows which cluster it succeeds, because no other cluster has the acknowledged changes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import field, replace
+from hashlib import sha256
+from typing import Final
 
 from lb.support.fast_dataclass import dataclass
+
+MARK_LENGTH: Final = 12  # The number of characters of a cluster ID that identify its predecessor.
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,3 +97,17 @@ def missing_voters(log: ConvertedLog, others: Iterable[Ballot], without_log: Col
         return []
     absent = (name for name, member in log.voters.items() if member not in backers)
     return sorted(name for name in absent if name not in without_log)
+
+
+def successor_id(old: str, random_id: str) -> str:
+    """Turn a new cluster ID into one for a cluster that continues the converted cluster `old`."""
+    return random_id[:-MARK_LENGTH] + _mark(old)
+
+
+def is_successor(cluster: str, old: str) -> bool:
+    """Return whether the cluster with the ID `cluster` was formed from a converted log of `old`."""
+    return cluster.endswith(_mark(old))
+
+
+def _mark(cluster: str) -> str:
+    return sha256(cluster.encode()).hexdigest()[:MARK_LENGTH]

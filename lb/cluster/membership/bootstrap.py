@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
-from lb.cluster.conversion.election import Ballot
+from lb.cluster.conversion.election import Ballot, successor_id
 from lb.cluster.log.feature_level import common_feature_level
 from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.membership.calls import GetIdentity, IdentityReport, Join
@@ -200,12 +200,15 @@ class Bootstrap:
                 Registry(id=new_cluster_id(), feature_level=level or FEATURE_LEVEL, election=rule)
             )
         else:
-            if self.ballot is None:
+            registry = registry_for_new_cluster(stored, self._cluster.wall())
+            if ballot := self.ballot:
+                registry = replace(registry, id=successor_id(ballot.cluster, registry.id))
+            else:
                 log.warning(
                     "the cluster log is missing: bootstrapping again from this instance's "
                     "saved copy of the registry (last-good.json)"
                 )
-            await self.start_new_cluster(registry_for_new_cluster(stored, self._cluster.wall()))
+            await self.start_new_cluster(registry)
 
     async def force_bootstrap(self, seconds: float) -> bool:
         """Bootstrap without waiting for missing members. Return False if the next attempt does not."""
@@ -322,6 +325,16 @@ class Bootstrap:
 
     def _decide_when_forced(self, replies: Mapping[str, IdentityReport]) -> Decision:
         """Decide for an operator who does not want to wait for the instances that are missing."""
+        if self._other_versions:  # They cannot tell this instance about their cluster.
+            reason = (
+                f"another version still runs at {', '.join(sorted(self._other_versions))}, and may have "
+                "newer changes; run the same version there first"
+            )
+            return WaitForPeers(reason=reason)
+        return self._require_no_newer_log(replies)
+
+    def _require_no_newer_log(self, replies: Mapping[str, IdentityReport]) -> Decision:
+        """Let a forced bootstrap go ahead, unless another instance has a better log to start from."""
         if converted := sorted({reply.name for reply in replies.values() if reply.ballot}):
             return WaitForPeers(reason=f"{converted[0]} has a log from before an upgrade, so run this there")
         return CreateCluster()

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
 
-from lb.cluster.conversion.election import Ballot, ConvertedLog, choose, missing_voters
+from lb.cluster.conversion.election import Ballot, ConvertedLog, choose, is_successor, missing_voters
 from lb.cluster.membership.bootstrap import Bootstrap, BootstrapHost, CreateCluster, Decision, WaitForPeers
 from lb.cluster.membership.calls import IdentityReport
 from lb.config.sections.schema import Cluster as ClusterConfig
@@ -31,6 +31,19 @@ class ConvertedBootstrap(Bootstrap):
     def ballot(self) -> Ballot | None:
         # A member of the new cluster has an identity, which it keeps while a recovery replaces its replica.
         return None if self._cluster.halted or self._cluster.identity else self._old.ballot
+
+    async def query_instance(self, address: str) -> IdentityReport | None:
+        """Treat a member of an unrelated cluster as missing, because joining it would discard the old log."""
+        reply, ballot = await super().query_instance(address), self.ballot
+        if reply is None or ballot is None or not reply.cluster:
+            return reply
+        if is_successor(reply.cluster, ballot.cluster):
+            return reply
+        self._query_errors[address] = (
+            f"{reply.name} is in cluster {reply.cluster}, which may lack the changes from before the "
+            "upgrade; to join it anyway, stop this instance, remove raft/ from its data_dir, and start it"
+        )
+        return None
 
     def _names_by_address(self, config: ClusterConfig) -> dict[str, str]:
         choice = self._old.ballot.choice
@@ -62,13 +75,7 @@ class ConvertedBootstrap(Bootstrap):
             return WaitForPeers(tuple(missing), reason)
         return CreateCluster()
 
-    def _decide_when_forced(self, replies: Mapping[str, IdentityReport]) -> Decision:
-        if self._other_versions:
-            reason = (
-                f"the old version still runs at {', '.join(sorted(self._other_versions))}, and may have "
-                "newer changes; upgrade those instances first"
-            )
-            return WaitForPeers(reason=reason)
+    def _require_no_newer_log(self, replies: Mapping[str, IdentityReport]) -> Decision:
         own = self._old.ballot.own
         newest = max([own, *(each.own for each in self._other_ballots(replies))], key=lambda each: each.rank)
         if newest != own:

@@ -74,7 +74,7 @@ def test_cluster_forms_again_without_a_dead_voter(
 
     restart_new(a)
     refused = a.admin("/v1/cluster/bootstrap", "POST", body={})
-    assert "the old version still runs" in refused.text
+    assert "another version still runs" in refused.text
     writes.add(b)
     token = lock(b, "old")
     writes.add(c)
@@ -113,6 +113,38 @@ def test_the_old_log_decides_who_is_a_member(
     until(lambda: removed.status()["state"] == "removed", "b stays removed")
     removed.end()
     until(lambda: {each["name"] for each in a.cluster_view()["members"]} == set("ac"), "one cluster")
+    writes.check(cluster)
+
+
+def test_a_member_without_its_log_cannot_replace_the_old_cluster(
+    group: MakeGroup, plain: str, programs: Programs
+) -> None:
+    cluster, writes = group(plain), Writes()
+    a, b, c = cluster
+    launch_old(cluster, programs, 4)
+    cluster.wait_formed()
+    a.end()
+    shutil.rmtree(a.data_dir / "raft")
+    use_this_version(a)
+    a.launch()
+    until(lambda: "supports peer protocol" in a.log(), lambda: f"a finds the old members\n{a.log()}")
+    assert "another version still runs" in a.admin("/v1/cluster/bootstrap", "POST", body={}).text
+
+    # The first member of a cluster that has grown lists only itself, so it bootstraps without asking.
+    a.configure(plain, {"a": a.peer_address})
+    restart_new(a)
+    until(lambda: a.voters() == {"a"}, "a cluster of its own")
+    writes.add(b)
+    restart_new(b)
+    until(lambda: "may lack the changes" in b.log(), lambda: f"b stays out\n{b.log()}")
+    restart_new(c)
+    writes.add(b)
+
+    a.end()
+    shutil.rmtree(a.data_dir / "raft")
+    cluster.configure(a, plain)
+    a.launch()
+    cluster.wait_formed()
     writes.check(cluster)
 
 
