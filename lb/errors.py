@@ -54,7 +54,10 @@ EXIT_CODE_MEANINGS: Final[Mapping[ExitCode, ExitCodeMeaning]] = {
     ExitCode.INVALID_CONFIG: ExitCodeMeaning(
         "The config file or a plugin is invalid, so nothing was changed.", "No"
     ),
-    ExitCode.UNREACHABLE: ExitCodeMeaning("The admin API is unreachable or busy.", "Yes"),
+    ExitCode.UNREACHABLE: ExitCodeMeaning(
+        "The admin API is unreachable or busy, or `lb import` has closed routes.",
+        "Yes, except for `lb import`",
+    ),
     ExitCode.REFUSED: ExitCodeMeaning("Accord refused the change.", "No"),
     ExitCode.UNKNOWN_OUTCOME: ExitCodeMeaning(
         "The change was sent, but it is unknown whether it was applied.", "Only if it was not applied"

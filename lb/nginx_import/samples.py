@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
-from importlib import import_module
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
+from lb.nginx_import.semantics.expressions import syntax_tree
+from lb.nginx_import.semantics.locations import split_location
 from lb.nginx_import.semantics.servers import host_names, listens_of
 from lb.nginx_import.syntax.tree import Directive, NginxConfig
 
 EXAMPLES_PER_PATTERN_MAX: Final = 4
 EXAMPLE_LENGTH_MAX: Final = 200
-_LOCATION: Final = re.compile(r"(=|\^~|~\*|~|@|) ?(.*)", re.DOTALL)
-_REGEX_PARSER: Final = import_module("re._parser")  # The standard library has no public syntax tree.
 
 
 class SampleUrl(NamedTuple):
@@ -46,14 +44,12 @@ def sample_urls(config: NginxConfig) -> list[SampleUrl]:
 
 def _sample_paths(block: Directive, base: str) -> Iterator[tuple[str, Directive]]:
     for rule in block.find("location", "rewrite"):
-        match = _LOCATION.fullmatch(" ".join(rule.args) if rule.name == "location" else "~" + rule.args[0])
-        assert match is not None, "internal error: the pattern matches any text"
-        modifier, text = match.groups()
+        modifier, text = split_location(rule) if rule.name == "location" else ("~", rule.args[0])
         if modifier.startswith("~"):
             paths = [_as_path(each, text, base) for each in examples_of(text)]
         else:
             paths = [text] if modifier == "=" else [text, text.rstrip("/") + "/sample"]
-        yield from ((path, rule) for path in paths if path.startswith("/") and modifier != "@")
+        yield from ((path, rule) for path in paths if path.startswith("/"))
         yield from _sample_paths(rule, text if modifier in ("", "^~") else base)
 
 
@@ -65,11 +61,8 @@ def _as_path(example: str, pattern: str, base: str) -> str:
 
 def examples_of(pattern: str) -> list[str]:
     """Return a few texts that a regular expression probably matches."""
-    try:
-        tree = _REGEX_PARSER.parse(re.sub(r"\(\?<(?=\w)", "(?P<", pattern))
-        examples = [_example(tree, turn) for turn in range(2 * EXAMPLES_PER_PATTERN_MAX)]
-    except (re.error, RecursionError, OverflowError):
-        return []
+    tree = syntax_tree(pattern)
+    examples = [_example(tree, turn) for turn in range(2 * EXAMPLES_PER_PATTERN_MAX)] if tree else []
     return list(dict.fromkeys(examples))[:EXAMPLES_PER_PATTERN_MAX]
 
 

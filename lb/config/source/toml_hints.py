@@ -7,6 +7,13 @@ from typing import Final
 
 _UNQUOTED_STRING: Final = re.compile(r"=\s*[\w.:/*~-]")
 _CURLY_QUOTES: Final = "\u2018\u2019\u201a\u201c\u201d\u201e"
+_NGINX_BLOCK: Final = re.compile(r"^[ \t]*+(?:server|http|stream|events)\s*+\{", re.MULTILINE)
+_TOML_TABLE: Final = re.compile(r"^[ \t]*+\[\[?[a-z_]++[].]", re.MULTILINE)
+
+
+def is_nginx_config(text: str) -> bool:
+    """Whether a file that is not valid TOML is nginx's, rather than Accord's with some pasted lines."""
+    return _NGINX_BLOCK.search(text) is not None and _TOML_TABLE.search(text) is None
 
 
 def toml_hint(message: str, line: str, at: int) -> str:

@@ -1,0 +1,1 @@
+"""Arranges the drafts as a person would, checks them with Accord's loader, and writes them as TOML."""

@@ -1,0 +1,75 @@
+"""Loads a draft as `lb check` would, but without the certificates and password files that it names."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+from lb.config.checks.exposed_targets import check_exposed_targets
+from lb.config.load import ConfigErrors, Problem, read_and_validate
+from lb.config.plugins.discovery import validate_plugins
+from lb.config.validation.validate import build_config_errors
+from lb.nginx_import.output.layout import Block
+from lb.nginx_import.output.toml_text import block_lines
+from lb.nginx_import.translation.drafts import Table
+
+_STAND_IN_USER: Final = "nobody:$2b$12$" + "." * 53 + "\n"
+
+
+class Objection(NamedTuple):
+    """An error of the loader, with the table and the line that it is about."""
+
+    problem: Problem
+    block: Block | None
+    line: str
+
+
+def find_objections(blocks: list[Block]) -> list[Objection]:
+    """Return the errors that `lb check` would report on a machine that has all files."""
+    with TemporaryDirectory() as directory:
+        stand_ins: dict[str, str] = {}
+        owned = [
+            (line, block)
+            for block in blocks
+            for line in block_lines(
+                block._replace(settings=_with_stand_ins(block.settings, directory, stand_ins))
+            )
+        ]
+        path = os.path.join(directory, "lb.toml")
+        texts = {**dict.fromkeys(stand_ins.values(), _STAND_IN_USER), path: "\n".join(x for x, _ in owned)}
+        for name, text in texts.items():
+            with open(name, "w", encoding="utf-8") as file:
+                file.write(text)
+        return [
+            Objection(each, owned[each.line - 1][1], owned[each.line - 1][0])
+            if each.line
+            else Objection(each, None, "")
+            for each in _load(path)
+        ]
+
+
+def _with_stand_ins(settings: Table, directory: str, stand_ins: dict[str, str]) -> Table:
+    plugins = [
+        {
+            **each,
+            "file": stand_ins.setdefault(each["file"], os.path.join(directory, f"{len(stand_ins)}.users")),
+        }
+        if each["use"] == "basic_auth"
+        else each
+        for each in settings.get("plugins", ())
+    ]
+    return {**settings, "plugins": plugins}
+
+
+def _load(path: str) -> Iterator[Problem]:
+    try:
+        validated = read_and_validate(path, {})
+    except ConfigErrors as errors:
+        yield from errors.problems
+        return
+    plugins = validate_plugins(validated.config, validated.directory)
+    if findings := plugins.findings or check_exposed_targets(plugins.config)[0]:
+        validated.files.plugin_sections = plugins.sections
+        yield from build_config_errors(validated.files, findings).problems

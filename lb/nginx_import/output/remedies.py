@@ -1,0 +1,159 @@
+"""
+Makes a draft load: it confirms what nginx permits, and closes whatever else the loader refuses.
+
+Each route has all the checks of its nginx location, so `skip` and `exposes` open nothing that nginx refuses.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from copy import deepcopy
+from dataclasses import replace
+from typing import Final
+
+from lb.errors import ExitCode, OperatorError
+from lb.nginx_import.output.layout import Block, lay_out
+from lb.nginx_import.output.loading import Objection, find_objections
+from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.translation.drafts import ConfigDraft, PoolDraft, RouteDraft, SiteDraft, closed_handling
+
+ROUNDS_MAX: Final = 40
+SITES_PER_BATCH: Final = (
+    25  # The loader lists a limited number of errors, so small batches need fewer rounds.
+)
+_VALUE: Final = r"""(\[(?:"[^"]*"|'[^']*'|[, ])*\]|"(?:[^"\\]|\\.)*"|'[^']*')"""
+_CONFIRMATION: Final = re.compile(
+    rf"(?:confirm (?:it|that|the replacement) with|set) (skip|exposes) = {_VALUE}"
+)
+_DENY: Final = re.compile(rf"add deny = {_VALUE} to site\.(\w+)")
+
+
+class UnloadableError(OperatorError):
+    """The loader refuses a draft even with its routes closed."""
+
+    exit_status = ExitCode.INVALID_CONFIG
+
+
+def settle(draft: ConfigDraft) -> list[Block]:
+    """Change a draft until it loads, and return its tables. Raises UnloadableError."""
+    if len(draft.sites) > SITES_PER_BATCH:
+        sites = list(draft.sites)
+        for start in range(0, len(sites), SITES_PER_BATCH):
+            _settle_sites(draft, set(sites[start : start + SITES_PER_BATCH]))
+    return _settle_sites(draft, set(draft.sites))
+
+
+def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft]) -> list[Block]:
+    objections: list[Objection] = []
+    for _ in range(ROUNDS_MAX):
+        blocks = lay_out(draft.listeners, [each for each in draft.sites if each in sites])
+        objections = find_objections(blocks) if blocks else []
+        if not objections:
+            return blocks
+        # One error can cause others, so nothing is closed while a milder remedy is left.
+        if not [each for each in objections if _apply_remedy(draft, each, blocks)]:
+            once_each = {each.block.header: each for each in reversed(objections) if each.block}
+            if not [each for each in once_each.values() if _close(draft, each)]:
+                break
+    problem = objections[0].problem
+    raise UnloadableError(
+        f"the translation does not load: {problem.message}", "import fewer servers at a time"
+    )
+
+
+def _strings(toml: str) -> list[str]:
+    try:
+        value = tomllib.loads(f"value = {toml}")["value"]
+    except tomllib.TOMLDecodeError:
+        return []
+    return value if isinstance(value, list) else [value]
+
+
+def _extend(values: list[str], more: list[str]) -> bool:
+    added = [each for each in more if each not in values]
+    values += added
+    return bool(added)
+
+
+def _apply_remedy(draft: ConfigDraft, objection: Objection, blocks: list[Block]) -> bool:
+    """Apply the remedy that an error names, and return whether that has changed the draft."""
+    block, hint = objection.block, objection.problem.hint
+    if block is None or block.site is None:
+        return False
+    if deny := _DENY.search(hint):
+        site = next((each.site for each in blocks if each.header == f"site.{deny[2]}"), None)
+        if site is not None:
+            draft.report.changed(
+                site.source, "its directory contains a protected site's files, which are now denied"
+            )
+            return _extend(site.deny, _strings(deny[1]))
+    if confirmation := _CONFIRMATION.search(hint):
+        key, values = confirmation[1], _strings(confirmation[2])
+        for route in block.routes:
+            route.confirmations = deepcopy(route.confirmations)  # Sites of the same server share routes.
+        return any([_extend(route.confirmations.setdefault(key, []), values) for route in block.routes])  # noqa: C419
+    return _drop_response_header(draft, block.site, objection)
+
+
+def _drop_response_header(draft: ConfigDraft, site: SiteDraft, objection: Objection) -> bool:
+    """Remove a response header that the `headers` plugin refuses, because it refuses no request."""
+    words = {each.lower() for each in re.findall(r"[\w-]+", objection.problem.message)}
+    is_changed = False
+    for route in site.routes if "response" in objection.line + objection.problem.message else ():
+        decorations = deepcopy(route.handling.decorations)
+        for plugin in decorations:
+            added = plugin.get("response", {}).get("append", {})
+            for name in [each for each in added if each.lower() in words]:
+                del added[name]
+                draft.report.lost(site.source, f"the headers plugin cannot add its header {name}")
+        is_changed |= decorations != route.handling.decorations
+        route.handling = replace(route.handling, decorations=decorations)
+    return is_changed
+
+
+def _close(draft: ConfigDraft, objection: Objection) -> bool:
+    """Close the smallest part that an error is about, and return whether anything was left to close."""
+    block, reason = objection.block, f"lb check refuses its translation: {objection.problem.message}"
+    if block is None:
+        return False
+    if block.listener is not None:
+        return _remove_listener(draft, block, reason)
+    if block.pool is not None:
+        users = [
+            each
+            for each in lay_out(draft.listeners, [])
+            if each.listener and each.listener.settings["upstream"] == block.pool
+        ]
+        routes = [route for site in draft.sites for route in site.routes if block.pool in _pools_of(route)]
+        return bool([each for each in users if _remove_listener(draft, each, reason)]) | _close_routes(
+            routes, reason
+        )
+    if block.site is None or _close_routes(list(block.routes), reason):
+        return True
+    if len(block.site.routes) > 1 or block.site.routes[0].handling.closed_by is None:
+        block.site.close(UntranslatableError(block.site.source, reason))
+        return True
+    return False
+
+
+def _pools_of(route: RouteDraft) -> list[PoolDraft | None]:
+    return [route.handling.pool, *(each.get("upstream") for each in route.handling.guards)]
+
+
+def _close_routes(routes: list[RouteDraft], reason: str) -> bool:
+    still_open = [each for each in routes if each.handling.closed_by is None]
+    for route in still_open:
+        route.handling, route.confirmations = closed_handling(UntranslatableError(route.source, reason)), {}
+    return bool(still_open)
+
+
+def _remove_listener(draft: ConfigDraft, block: Block, reason: str) -> bool:
+    if block.listener not in draft.listeners:
+        return False
+    draft.listeners.remove(block.listener)
+    draft.report.closed(block.listener.source, f"{reason}, so nothing listens here")
+    for site in draft.sites:
+        site.listeners = [each for each in site.listeners if each is not block.listener]
+    draft.sites = [each for each in draft.sites if each.listeners]
+    return True

@@ -1,0 +1,378 @@
+"""Runs nginx's rewrite phase and its choice of a location for a class of requests."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from lb.nginx_import.semantics import expressions
+from lb.nginx_import.semantics.conditions import (
+    Comparison,
+    DependsOnPathError,
+    Variables,
+    parse_condition,
+)
+from lb.nginx_import.semantics.directives import UnknownDirectives, advice_if_harmless, is_needless
+from lb.nginx_import.semantics.locations import Location, LocationOrder, PathKind, PathSet, split_location
+from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
+from lb.nginx_import.semantics.requests import RequestClass
+from lb.nginx_import.semantics.servers import written_names
+from lb.nginx_import.semantics.values import (
+    Value,
+    Variable,
+    join,
+    leading_text,
+    literal,
+    names_in,
+    split_query,
+)
+from lb.nginx_import.syntax.tree import Directive, NginxConfig
+
+INTERNAL_REDIRECTS_MAX: Final = 10  # As in nginx.
+REDIRECT_STATUSES: Final = (301, 302, 303, 307, 308)
+_SCRIPT: Final = ("set", "if", "return", "rewrite", "break")
+_URL: Final = re.compile(r"https?://|\$scheme")
+_REQUESTED_FILE: Final = re.compile(
+    r"\$request_filename|\$(document|realpath)_root/?\$(fastcgi_script_name|uri)"
+)
+# Nextcloud's way to send all scripts but a few to its front controller.
+_ALL_SCRIPTS_EXCEPT: Final = re.compile(r"\^/\(\?!(.+)\)")
+# The directives in which a variable can change where a request goes, or whether it is admitted.
+_DECIDING: Final = re.compile(r"if|set|map|return|rewrite|root|alias|try_files|\w+_pass|auth_\w+")
+
+
+class Answer(NamedTuple):
+    """A response that nginx gives before it checks access. `text` is the body or the redirect's target."""
+
+    directive: Directive
+    status: int
+    text: Value = ()
+    only_if: str = ""  # An expression that the path must match, if the answer is for only some paths.
+
+
+class PathChange(NamedTuple):
+    """An internal `rewrite`. If it is not certain, then `pattern` may not match."""
+
+    directive: Directive
+    pattern: str
+    target: Value
+    is_certain: bool = True
+
+
+class _Flow(Enum):
+    CONTINUE = auto()
+    STOP = auto()
+
+
+@dataclass(slots=True)
+class Processing:
+    """
+    What has happened to a class of requests so far.
+
+    Attributes:
+        location: The `location`, or the `server` before one is chosen.
+        scope: The block whose settings apply: `location`, or an `if` or `limit_except` within it.
+        redirects: The redirects for only some of the paths, which precede `answer`.
+        redirect_tables: The `return` directives that take their targets from a `map` of paths, with that map.
+        if_missing: An `if` block that runs only if the requested file does not exist.
+        only_scripts: An expression for the scripts that may run, and the script that replaces all others.
+    """
+
+    variables: Variables
+    location: Directive
+    scope: Directive
+    answer: Answer | None = None
+    redirects: list[Answer] = field(default_factory=list)
+    redirect_tables: list[tuple[Directive, Directive]] = field(default_factory=list)
+    changes: list[PathChange] = field(default_factory=list)
+    if_missing: Directive | None = None
+    only_scripts: tuple[str, str] | None = None
+    is_internal: bool = False
+    needs_location: bool = False
+    jumps: int = 0
+
+
+class ConfigContext:
+    """What all servers of a config share."""
+
+    def __init__(self, config: NginxConfig) -> None:
+        self.config = config
+        self.report = ImportReport()
+        self.unknown = UnknownDirectives(config.http)
+        self.maps = {each.args[1].lstrip("$").lower(): each for each in config.http.find("map")}
+        self.upstreams = {each.args[0].lower(): each for each in config.http.find("upstream")}
+        self.rate_zones = {
+            word.removeprefix("zone=").partition(":")[0]: zone
+            for zone in config.http.find("limit_req_zone")
+            for word in zone.args
+            if word.startswith("zone=")
+        }
+        rows = [word for table in self.maps.values() for row in table.children for word in row.args]
+        self.read_by_maps = names_in([*rows, *(each.args[0] for each in self.maps.values())])
+
+
+class ServerRules:
+    """The rules of one `server`. Its methods raise UntranslatableError."""
+
+    def __init__(self, context: ConfigContext, server: Directive) -> None:
+        self.context = context
+        self.report = context.report
+        self.server = server
+        self.locations = LocationOrder(server)
+        self._deciding = context.read_by_maps | names_in(
+            word
+            for each in server.walk()
+            if _DECIDING.fullmatch(each.name)
+            for word in each.args[each.name == "set" :]
+        )
+
+    def start(self, request: RequestClass, paths: PathSet) -> Processing:
+        """Run the directives of the server itself."""
+        self.context.unknown.check(self.server)
+        variables = Variables(request, paths, self.context.maps)
+        name = next(iter(written_names(self.server)), "").lower().removeprefix(".")
+        variables.assigned["server_name"] = join([name])
+        state = Processing(variables, self.server, self.server)
+        self._run(state, self.server)
+        return state
+
+    def process(self, request: RequestClass, paths: PathSet, location: Location | None) -> Processing:
+        """Run all rules before the access checks. `location` is that of `paths`, if they have only one."""
+        state = self.start(request, paths)
+        if state.answer is None:
+            self._enter(state, location if location and not state.changes else self._choose(state))
+        return state
+
+    def redirect_internally(self, state: Processing, directive: Directive, target: str) -> Processing:
+        """Return what happens if `directive` passes the requests to a path or a named location."""
+        if state.jumps >= INTERNAL_REDIRECTS_MAX:
+            raise UntranslatableError(directive, "it redirects requests in a loop")
+        other = Processing(state.variables.copy(), self.server, self.server, jumps=state.jumps + 1)
+        other.is_internal = True
+        if target.startswith("@"):
+            if target not in self.locations.named:
+                raise UntranslatableError(directive, "the named location does not exist")
+            other.changes = list(state.changes)
+            self._enter(other, Location(state.variables.paths, self.locations.named[target]))
+            return other
+        other.variables.paths = PathSet(PathKind.EXACT, target)
+        self._run(other, self.server)
+        if other.answer is None:
+            self._enter(other, self._choose(other))
+        return other
+
+    def _choose(self, state: Processing) -> Location:
+        location = self.locations.find(state.variables.paths)
+        if location is None:
+            rule = state.changes[-1].directive if state.changes else self.server
+            raise UntranslatableError(rule, "after this rule, the location depends on the request")
+        return location
+
+    def _enter(self, state: Processing, location: Location) -> None:
+        block = state.location = state.scope = location.block
+        state.needs_location = False
+        if location.problem:
+            raise UntranslatableError(block, location.problem)
+        if self.report.take(block, "internal") and not state.is_internal:
+            state.answer = Answer(block, 404)
+            return
+        self.context.unknown.check(block)
+        if location.adds_slash:
+            state.answer = Answer(block, 301, (split_location(block)[1] + "?", Variable("args")))
+        elif block is not self.server and not self._is_limited(state):
+            modifier, text = split_location(block)
+            if modifier.startswith("~"):
+                state.variables.capture(expressions.to_re2(block, text, ignores_case=modifier == "~*"))
+            self._run(state, block)
+        if state.needs_location and state.answer is None:
+            state.jumps += 1
+            if state.jumps > INTERNAL_REDIRECTS_MAX:
+                raise UntranslatableError(state.changes[-1].directive, "it rewrites requests in a loop")
+            self._enter(state, self._choose(state))
+
+    def _is_limited(self, state: Processing) -> bool:
+        """Apply `limit_except`. For the methods that it limits, nginx skips the location's rewrite rules."""
+        for limit in state.location.find("limit_except"):
+            self.report.handled.add(limit)
+            methods = [each.upper() for each in limit.args]
+            methods += ["HEAD"] if "GET" in methods else []
+            if state.variables.request.read_method(["GET", "HEAD", *methods]) not in methods:
+                self.context.unknown.check(limit)
+                state.scope = limit
+                return True
+        return False
+
+    def _run(self, state: Processing, block: Directive) -> _Flow:
+        for directive in block.find(*_SCRIPT):
+            self.report.handled.add(directive)
+            if self._execute(state, directive) is _Flow.STOP:
+                return _Flow.STOP
+        return _Flow.CONTINUE
+
+    def _execute(self, state: Processing, directive: Directive) -> _Flow:
+        match directive.name:
+            case "set":
+                name, text = directive.args[0].lstrip("$").lower(), directive.args[1]
+                if name in ("args", "query_string"):
+                    raise UntranslatableError(directive, "a change of the query has no translation")
+                expand = state.variables.value if name in self._deciding else state.variables.loose_value
+                state.variables.assigned[name] = expand(text)
+                return _Flow.CONTINUE
+            case "if":
+                return self._if(state, directive)
+            case "rewrite":
+                return self._rewrite(state, directive)
+            case "return":
+                self._return(state, directive)
+            case _:
+                state.needs_location = False
+        return _Flow.STOP
+
+    def _return(self, state: Processing, directive: Directive) -> None:
+        first = directive.args[0]
+        if not (re.fullmatch("[0-9]{3}", first) or _URL.match(first)):
+            raise UntranslatableError(directive, "nginx does not accept this status")
+        status, text = (int(first), "".join(directive.args[1:])) if first.isdigit() else (302, first)
+        for page in state.scope.inherited("error_page") if not text and not state.jumps else ():
+            if first in page.args and page.args[-2] == "=" and page.args[-1] in self.locations.named:
+                self.report.handled.add(page)
+                state.is_internal, state.jumps = True, 1
+                self._enter(state, Location(state.variables.paths, self.locations.named[page.args[-1]]))
+                state.needs_location = False
+                if directive.parent is self.server or directive.parent in self.server.find("if"):
+                    raise UntranslatableError(
+                        directive, "a jump from a server to a location has no translation"
+                    )
+                return
+        expand = state.variables.value if status < 400 else state.variables.loose_value
+        state.answer = Answer(directive, status, expand(text))
+
+    def _if(self, state: Processing, block: Directive) -> _Flow:
+        condition = parse_condition(block)
+        if self._decides_nothing(block):
+            for each in block.find("set"):
+                state.variables.assigned[each.args[0].lstrip("$").lower()] = (Variable("conditional"),)
+            self.report.handled.update(block.find("set"))
+            return _Flow.CONTINUE
+        if condition.operator in ("!-f", "!-e") and _REQUESTED_FILE.fullmatch(condition.subject):
+            if state.if_missing is not None and state.if_missing.parent is not self.server:
+                raise UntranslatableError(block, "a second condition on a file has no translation")
+            self.context.unknown.check(block)
+            state.if_missing = block
+            return _Flow.CONTINUE
+        if self._is_redirect_table(state, block, condition):
+            return _Flow.CONTINUE
+        if not self._holds(state, block, condition):
+            return _Flow.CONTINUE
+        self.context.unknown.check(block)
+        if state.location is not self.server:
+            state.scope = block
+        return self._run(state, block)
+
+    def _holds(self, state: Processing, block: Directive, condition: Comparison) -> bool:
+        if condition.subject.startswith(("$arg_", "$cookie_")):
+            self.report.changed(block, "Accord compares the name in this letter case only")
+        try:
+            return state.variables.holds(block, condition)
+        except UntranslatableError:
+            if not self._decides_nothing(block, "add_header", "expires"):
+                raise
+        self.report.lost(block, "Accord has no such condition, so these headers are not added")
+        self.report.handled.update(block.children)
+        return False
+
+    def _decides_nothing(self, block: Directive, *tolerated: str) -> bool:
+        return all(
+            each.args[0].lstrip("$").lower() not in self._deciding | {"args"}
+            if each.name == "set"
+            else each.name in tolerated or is_needless(each) or advice_if_harmless(each.name)
+            for each in block.children
+        )
+
+    def _is_redirect_table(self, state: Processing, block: Directive, condition: Comparison) -> bool:
+        """Recognise `if ($new) { return 301 $new; }`, where a `map` of paths defines `$new`."""
+        table = self.context.maps.get(condition.subject[1:].lower())
+        if table is None or table.args[0] not in ("$uri", "$request_uri") or len(block.children) != 1:
+            return False
+        action = block.children[0]
+        is_table = (
+            condition[1:] in (("", ""), ("!=", ""))
+            and action.name == "return"
+            and action.args[1:] == (condition.subject,)
+            and action.args[0] in map(str, REDIRECT_STATUSES)
+            and all(each.args in (("",), ("0",)) for each in table.find("default"))
+            and not state.changes
+        )
+        if is_table and not state.is_internal:
+            self.report.handled.add(action)
+            state.redirect_tables.append((action, table))
+        return is_table
+
+    def _rewrite(self, state: Processing, directive: Directive) -> _Flow:
+        source, replacement, flag = (*directive.args, "")[:3]
+        if (others := _ALL_SCRIPTS_EXCEPT.fullmatch(source)) and state.location.find("fastcgi_pass"):
+            script = re.fullmatch(r"(/[\w/-]+\.php)\$request_uri", replacement)
+            if script and not flag:
+                state.only_scripts = expressions.to_re2(directive, f"^/(?:{others[1]})"), script[1]
+                self.report.changed(directive, "the front controller gets no PATH_INFO for other scripts")
+                return _Flow.CONTINUE
+        pattern = expressions.to_re2(directive, source)
+        is_redirect = flag in ("permanent", "redirect") or _URL.match(replacement) is not None
+        is_certain = True
+        try:
+            if not state.variables.path_matches(directive, pattern):
+                return _Flow.CONTINUE
+        except DependsOnPathError:
+            if not _can_be_optional(state, directive, is_redirect=is_redirect):
+                raise
+            state.variables.capture(pattern)
+            is_certain = False
+        target = _with_query(state.variables.value(replacement))
+        if not is_redirect:
+            _change_path(state, PathChange(directive, pattern, target, is_certain))
+            state.needs_location = flag != "break" and state.location is not self.server
+            return _Flow.STOP if flag else _Flow.CONTINUE
+        answer = Answer(directive, 301 if flag == "permanent" else 302, target)
+        if is_certain:
+            state.answer = answer
+            return _Flow.STOP
+        state.redirects.append(answer._replace(only_if=pattern))
+        return _Flow.CONTINUE
+
+
+def _can_be_optional(state: Processing, rewrite: Directive, *, is_redirect: bool) -> bool:
+    """Whether a plugin with `match` can replace a rewrite, so that its paths need no route of their own."""
+    if state.location.name == "server":
+        return False
+    if is_redirect:
+        return not state.changes
+    has_uri = any(each.args[0].count("/") > 2 for each in state.location.find("proxy_pass"))
+    is_last = state.location.find(*_SCRIPT)[-1] is rewrite
+    return rewrite.args[2:] == ("break",) and is_last and not has_uri
+
+
+def _with_query(target: Value) -> Value:
+    """Append the client's query as `rewrite` does, unless the replacement ends with a question mark."""
+    last = target[-1] if target else ""
+    if isinstance(last, str) and last.endswith("?"):
+        shortened = join((*target[:-1], last[:-1]))
+        has_query = split_query(shortened)[1] is not None or Variable("request_uri") in shortened
+        return shortened if has_query else target
+    if Variable("request_uri") in target:
+        return target  # nginx repeats the query here, which nobody intends.
+    return join((*target, "?" if split_query(target)[1] is None else "&", Variable("args")))
+
+
+def _change_path(state: Processing, change: PathChange) -> None:
+    path = split_query(change.target)[0]
+    text = literal(path)
+    paths = (
+        PathSet(PathKind.PREFIX, leading_text(path) or "/") if text is None else PathSet(PathKind.EXACT, text)
+    )
+    if not change.is_certain:
+        paths = PathSet(PathKind.PREFIX, "/")
+    state.changes.append(change)
+    state.variables = replace(state.variables, paths=paths, rewrites=len(state.changes))
+    state.is_internal = True

@@ -1,0 +1,1 @@
+"""Turns what nginx does into drafts of Accord's listeners, sites and routes."""

@@ -1,0 +1,110 @@
+"""Finds out which files a block tries, and where the requests for missing files go."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from lb.nginx_import.semantics import expressions
+from lb.nginx_import.semantics.processing import Processing, ServerRules
+from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.syntax.tree import Directive
+
+_OWN_FILE: Final = re.compile(
+    r"\$uri(/|\.html|/index\.(html?|php))?|\$\{uri\}(/|\.html)?|\$fastcgi_script_name"
+)
+_NEVER_EXISTS: Final = re.compile(r"|_|/dev/null|/?(non|not|does)[\w-]*exist\w*", re.IGNORECASE)
+_TARGET: Final = re.compile(r"([^?$]*)(.*)", re.DOTALL)
+_SAME_QUERY: Final = re.compile(r"(\?|\$is_args)\$(args|query_string)|")
+
+
+class FileSearch(NamedTuple):
+    """
+    How a block looks for files.
+
+    Attributes:
+        has_files: It serves the requested file, if that exists.
+        has_index: It serves the index of a directory.
+        fallback: The path or named location for all other requests, or "" if they are refused.
+        is_redirect: The fallback passes the rules of its own location.
+    """
+
+    directive: Directive
+    has_files: bool = True
+    has_index: bool = True
+    fallback: str = ""
+    is_redirect: bool = True
+
+
+def file_search(rules: ServerRules, state: Processing) -> FileSearch:
+    """Interpret `try_files`, or what people write instead of it. Raises UntranslatableError."""
+    tries = state.scope.first("try_files")  # Unlike other settings, it is never inherited.
+    search = _try_files(rules, state, tries) if tries else FileSearch(state.location)
+    if state.if_missing is not None:
+        return _if_missing(rules, state, state.if_missing)
+    for page in state.scope.inherited("error_page") if not search.fallback else ():
+        if "404" in page.args and page.args[-2] in ("=", "=200") and page.args[-1].startswith(("/", "@")):
+            rules.report.handled.add(page)
+            return search._replace(directive=page, fallback=_target(rules, state, page, page.args[-1]))
+    return search
+
+
+def _try_files(rules: ServerRules, state: Processing, directive: Directive) -> FileSearch:
+    rules.report.handled.add(directive)
+    *candidates, last = directive.args
+    candidates = [each for each in candidates if not _NEVER_EXISTS.fullmatch(each)]
+    is_redirect = not last.startswith("=")
+    if (
+        not is_redirect
+        and candidates
+        and not _OWN_FILE.fullmatch(candidates[-1])
+        and "$uri" not in candidates[-1]
+    ):
+        last = candidates.pop()
+    if _OWN_FILE.fullmatch(last):
+        candidates.append(last)
+        last = "=404"
+    has_own_file = any(each in ("$uri", "${uri}", "$fastcgi_script_name") for each in candidates)
+    if not all(map(_OWN_FILE.fullmatch, candidates)) or (candidates and not has_own_file):
+        raise UntranslatableError(
+            directive, "only the requested file, its index and a fallback are translated"
+        )
+    if last.startswith("=") and last != "=404":
+        rules.report.changed(directive, "a missing file gets 404")
+    fallback = "" if last.startswith("=") else _target(rules, state, directive, last)
+    return FileSearch(
+        directive, bool(candidates), any("/" in each for each in candidates), fallback, is_redirect
+    )
+
+
+def _if_missing(rules: ServerRules, state: Processing, block: Directive) -> FileSearch:
+    actions = [each for each in block.children if each.name != "break"]
+    rules.report.handled.update(block.children)
+    if len(actions) == 1 and actions[0].name == "return" and actions[0].args[0] in ("403", "404"):
+        return FileSearch(block)
+    if len(actions) == 1 and actions[0].name == "rewrite" and actions[0].args[2:] in ((), ("last",)):
+        rewrite = actions[0]
+        pattern = expressions.to_re2(rewrite, rewrite.args[0])
+        takes_all = pattern in (".", "^/(.+)$") or state.variables.paths.matches(pattern)
+        if takes_all and rewrite.args[1].startswith("/"):
+            return FileSearch(rewrite, fallback=_target(rules, state, rewrite, rewrite.args[1]))
+    raise UntranslatableError(block, "only a fallback or a refusal is translated for a missing file")
+
+
+def _target(rules: ServerRules, state: Processing, directive: Directive, text: str) -> str:
+    """Return the fixed path at the start of a fallback."""
+    parts = _TARGET.fullmatch(text)
+    path, rest = parts.groups() if parts else (text, "")
+    if rest.startswith("$") and not _SAME_QUERY.fullmatch(rest):
+        if not path.rstrip("/").endswith(".php"):
+            return state.variables.text(directive, text)
+        rules.report.changed(directive, "the script gets the path in REQUEST_URI, but not in PATH_INFO")
+        return path.rstrip("/")
+    if not _SAME_QUERY.fullmatch(rest):
+        rules.report.changed(
+            directive, "the fallback gets only the client's query, and the path in REQUEST_URI"
+        )
+    if not path.startswith(("/", "@")):
+        rules.report.changed(directive, "the fallback lacks its first slash, so a missing file gets 404")
+        return ""
+    return path

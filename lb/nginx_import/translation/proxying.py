@@ -1,0 +1,93 @@
+"""Translates `proxy_pass` and `grpc_pass`: the backend, and the path and Host header that it gets."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from lb.nginx_import.semantics.locations import split_location
+from lb.nginx_import.semantics.processing import Processing, ServerRules
+from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.semantics.values import Value, Variable, join, leading_text, literal
+from lb.nginx_import.syntax.tree import Directive
+from lb.nginx_import.translation.drafts import Handling, PoolDraft, Table
+from lb.nginx_import.translation.pools import translate_pool
+from lb.nginx_import.translation.templates import replace_prefix, rewrite_plugin
+
+_URL: Final = re.compile(r"(?:(https?|grpcs?)://)?(unix:[^:]+|[^/?@]+?):?([/?].*)?", re.IGNORECASE)
+_CLIENT_HOST: Final = re.compile(r"\$(http_)?host(:[0-9]+|:\$(server|proxy)_port)?")
+_UNCHANGED: Final[tuple[Value, ...]] = (
+    (Variable("request_uri"),),
+    (Variable("uri"), Variable("is_args"), Variable("args")),
+)
+
+
+def translate_proxy(rules: ServerRules, state: Processing, directive: Directive, handling: Handling) -> None:
+    """Add the upstream of `directive`, and the changes to the path, to `handling`."""
+    value = state.variables.value(directive.args[0])
+    url = _URL.fullmatch(leading_text(value))
+    rest = value[1:]
+    starts_with_path = not rest or rest[0] in (Variable("request_uri"), Variable("uri"))
+    if url is None or not (url[3] or starts_with_path):
+        raise UntranslatableError(directive, "the backend depends on the request")
+    address, has_tls = url[2], (url[1] or "").lower().endswith("s")
+    pool = translate_pool(
+        address, rules.context.upstreams.get(address.lower()), rules.report, has_tls=has_tls
+    )
+    if has_tls:
+        rules.report.changed(directive, "Accord verifies the backend's certificate; see the upstream's tls")
+    if directive.name == "grpc_pass":
+        pool.settings["protocol"] = "h2"
+    if rules.report.setting(state.scope, "underscores_in_headers") == "on":
+        pool.settings["underscores_in_headers"] = True
+    handling.pool = pool
+    uri = join((url[3] or "", *rest))
+    if "$" in directive.args[0]:
+        _replace_uri(state, directive, uri, handling)
+    elif uri:
+        handling.rewrites += _replace_location(rules, state, directive, leading_text(uri))
+    default_host = "localhost" if address.startswith("unix:") else re.sub(":(80|443)$", "", address)
+    handling.rewrites += _set_host(rules, state, directive, pool, default_host)
+
+
+def _replace_uri(state: Processing, directive: Directive, uri: Value, handling: Handling) -> None:
+    """With a variable in `proxy_pass`, its URI replaces the whole path and query."""
+    if uri == _UNCHANGED[0]:
+        handling.rewrites.clear()
+    elif uri and uri != _UNCHANGED[1]:
+        handling.rewrites.append(rewrite_plugin(directive, uri, state.variables, len(state.changes)))
+
+
+def _replace_location(rules: ServerRules, state: Processing, directive: Directive, uri: str) -> list[Table]:
+    """Without a variable, the URI replaces the location's prefix, unless `rewrite ... break` has run."""
+    modifier, prefix = split_location(state.location)
+    if modifier.startswith("~") or prefix.startswith("@") or directive.parent is not state.location:
+        raise UntranslatableError(directive, "nginx does not accept a URI here")
+    last = state.changes[-1].directive if state.changes else None
+    if uri == prefix or (last and last.args[2:] == ("break",) and state.location in last.scopes()):
+        return []
+    plugin = replace_prefix(prefix, uri)
+    redirects = state.scope.inherited("proxy_redirect")
+    if "match" not in plugin and all(each.args == ("default",) for each in redirects):
+        rules.report.handled.update(redirects)
+        plugin["redirects"] = True
+    return [plugin]
+
+
+def _set_host(
+    rules: ServerRules, state: Processing, directive: Directive, pool: PoolDraft, host: str
+) -> list[Table]:
+    """Set the upstream's `host_header`, or return the plugin that does so instead."""
+    for header in state.scope.inherited(directive.name.replace("pass", "set_header")):
+        if header.args[0].lower() != "host" or header.args[1] == "$proxy_host":
+            continue
+        text = literal(state.variables.loose_value(header.args[1]))
+        if not text or text == "_":
+            if not _CLIENT_HOST.fullmatch(header.args[1]):
+                rules.report.changed(header, "the backend gets the client's Host header")
+            return []
+        host = text
+    if host in ("backend", "preserve"):  # These are keywords in host_header.
+        return [{"use": "rewrite", "host": host}]
+    pool.settings["host_header"] = "backend" if pool.settings["backends"] == [host] else host
+    return []

@@ -1,0 +1,211 @@
+"""Translates servers into sites: one for each set of host names and listeners that behave alike."""
+
+from __future__ import annotations
+
+import os
+import re
+from copy import copy
+from typing import NamedTuple
+
+from lb.nginx_import.semantics.processing import ConfigContext, ServerRules
+from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.semantics.requests import Origin
+from lb.nginx_import.semantics.servers import host_names, is_name_pattern
+from lb.nginx_import.syntax.tree import Directive, NginxConfig
+from lb.nginx_import.translation.drafts import (
+    ConfigDraft,
+    Handling,
+    ListenerDraft,
+    RouteDraft,
+    SiteDraft,
+    Table,
+    closed_handling,
+)
+from lb.nginx_import.translation.listeners import Port, find_ports, translate_listener, translate_stream
+from lb.nginx_import.translation.routes import translate_routes
+
+
+class _VirtualHost(NamedTuple):
+    """One host name on one listener."""
+
+    host: str
+    listener: ListenerDraft
+    server: Directive
+    routes: list[RouteDraft]
+
+
+def translate_config(config: NginxConfig) -> ConfigDraft:
+    """Return the listeners and sites for an nginx config."""
+    context = ConfigContext(config)
+    translator = _ServerTranslator(context)
+    listeners: list[ListenerDraft] = []
+    hosts: list[_VirtualHost] = []
+    for port in find_ports(config.http, context.report):
+        listener, knows_client = translate_listener(port, context.report)
+        listeners.append(listener)
+        found = []
+        for host, server in _servers_by_host(port, context).items():
+            origin = Origin(host, "https" if listener.has_tls else "http", port.listen.port)
+            routes = translator.routes(server, origin, knows_client=knows_client)
+            found.append(_VirtualHost(host, listener, server, routes))
+        hosts += _without_covered_names(found)
+    for stream in config.root.find("stream"):
+        listeners += translate_stream(stream, context.report)
+    return ConfigDraft(listeners, _group(hosts, context), context.report)
+
+
+class _ServerTranslator:
+    """Translates a server again only for a host, scheme or port that its rules tell apart."""
+
+    def __init__(self, context: ConfigContext) -> None:
+        self._context = context
+        self._done: dict[tuple[Directive, bool], list[tuple[Origin, list[RouteDraft]]]] = {}
+
+    def routes(self, server: Directive, origin: Origin, *, knows_client: bool) -> list[RouteDraft]:
+        done = self._done.setdefault((server, knows_client), [])
+        for other, routes in done:
+            if all(getattr(origin, each) == getattr(other, each) for each in other.asked):
+                return routes
+        try:
+            if (
+                origin.scheme == "https"
+                and self._context.report.setting(server, "ssl_reject_handshake") == "on"
+            ):
+                return [RouteDraft("/", Handling({"respond": {"status": 444}}), server)]
+            routes = translate_routes(ServerRules(self._context, server), origin, knows_client=knows_client)
+        except UntranslatableError as error:
+            routes = [RouteDraft("/", closed_handling(error), server)]
+        if server.inherited("ssl_reject_handshake"):
+            origin.read("scheme")
+        done.append((origin, routes))
+        return routes
+
+
+def _servers_by_host(port: Port, context: ConfigContext) -> dict[str, Directive]:
+    report = context.report
+    servers: dict[str, Directive] = {}
+    has_patterns = False
+    for server in port.servers:
+        for host in host_names(server):
+            if servers.setdefault(host, server) is not server:
+                report.changed(server, "an earlier server on the same port has one of its names, as in nginx")
+        for directive in report.take(server, "server_name"):
+            if any(map(is_name_pattern, directive.args)):
+                has_patterns = True
+                report.closed(
+                    directive, "Accord has no such patterns, so these names get 404; list each name"
+                )
+    default = port.default_server or next(iter(port.servers))
+    if port.default_server is None and any("." in each for each in host_names(default)):
+        report.changed(default, "nginx also sends unknown host names here, but Accord gives them 404")
+    elif not has_patterns:  # Otherwise the names that match a pattern would reach this server.
+        servers["*"] = default
+    _add_compared_hosts(servers)
+    return servers
+
+
+def _add_compared_hosts(servers: dict[str, Directive]) -> None:
+    """Give a name its own site if a wildcard covers it, and a condition of that server singles it out."""
+    for host, server in list(servers.items()):
+        for name in _compared_hosts(server) if "*" in host else ():
+            owners = (each for each in _covering_wildcards(name) if each in servers)
+            if name not in servers and next(owners, None) == host:
+                servers[name] = server
+
+
+def _compared_hosts(server: Directive) -> list[str]:
+    """Return the host names that the conditions of a server spell out."""
+    conditions = (" ".join(each.args) for each in server.walk() if each.name == "if")
+    return [
+        x[1]
+        for each in conditions
+        if (x := re.search(r"\$\S+ !?= ([a-z0-9][a-z0-9_.-]*) ?\)", each)) and "host" in each
+    ]
+
+
+def _covering_wildcards(name: str) -> list[str]:
+    return [
+        *("*" + name[index:] for index, char in enumerate(name) if char == "." and name[:index] != "*"),
+        "*",
+    ]
+
+
+def _without_covered_names(hosts: list[_VirtualHost]) -> list[_VirtualHost]:
+    """Leave out the names that the catch-all of their listener handles alike."""
+    by_name = {each.host: each for each in hosts}
+    catch_all = by_name.get("*")
+    return [
+        each
+        for each in hosts
+        if catch_all is None
+        or each is catch_all
+        or (each.server, each.routes) != (catch_all.server, catch_all.routes)
+        or any(name in by_name for name in _covering_wildcards(each.host)[:-1])
+    ]
+
+
+def _group(hosts: list[_VirtualHost], context: ConfigContext) -> list[SiteDraft]:
+    """Merge the listeners of each name, then its redirect to HTTPS, and then the names of each server."""
+    by_host: dict[str, list[SiteDraft]] = {}
+    for each in hosts:
+        sites = by_host.setdefault(each.host, [])
+        same = next((x for x in sites if (x.source, x.routes) == (each.server, each.routes)), None)
+        if same is None:
+            sites.append(SiteDraft([each.host], [each.listener], each.routes, each.server))
+        else:
+            same.listeners.append(each.listener)
+    by_server: dict[Directive, list[SiteDraft]] = {}
+    for site in (each for sites in by_host.values() for each in _with_https_redirect(sites)):
+        sites = by_server.setdefault(site.source, [])
+        same = next((each for each in sites if _can_share(each, site)), None)
+        if same is None:
+            site.routes = [copy(each) for each in site.routes]
+            site.certificates = _certificates(site, context)
+            sites.append(site)
+        else:
+            same.hosts += site.hosts
+    return [site for server in context.config.http.find("server") for site in by_server.get(server, ())]
+
+
+def _can_share(one: SiteDraft, other: SiteDraft) -> bool:
+    is_alike = (one.listeners, one.https_redirect, one.routes) == (
+        other.listeners,
+        other.https_redirect,
+        other.routes,
+    )
+    return is_alike and "*" not in (one.hosts[0], other.hosts[0])
+
+
+def _with_https_redirect(sites: list[SiteDraft]) -> list[SiteDraft]:
+    """Merge a plain site that only redirects to HTTPS into the site on port 443 with the same name."""
+    secure = next(
+        (x for x in sites if any(y.has_tls and y.settings["address"].endswith(":443") for y in x.listeners)),
+        None,
+    )
+    if secure is None or not all(each.has_tls for each in secure.listeners):
+        return sites
+    targets = [f"https://{host}{{path}}?{{query}}" for host in ("{host}", "{host}:{port}", secure.hosts[0])]
+    for site in sites:
+        redirects = site.routes[0].handling.redirects
+        is_plain = not any(each.has_tls or "trusted_proxies" in each.settings for each in site.listeners)
+        takes_all = len(site.routes) == len(redirects) == 1 and "match" not in redirects[0]
+        if is_plain and takes_all and redirects[0].get("to") in targets:
+            secure.listeners[:0] = site.listeners
+            secure.https_redirect = redirects[0]["status"]
+            return [each for each in sites if each is not site]
+    return sites
+
+
+def _certificates(site: SiteDraft, context: ConfigContext) -> list[Table]:
+    report, directory = context.report, context.config.directory
+    pairs = zip(
+        *(report.take(site.source, each) for each in ("ssl_certificate", "ssl_certificate_key")), strict=False
+    )
+    certificates: list[Table] = []
+    for certificate, key in pairs:
+        if re.search(r"\$|^(data|engine|store):", certificate.args[0] + key.args[0]) or ":" in key.args[0]:
+            report.changed(certificate, "it names no fixed files, so Accord obtains a certificate itself")
+        else:
+            files = (os.path.join(directory, each.args[0]) for each in (certificate, key))
+            certificates.append(dict(zip(("cert", "key"), files, strict=True)))
+    return certificates or ([{"self_signed": "localhost"}] if site.hosts == ["*"] else [])

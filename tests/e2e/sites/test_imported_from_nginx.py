@@ -1,0 +1,99 @@
+"""An imported config gives the same answers as real nginx does with the original."""
+
+import tomllib
+
+import bcrypt
+import pytest
+
+from harness.daemons.daemon import ask, free_ports
+from harness.daemons.programs import TEMPORARY, Server, serving
+from harness.needs import program
+from lb.nginx_import.importer import import_config
+from lb.nginx_import.syntax.parser import parse_config
+
+SERVER = r"""
+map $http_user_agent $crawler { default 0; ~*harvester 1; }
+server {
+    listen 127.0.0.1:PORT;
+    root FILES;
+    proxy_set_header Host $host;
+    if ($crawler) { return 403; }
+    rewrite ^/moved/(.*)$ /new/$1 permanent;
+    rewrite ^/shortcut$ /vault/a.txt last;
+
+    location / { try_files $uri @app; }
+    location @app { proxy_pass http://ECHO; }
+    location /v1/ { proxy_pass http://ECHO/inner/; }
+    location /item { rewrite ^/item/([0-9]+)$ /show?id=$1 break; proxy_pass http://ECHO; }
+    location /pictures/ { alias FILES/public/; }
+    location /vault/ { deny all; }
+    location ~ \.bak$ { return 404; }
+    location ^~ /raw/ { proxy_pass http://ECHO; }
+    location /raw/checked/ { proxy_pass http://ECHO/checked/; }
+    location /team/ {
+        auth_basic "Team";
+        auth_basic_user_file USERS;
+        proxy_pass http://ECHO;
+        location ^~ /team/open/ { auth_basic off; proxy_pass http://ECHO; }
+        location ~ \.csv$ { deny all; }
+    }
+    location /office/ { deny 127.0.0.0/8; allow 127.0.0.1; proxy_pass http://ECHO; }
+    location /notes/ { limit_except GET { deny all; } proxy_pass http://ECHO; }
+    location = /hook {
+        if ($http_x_key != sesame) { return 401; }
+        if ($request_method != POST) { return 405; }
+        proxy_pass http://ECHO;
+    }
+}
+"""
+PATHS = """
+    /page?a=1 /public/a.txt /moved/a?b=1 /shortcut /v1 /v1/a?b=1 /v1/a.bak /item/7?b=1 /items /pictures/a.txt
+    /vault/a.txt /raw/a.bak /raw/checked/a /raw/checked/a.bak /team/a /team/a.csv /team/open/a.csv
+    /team/open/a.bak /office/a /notes/a /hook
+"""
+CLIENTS = [
+    ("GET", {}),
+    ("GET", {"User-Agent": "A Harvester"}),
+    ("GET", {"Authorization": "Basic YW5uOnB3", "X-Key": "sesame"}),
+    ("POST", {"X-Key": "sesame"}),
+]
+
+
+def answer(port, method, path, headers):
+    response = ask(port, path, method, fields=headers)
+    location = response.headers.get("Location") or response.headers.get("location") or ""
+    return response.status, location.split(str(port))[-1], response.text if response.status == 200 else ""
+
+
+@pytest.mark.needs("nginx")
+def test_an_imported_config_answers_as_nginx_does(tmp_path, daemon):
+    old, new, echo = free_ports(3)
+    for name in ("public", "vault"):
+        (tmp_path / "files" / name).mkdir(parents=True)
+        (tmp_path / "files" / name / "a.txt").write_text(name)
+    (tmp_path / "users").write_bytes(b"ann:" + bcrypt.hashpw(b"pw", bcrypt.gensalt(4)) + b"\n")
+    server = SERVER.replace("FILES", f"{tmp_path}/files").replace("USERS", f"{tmp_path}/users")
+    server = server.replace("ECHO", f"127.0.0.1:{echo}")
+    temporary = "".join(f"{kind}_temp_path {tmp_path}/{kind};" for kind in TEMPORARY)
+    (tmp_path / "nginx.conf").write_text(f"""
+        daemon off; master_process off; pid {tmp_path}/nginx.pid; error_log stderr; events {{ }}
+        http {{
+            access_log off; {temporary} {server.replace("PORT", str(old))}
+            server {{ listen 127.0.0.1:{echo}; return 200 "$request_method $request_uri"; }}
+        }}""")
+    result = import_config(parse_config(server.replace("PORT", str(new)), "site.conf"))
+    assert not result.closes_routes, result.text
+    assert len(tomllib.loads(result.text)["site"]) == 1
+    daemon(result.text, workers=1).start()
+    requests = [
+        (method, path, headers)
+        for path in PATHS.split()
+        for method, headers in CLIENTS
+        if (method, path) != ("POST", "/public/a.txt")  # Accord passes this to the application, on purpose.
+    ]
+
+    with serving(Server([program("nginx"), "-c", f"{tmp_path}/nginx.conf", "-e", "stderr"], old, tmp_path)):
+        answers = [(each, answer(old, *each), answer(new, *each)) for each in requests]
+
+    assert [each for each in answers if each[1] != each[2]] == []
+    assert {before[0] for _, before, _ in answers} == {200, 301, 401, 403, 404, 405}

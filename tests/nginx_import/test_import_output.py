@@ -1,0 +1,190 @@
+"""What `lb import nginx` prints: simple configs, closed routes, and a remark for each lost directive."""
+
+import tomllib
+
+import pytest
+from click.testing import CliRunner
+
+from lb.cli.root import lb
+from lb.config.load import ConfigErrors, load
+from lb.nginx_import.importer import import_config
+from lb.nginx_import.semantics.report import Severity
+from lb.nginx_import.syntax.parser import parse_config
+
+APP = "proxy_pass http://127.0.0.1:8000;"
+PHP = "include fastcgi.conf; fastcgi_pass 127.0.0.1:9000;"
+
+
+def imported(text):
+    result = import_config(parse_config(text, "/nowhere/nginx.conf"))
+    return tomllib.loads(result.text), result
+
+
+def site_of(body, outside=""):
+    config, result = imported(f"{outside} server {{ server_name a.example; root /srv/a; {body} }}")
+    return next(each for each in config["site"].values() if each["host"] == "a.example"), result
+
+
+def statuses(site):
+    return {
+        str(each.get("path", "/")): each.get("respond", {}).get("status")
+        for each in (site, *site.get("route", {}).values())
+    }
+
+
+def test_a_proxy_with_the_lines_of_certbot_becomes_one_short_site():
+    config, result = imported("""
+        server {
+            server_name shop.example www.shop.example;
+            location / {
+                proxy_pass http://127.0.0.1:3000;
+                proxy_http_version 1.1;
+                proxy_set_header Host $host;
+                proxy_set_header X-Real-IP $remote_addr;
+                proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
+                proxy_set_header Connection "upgrade";
+            }
+            listen [::]:443 ssl ipv6only=on;
+            listen 443 ssl;
+            ssl_certificate /certs/chain.pem;
+            ssl_certificate_key /certs/key.pem;
+            include /nowhere/options-ssl-nginx.conf;
+        }
+        server {
+            if ($host = www.shop.example) { return 301 https://$host$request_uri; }
+            if ($host = shop.example) { return 301 https://$host$request_uri; }
+            listen 80;
+            server_name shop.example www.shop.example;
+            return 404;
+        }""")
+    site = {
+        "host": ["shop.example", "www.shop.example"],
+        "tls": {"cert": "/certs/chain.pem", "key": "/certs/key.pem"},
+        "https_redirect": False,
+        "backends": "127.0.0.1:3000",
+        "body_max": "1MiB",
+        "plugins": {"use": "redirect", "https": True, "status": 301},
+    }
+    assert config == {"site": {"shop_example": site}}
+    assert {each.severity for each in result.remarks} == {Severity.CHANGED}
+
+
+def test_an_alias_needs_no_expression():
+    site, _ = site_of(f"location / {{ {APP} }} location /media/ {{ alias /srv/uploads/; expires 2d; }}")
+    assert site["route"] == {
+        "media": {"path": "/media/", "files": "/srv/uploads", "cache_control": "max-age=172800"}
+    }
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "access_by_lua_block { ngx.exit(403) }",
+        "include /nowhere/office.conf;",
+        "if ($remote_addr != 192.0.2.1) { return 403; }",
+        "if ($request_uri ~ secret) { return 403; }",
+        "if ($arg_q ~ %3C) { return 403; }",
+        "if (-f /srv/maintenance) { return 503; }",
+        "set $deny 0; if ($args ~ x) { set $deny 1; } if ($deny) { return 403; }",
+        "auth_request /unknown;",
+        "auth_basic staff;",
+        "allow office.example; deny all;",
+        "try_files $uri =404;",
+        "rewrite ^/x/(.*) /$1 last;",
+    ],
+)
+def test_a_rule_without_a_translation_closes_only_its_location(rule):
+    site, result = site_of(f"location / {{ {APP} }} location /x/ {{ {rule} {APP} }}")
+    assert result.closes_routes
+    assert "respond" not in site
+    assert {status for path, status in statuses(site).items() if "/x/" in path} == {503}
+
+
+def test_an_unknown_directive_in_http_closes_every_site():
+    site, _ = site_of(f"location / {{ {APP} }}", "modsecurity on;")
+    assert statuses(site) == {"/": 503}
+
+
+def test_names_that_match_a_pattern_do_not_reach_the_default_server():
+    config, result = imported(f"""
+        server {{ listen 80 default_server; server_name a.example; location / {{ {APP} }} }}
+        server {{ server_name ~^staff[0-9]+[.]; return 403; }}""")
+    assert [each["host"] for each in config["site"].values()] == ["a.example"]
+    assert result.closes_routes
+
+
+def test_a_fallback_with_a_login_does_not_become_public():
+    login = "auth_basic x; auth_basic_user_file users;"
+    site, _ = site_of(f"location / {{ try_files $uri @app; }} location @app {{ {login} {APP} }}")
+    assert statuses(site) == {"/": 503}
+
+
+@pytest.mark.parametrize("location", ["/", "~ ^/app/", r"~ \.(php|ini)$"])
+def test_a_location_that_only_runs_scripts_publishes_no_files(location):
+    _, result = site_of(
+        f"location = / {{ return 204; }} location {location} {{ try_files $uri =404; {PHP} }}"
+    )
+    route = next(each for each in result.text.split("\n\n") if "fastcgi =" in each)
+    assert 'root = "/srv/a"' in route
+    assert "files =" not in route
+
+
+def test_lost_directives_are_listed_by_line_without_their_values():
+    _, result = site_of(f"""
+        sub_filter hunter2 x;
+        location / {{ {APP} proxy_set_header X-Token "hunter2$ssl_cipher"; }}
+        location /x {{ secure_link_secret hunter2; proxy_set_header X-Key hunter2; {APP} }}""")
+    assert "nginx.conf:2: sub_filter:" in result.text
+    assert "nginx.conf:4: secure_link_secret:" in result.text
+    assert 'remove = "X-Token"' in result.text
+    assert "hunter2" not in result.text
+
+
+def test_only_the_literal_rows_of_a_large_map_become_a_redirect_map():
+    rows = "".join(f"/old{n} /new{n};" for n in range(9))
+    table = f"map $uri $to {{ {rows} ~^/p/(.+) /q/$1; }}"
+    site, _ = site_of(f"if ($to) {{ return 301 $to; }} location / {{ {APP} }}", table)
+    literal, pattern = site["plugins"]
+    assert (literal["use"], len(literal["paths"])) == ("redirect_map", 9)
+    assert (pattern["match"], pattern["to"]) == ("^/p/(.+)", r"/q/\1")
+
+
+def test_a_redirect_to_another_host_confirms_that_it_drops_the_query():
+    site, result = site_of("return 302 https://b.example$uri;")
+    assert site["plugins"]["to"] == "https://b.example{path}?"
+    assert not result.closes_routes
+
+
+def test_a_public_site_denies_the_directory_of_a_protected_one():
+    site, result = site_of(
+        "", "server { server_name b.example; root /srv/a/staff; auth_basic x; auth_basic_user_file users; }"
+    )
+    assert site["deny"] == "/staff/"
+    assert not result.closes_routes
+
+
+def test_a_stream_relays_only_what_it_can_protect():
+    config, result = imported("""stream {
+        server { listen 5432; allow 10.0.0.0/8; deny all; proxy_pass 10.0.0.5:5432; }
+        server { listen 6379; deny 10.0.0.9; proxy_pass 10.0.0.6:6379; }
+    }""")
+    assert [(each["address"], each["allow"]) for each in config["listener"].values()] == [
+        (":5432", "10.0.0.0/8")
+    ]
+    assert result.closes_routes
+
+
+@pytest.mark.parametrize(("rule", "status"), [("", 0), ("js_access f;", 4), ("root", 3)])
+def test_the_exit_status_tells_whether_routes_are_closed(rule, status):
+    dump = f"# configuration file /n/nginx.conf:\nhttp {{ server {{ location / {{ {APP} {rule} }} }} }}\n"
+    result = CliRunner().invoke(lb, ["import", "nginx", "-"], input=dump)
+    assert result.exit_code == status
+    assert ("[site.default]" in result.stdout) == (status != 3)
+
+
+@pytest.mark.parametrize(("start", "is_nginx"), [("user www-data;\n", True), ("[site.a]\n", False)])
+def test_check_names_the_importer_for_an_nginx_config(tmp_path, start, is_nginx):
+    (tmp_path / "a.conf").write_text(start + "server {\n  listen 80;\n}\n")
+    with pytest.raises(ConfigErrors) as errors:
+        load(str(tmp_path / "a.conf"), {})
+    assert ("lb import nginx" in str(errors.value)) == is_nginx
