@@ -38,7 +38,8 @@ PYTHON = "3.13"
 INSTALL_DIR = "opt/accord-lb"
 IMAGE_RELEASE = "12"
 # Debian packages for the image. Without libstdc++6, log checksums are computed in pure Python.
-RUNTIME_PACKAGES = ("libc6", "libgcc-s1", "libstdc++6", "gcc-12-base")  # The last has their licences.
+# libcrypt1 verifies some password hashes, and gcc-12-base has the licences of GCC's libraries.
+RUNTIME_PACKAGES = ("libc6", "libcrypt1", "libgcc-s1", "libstdc++6", "gcc-12-base")
 # GnuTLS and its dependencies, for HTTP/3. The bundle uses the system's, so only the image has them.
 GNUTLS_RUNTIME_PACKAGES = (
     *("libgnutls30", "libffi8", "libgmp10", "libhogweed6", "libidn2-0", "libnettle8", "libp11-kit0"),

@@ -45,7 +45,7 @@ packaging/install_locked.sh "$stage/bundled.txt" "$venv/bin/uv" pip install $opt
 "$venv/bin/uv" pip install --quiet --no-index $options "$WHEEL"
 net=$root$home/lib/$target_python/site-packages/lb/net
 [ -z "${HTTP3_BINDING:-}" ] || cp -r "$HTTP3_BINDING" "$(dirname "$HTTP3_BINDING")/quic.libs" "$net/"
-depends="$target_python, adduser, libc6 (>= 2.36), libstdc++6"
+depends="$target_python, adduser, libc6 (>= 2.36), libcrypt1, libstdc++6"
 gnutls=libgnutls30t64
 [ "$release" != 12 ] || gnutls=libgnutls30
 if [ -d "$net/quic.libs" ]; then  # The binding has its own copies of ngtcp2 and nghttp3.
