@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from lb.model import HOST_LABEL
+from lb.model import BACKENDS_MAX, HOST_LABEL
 from lb.registry.commands import (
     BackendCommand,
     BackendFields,
@@ -41,7 +41,7 @@ from lb.registry.host_commands import (
 )
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import UpstreamEdit
-from lb.registry.values import BACKENDS_MAX, BackendEntry
+from lb.registry.values import BackendEntry
 from lb.support.fast_dataclass import replace
 
 NAMES_WITH_BACKENDS_MAX: Final = 2_000  # Each has its own balancer in every worker.

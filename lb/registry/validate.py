@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
-from lb.model import State
+from lb.model import BACKENDS_MAX, State
 from lb.registry.commands import (
     ApplyFile,
     BackendFields,
@@ -30,14 +30,7 @@ from lb.registry.commands import (
     UpstreamCommand,
 )
 from lb.registry.serialize import to_dict
-from lb.registry.values import (
-    BACKENDS_MAX,
-    OVERRIDE_FIELDS,
-    BackendEntry,
-    ChangeStamp,
-    FileBackend,
-    Retirement,
-)
+from lb.registry.values import OVERRIDE_FIELDS, BackendEntry, ChangeStamp, FileBackend, Retirement
 from lb.support.error_text import truncate_for_error
 from lb.support.host_port import join_host_port, split_host_port
 

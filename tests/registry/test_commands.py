@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from harness.registries import new_registry
+from lb.model import BACKENDS_MAX, UPSTREAMS_MAX
 from lb.registry.commands import (
     ApplyFile,
     BackendFields,
@@ -22,7 +23,7 @@ from lb.registry.serialize import to_dict
 from lb.registry.state import Registry, registry_from_dict, state_hash
 from lb.registry.state_machine import apply
 from lb.registry.validate import EDITS_MAX, LABELS_MAX, NOTE_LENGTH_MAX
-from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX, Actor, FileBackend, UpstreamEntry
+from lb.registry.values import Actor, FileBackend, UpstreamEntry
 from registry.harness import (
     BASE,
     A,

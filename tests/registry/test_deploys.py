@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from harness.registries import new_registry
-from lb.model import State
+from lb.model import BACKENDS_MAX, State
 from lb.registry import deploy_changes
 from lb.registry.commands import (
     ApplyFile,
@@ -38,7 +38,7 @@ from lb.registry.serialize import to_dict
 from lb.registry.state import Registry
 from lb.registry.state_machine import apply
 from lb.registry.validate import EDITS_MAX, LABEL_LENGTH_MAX
-from lb.registry.values import BACKENDS_MAX, ChangeStamp
+from lb.registry.values import ChangeStamp
 from registry.harness import (
     BASE,
     BY,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from lb.config.sections.schema import Config
 from lb.config.source.toml_positions import Path
-from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX
+from lb.model import BACKENDS_MAX, UPSTREAMS_MAX
 
 
 def find_exceeded_limits(config: Config) -> Iterator[tuple[Path, str, str]]:

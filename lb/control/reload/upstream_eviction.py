@@ -16,9 +16,10 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from lb.cluster.log.registry_store import PROPOSAL_ERRORS, RegistryStore
 from lb.cluster.membership.calls import StatusReport
 from lb.cluster.transport.rpc import Replies
+from lb.model import UPSTREAMS_MAX
 from lb.registry.commands import RemoveUpstream, UpstreamCommand
 from lb.registry.state import Registry
-from lb.registry.values import UPSTREAMS_MAX, Source
+from lb.registry.values import Source
 
 log = logging.getLogger(__name__)
 
