@@ -10,6 +10,7 @@ from lb.cluster.conversion.election import Ballot, ConvertedLog, choose, is_succ
 from lb.cluster.membership.bootstrap import Bootstrap, BootstrapHost, CreateCluster, Decision, WaitForPeers
 from lb.cluster.membership.calls import IdentityReport
 from lb.config.sections.schema import Cluster as ClusterConfig
+from lb.support.tasks import finish_despite_cancellation
 
 
 class ConvertedBootstrap(Bootstrap):
@@ -18,6 +19,7 @@ class ConvertedBootstrap(Bootstrap):
     def __init__(self, cluster: BootstrapHost, old: ConvertedLog) -> None:
         super().__init__(cluster)
         self._old = old
+        self._bootstrapping = asyncio.Lock()
 
     async def resume(self) -> None:
         """Do what needs no other member: a sole voter forms the cluster, and a removed member stays out."""
@@ -26,6 +28,25 @@ class ConvertedBootstrap(Bootstrap):
             self._cluster.on_removed()
         elif ballot.choice == ballot.own and not missing_voters(self._old, (), ()):
             await self.bootstrap(self._cluster.active.stored)
+        elif self._cluster.config() is None:
+            reason = (
+                "the data_dir belongs to a cluster, but the config has no [cluster]; restore that section "
+                "and restart, or run `lb cluster bootstrap` if the other members are permanently gone"
+            )
+            self._record_wait_reason(WaitForPeers(tuple(sorted(self._old.addresses)), reason))
+
+    async def force_bootstrap(self, seconds: float) -> bool:
+        if self._cluster.config() is not None:
+            return await super().force_bootstrap(seconds)
+        await finish_despite_cancellation(self._bootstrap_standalone())
+        return self._cluster.replica is not None
+
+    async def _bootstrap_standalone(self) -> None:
+        """Without [cluster], no task queries other instances, so the operator's word decides at once."""
+        async with self._bootstrapping:
+            if self._cluster.replica is None:
+                await self.bootstrap(self._cluster.active.stored)
+                self.waiting = WaitForPeers()
 
     @property
     def ballot(self) -> Ballot | None:

@@ -163,6 +163,25 @@ def test_operator_continues_without_a_majority(group: MakeGroup, plain: str, pro
     writes.check(cluster)
 
 
+def test_operator_continues_without_the_cluster_section(
+    group: MakeGroup, plain: str, programs: Programs
+) -> None:
+    cluster, writes = group(plain, names="ab"), Writes()
+    a = cluster["a"]
+    launch_old(cluster, programs, 4)
+    cluster.wait_formed()
+    writes.add(a)
+    cluster.end()
+    a.write(plain)
+    restart_new(a)
+
+    assert "the config has no [cluster]" in a.cluster_view()["detail"]
+    assert a.admin("/v1/cluster/bootstrap", "POST", body={}).status == 200
+
+    writes.add(a)
+    writes.check(cluster)
+
+
 @pytest.mark.parametrize(("store", "version"), [(Etcd, 1), (Redis, 4), (ZooKeeper, 4)])
 def test_registry_in_a_store_is_converted_after_the_last_old_member(
     group: MakeGroup, plain: str, programs: Programs, tmp_path: Path, store: type[Etcd], version: int
